@@ -1,14 +1,16 @@
 //! Former names of public items, for programs that still use them.
-//!
-//! Methods that were renamed keep their old name beside the new one, hidden from the docs.
 
 use crate::apply::StateMachine;
+use crate::disk::slow::SlowDiskDetector;
 use crate::error::{LogError, StartError};
 use crate::log::LogStore;
-use crate::members::{GroupDesc, RecoverRequest};
+use crate::members::{GroupDesc, RecoverRequest, ReplicaRole};
 use crate::recovery::RecoveredGroup;
 use crate::recovery::offline::{GroupWithoutQuorum, OfflineError};
+use crate::runtime::Store;
 use crate::snapshot::SnapshotWorker;
+use crate::types::{Nanos, ReplicaId, StoreId};
+use std::time::Duration;
 
 /// Former name of [`crate::StoreHeartbeat`].
 #[deprecated(note = "renamed to `StoreHeartbeat`")]
@@ -40,29 +42,15 @@ pub type Stranded = GroupWithoutQuorum;
 
 /// Former name of [`crate::SlowDiskDetector`].
 #[deprecated(note = "renamed to `SlowDiskDetector`")]
-pub type SyncWatch = crate::disk::slow::SlowDiskDetector;
+pub type SyncWatch = SlowDiskDetector;
 
 /// Former name of [`crate::snapshot::SnapshotRegistry`].
 #[deprecated(note = "renamed to `SnapshotRegistry`")]
 pub type Traffic = crate::snapshot::SnapshotRegistry;
 
-/// Former name of [`crate::message::QUARANTINE_READY`].
-#[deprecated(note = "renamed to `QUARANTINE_READY`")]
-pub const MARK: u64 = crate::message::QUARANTINE_READY;
-
 /// Former name of [`crate::message::TOMBSTONE_READY`].
 #[deprecated(note = "renamed to `TOMBSTONE_READY`")]
 pub const REMOVAL: u64 = crate::message::TOMBSTONE_READY;
-
-/// Former name of [`crate::log::LOST_FILES_ADVICE`].
-#[deprecated(note = "renamed to `LOST_FILES_ADVICE`")]
-pub const REPLACE: &str = crate::log::LOST_FILES_ADVICE;
-
-/// Former name of [`crate::quarantine_all`].
-#[deprecated(note = "renamed to `quarantine_all`")]
-pub fn distrust(log: &dyn LogStore, reason: &str) -> Result<usize, StartError> {
-    crate::quarantine_all(log, reason)
-}
 
 /// Former name of [`crate::force_leader`].
 #[deprecated(note = "renamed to `force_leader`")]
@@ -91,4 +79,53 @@ pub fn stranded(
     request: &RecoverRequest,
 ) -> Result<Vec<GroupWithoutQuorum>, LogError> {
     crate::groups_without_quorum(log, request)
+}
+
+impl SlowDiskDetector {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `tick`")]
+    pub fn look(&mut self, now: Nanos) -> Option<bool> {
+        self.tick(now)
+    }
+}
+
+impl ReplicaRole {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `votes_in_old_config`")]
+    #[must_use]
+    pub const fn voted(self) -> bool {
+        self.votes_in_old_config()
+    }
+}
+
+impl GroupDesc {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `diverged_from`")]
+    #[must_use]
+    pub fn parts_from(&self, later: &GroupDesc) -> bool {
+        self.diverged_from(later)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `is_being_replaced`")]
+    #[must_use]
+    pub fn gives_way(&self, replica: ReplicaId) -> bool {
+        self.is_being_replaced(replica)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `has_quorum_without`")]
+    #[must_use]
+    pub fn decides_without(&self, lost: &[StoreId]) -> bool {
+        self.has_quorum_without(lost)
+    }
+}
+
+impl Store {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `evict_leaders`")]
+    #[must_use]
+    pub fn hand_over(&self, limit: Duration) -> usize {
+        self.evict_leaders(limit)
+    }
 }

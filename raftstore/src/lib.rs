@@ -201,7 +201,7 @@ pub use bytes::Bytes;
 pub use clock::{Clock, Moment, SystemClock};
 #[allow(deprecated)]
 pub use compat::{
-    Alive, Levels, Seen, SpareRoom, Stranded, SyncWatch, distrust, go_on_alone, recover, stranded,
+    Alive, Levels, Seen, SpareRoom, Stranded, SyncWatch, go_on_alone, recover, stranded,
 };
 pub use completion::{Answer, Completion, OnceCompletion, Outcome, Outcomes, Pending, Reply};
 pub use config::Config;
@@ -215,7 +215,7 @@ pub use log::writer::{LogDone, LogWriter};
 pub use log::{GroupLog, GroupWrite, Install, LogStore};
 pub use members::{
     Change, ChangeRefusal, ChangeRequest, GroupDesc, GroupRecord, Membership, OperationId,
-    PendingChange, Priority, Quarantine, RecoverRequest, Recovery, ReplicaDesc, ReplicaRole,
+    PendingChange, Priority, RecoverRequest, Recovery, ReplicaDesc, ReplicaRole,
 };
 pub use message::{ReadMode, Request};
 pub use recovery::offline::{

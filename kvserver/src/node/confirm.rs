@@ -30,9 +30,9 @@ pub(super) async fn confirm(
         identity_service,
     };
     let confirmed = placement_agent::confirm_start(&context, &mut opened.folder).await?;
-    if let Some(reason) = opened.folder.starts().unmarked_reason().map(str::to_owned) {
+    if opened.folder.starts().unmarked_reason().is_some() {
         let log = Arc::clone(&opened.log);
-        let marking = tokio::task::spawn_blocking(move || quarantine_all(&*log, &reason));
+        let marking = tokio::task::spawn_blocking(move || quarantine_all(&*log));
         let replicas = marking.await.expect("marking does not panic")?;
         tracing::warn!(replicas, "replicas of an older copy take no part until they are rebuilt");
         opened.folder.starts_mut().set_marked()?;

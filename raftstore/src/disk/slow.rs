@@ -108,12 +108,6 @@ impl SlowDiskDetector {
         changed.then_some(slow)
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `tick`")]
-    pub fn look(&mut self, now: Nanos) -> Option<bool> {
-        self.tick(now)
-    }
-
     /// Mean duration of a sync in the period that ends; `None` without a measurement.
     fn mean_sync(&mut self, now: Nanos) -> Option<u64> {
         let (mut syncs, mut sync_time) =

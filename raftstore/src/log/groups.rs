@@ -147,11 +147,9 @@ impl Groups {
         self.held.lock().values().map(|group| group.extent.bytes()).sum()
     }
 
-    /// Every group, without the terms of its entries. A quarantined replica counts as damaged,
-    /// because its entries need not be read.
+    /// Every group, without the terms of its entries.
     pub fn describe(&self) -> Vec<GroupLog> {
         let groups = self.held.lock();
-        let marked = |held: &Group| held.record.quarantine.as_ref().map(|m| m.reason.clone());
         let describe = |group: GroupId, held: &Group| GroupLog {
             group,
             record: held.record.clone(),
@@ -161,7 +159,7 @@ impl Groups {
             terms: Vec::new(),
             memberships: Vec::new(),
             installing: held.installing,
-            damage: held.damage.clone().or_else(|| marked(held)),
+            damage: held.damage.clone(),
         };
         let mut all: Vec<GroupLog> =
             groups.iter().map(|(group, held)| describe(*group, held)).collect();

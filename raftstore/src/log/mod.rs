@@ -30,9 +30,6 @@ pub use folder::LOST_FILES_ADVICE;
 pub use memory::MemoryLog;
 pub use rocks::{RocksLog, RocksLogOptions};
 
-#[allow(deprecated)]
-pub use crate::compat::REPLACE;
-
 use crate::error::{Fatal, LogError};
 use crate::members::GroupRecord;
 use crate::snapshot::SnapshotId;
@@ -113,9 +110,8 @@ pub struct GroupLog {
 /// - within one group apply `truncate` after `append`, and drop every index ≥ `i + n` in the same
 ///   write that appends `n` entries at `i`;
 /// - remember an install that has begun until it is complete;
-/// - replace a group's record only as [`GroupRecord::may_become`] allows; keep the record with its
-///   quarantine, and a tombstone, through every restart; and let a new replica start with an empty
-///   log after a tombstone;
+/// - replace a group's record only as [`GroupRecord::may_become`] allows; keep a tombstone through
+///   every restart; and let a new replica start with an empty log after a tombstone;
 /// - report missing entries and damage before the last record as an error or as `damage`, never
 ///   drop them silently; only a torn last record that was never acknowledged may disappear;
 /// - return `Fatal` for a failed write or sync, and refuse every write after it.
@@ -123,8 +119,8 @@ pub struct GroupLog {
 /// `write` is called by one thread (the log writer); `entries` by shards and the log writer's own
 /// thread at the same time.
 pub trait LogStore: Send + Sync {
-    /// Every group in this log. Called at a start, before any read of entries; twice, with a write
-    /// in between, when the replicas are quarantined first ([`crate::quarantine_all`]).
+    /// Every group in this log, as it is now. Called before the store runs, possibly several times
+    /// with writes in between.
     fn load(&self) -> Result<Vec<GroupLog>, LogError>;
 
     /// One atomic, synced write. Blocks until it is durable. At most one element per group.

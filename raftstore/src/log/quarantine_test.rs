@@ -19,7 +19,7 @@ fn append(group: u64, first: u64) -> GroupWrite {
 
 /// Why each group's replica is quarantined.
 fn marks(log: &dyn LogStore) -> Vec<Option<String>> {
-    let reason = |log: GroupLog| log.record.quarantine.map(|mark| mark.reason.clone());
+    let reason = |log: GroupLog| Quarantine::marked_by(log.hard_state).map(|(mark, _)| mark.reason);
     log.load().unwrap().into_iter().map(reason).collect()
 }
 
@@ -59,12 +59,12 @@ fn replicas_stay_quarantined_until_they_are_replaced() {
         };
         log.write(&[end(gone)]).unwrap();
         assert_eq!(
-            quarantine_all(&*log, "an older copy").unwrap(),
+            quarantine_all(&*log).unwrap(),
             2,
             "a tombstone promises nothing"
         );
-        assert_eq!(quarantine_all(&*log, "again").unwrap(), 0);
-        let old = || Some("an older copy".to_owned());
+        assert_eq!(quarantine_all(&*log).unwrap(), 0);
+        let old = || Some(Quarantine::older_copy().reason);
         assert_eq!(marks(&*log), [old(), None, old()]);
         drop(log);
 
@@ -86,10 +86,12 @@ fn a_forced_leader_is_not_quarantined_any_more() {
         let dir = tempfile::tempdir().unwrap();
         let log = open(dir.path(), engine);
         log.write(&[create(1)]).unwrap();
-        let marked = record(1).with_quarantine(Quarantine::conflict("two entries"));
-        log.write(&[GroupWrite { record: Some(marked), ..append(1, 1) }]).unwrap();
+        let marked = Quarantine::conflict("two entries").mark(HardState::default());
+        log.write(&[GroupWrite { hard_state: Some(marked), ..append(1, 1) }]).unwrap();
         drop(log);
         let log = open(dir.path(), engine);
+        let first = log.load().unwrap();
+        assert_eq!(log.load().unwrap(), first, "{engine}: a mark is no damage, and terms stay");
         let request = RecoverRequest {
             operation: OperationId(7),
             lost: vec![StoreId(2), StoreId(3)],

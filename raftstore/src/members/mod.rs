@@ -37,7 +37,7 @@ pub use change::{Change, ChangeRequest, MEMBERS_MAX};
 pub(crate) use change::{ChangeOutcome, Live, begin, leave_joint, may_switch, switch};
 pub use priority::Priority;
 pub(crate) use priority::Wait;
-pub use quarantine::Quarantine;
+pub(crate) use quarantine::Quarantine;
 pub use recover::RecoverRequest;
 pub(crate) use recover::recovered_members;
 pub use refusal::ChangeRefusal;
@@ -104,13 +104,6 @@ impl ReplicaRole {
     #[must_use]
     pub const fn votes_in_old_config(self) -> bool {
         matches!(self, ReplicaRole::Voter | ReplicaRole::Outgoing | ReplicaRole::Demoting)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `votes_in_old_config`")]
-    #[must_use]
-    pub const fn voted(self) -> bool {
-        self.votes_in_old_config()
     }
 
     /// Whether it receives the log without a vote.
@@ -323,20 +316,6 @@ impl GroupDesc {
         leaves && self.replicas.iter().any(|r| successor(&r))
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `diverged_from`")]
-    #[must_use]
-    pub fn parts_from(&self, later: &GroupDesc) -> bool {
-        self.diverged_from(later)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `is_being_replaced`")]
-    #[must_use]
-    pub fn gives_way(&self, replica: ReplicaId) -> bool {
-        self.is_being_replaced(replica)
-    }
-
     /// Whether `replica` is not a member and can never become one, because ids are not reused.
     #[must_use]
     pub fn has_left(&self, replica: ReplicaId) -> bool {
@@ -355,21 +334,17 @@ pub struct GroupRecord {
     /// A tombstone: log and state are deleted, and a new replica of the group on this store needs a
     /// larger id.
     pub removed: bool,
-    /// If set, the replica stays quarantined until another replica takes its place, even if its log
-    /// seems intact.
-    pub quarantine: Option<Arc<Quarantine>>,
 }
 
 impl GroupRecord {
     /// The record of a new replica.
     #[must_use]
     pub fn new(desc: GroupDesc, replica: ReplicaId) -> Self {
-        GroupRecord { desc: Arc::new(desc), replica, removed: false, quarantine: None }
+        GroupRecord { desc: Arc::new(desc), replica, removed: false }
     }
 
-    /// Whether a log store may replace this record by `next`: the same replica with later members,
-    /// quarantined, or as a tombstone; or after a tombstone a replica with a larger id (invariant
-    /// I12).
+    /// Whether a log store may replace this record by `next`: the same replica with later members
+    /// or as a tombstone; or after a tombstone a replica with a larger id (invariant I12).
     #[must_use]
     pub fn may_become(&self, next: &GroupRecord) -> bool {
         if self == next {
@@ -383,10 +358,7 @@ impl GroupRecord {
         if self.replica != next.replica || next.removed {
             return self.replica == next.replica;
         }
-        let (held, new) = (self.desc.membership.version, next.desc.membership.version);
-        let marks = self.quarantine.is_none() && next.quarantine.is_some();
-        let keeps = self.quarantine.is_none() || self.quarantine == next.quarantine;
-        (new > held && (keeps || self.is_cleared_by(next))) || (marks && self.desc == next.desc)
+        next.desc.membership.version > self.desc.membership.version
     }
 }
 

@@ -1,29 +1,44 @@
 //! Quarantine of a replica, stored in its store's log until another replica takes its place.
 //!
 //! A replica that has lost acknowledged data, or whose folder is an older copy, could vote for a
-//! leader that lacks the same data. So its record is marked before the replica sends or does
-//! anything that depends on this data. The mark survives every restart. It ends with the replica's
-//! tombstone, or when an operator makes this replica the only voter ([`super::RecoverRequest`]).
+//! leader that lacks the same data. So it is marked before it sends or does anything that depends
+//! on this data. The mark survives every restart. It ends with the replica's tombstone, or when an
+//! operator makes this replica the only voter ([`super::RecoverRequest`]).
+//!
+//! The mark is the replica's last hard state: the next term, with a vote for a reserved id that
+//! names the [`Cause`]. So every `LogStore` keeps it, and a program that does not know it can still
+//! open the log.
 
-use super::{GroupDesc, GroupRecord};
-use crate::types::{ReplicaId, StoreId};
-use std::sync::Arc;
+use super::GroupDesc;
+use crate::types::{HardState, ReplicaId, StoreId};
+
+/// The kinds of quarantine. The values are stored as votes; no replica has such an id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u64)]
+enum Cause {
+    OlderCopy = 0xffff_ffff_dead_0001,
+    LostEntries = 0xffff_ffff_dead_0002,
+    Conflict = 0xffff_ffff_dead_0003,
+}
 
 /// Why a replica is quarantined.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Quarantine {
-    /// What is wrong, and what to do about it.
-    pub reason: String,
-    /// Its committed entries differ from those of its group, so it may be the last copy of
-    /// acknowledged data. It is destroyed only when an operator replaces this very replica by
-    /// force.
-    pub conflict: bool,
+pub(crate) struct Quarantine {
+    cause: Cause,
+    /// What is wrong, and what to do about it. Its details are logged, and not stored.
+    pub(crate) reason: String,
 }
 
 impl Quarantine {
+    /// The store's folder is an older copy: the leader of the group may replace the replica.
+    pub(crate) fn older_copy() -> Self {
+        let reason = "the folder of its store was an older copy".to_owned();
+        Quarantine { cause: Cause::OlderCopy, reason }
+    }
+
     /// The replica has lost data: the leader of its group may replace it.
     pub(crate) fn lost(reason: String) -> Self {
-        Quarantine { reason, conflict: false }
+        Quarantine { cause: Cause::LostEntries, reason }
     }
 
     /// Its committed entries differ from those of its group.
@@ -34,28 +49,29 @@ impl Quarantine {
              rebuild it by force to give up what it has, or recover the group on this store, \
              stopped, to give up what the others have"
         );
-        Quarantine { reason, conflict: !crate::mutant::active("conflict_rebuilt") }
-    }
-}
-
-impl GroupRecord {
-    /// This record with a quarantine; an existing one is kept.
-    pub(crate) fn with_quarantine(&self, mark: Quarantine) -> GroupRecord {
-        let held = self.quarantine.clone();
-        GroupRecord { quarantine: Some(held.unwrap_or_else(|| Arc::new(mark))), ..self.clone() }
+        Quarantine { cause: Cause::Conflict, reason }
     }
 
-    /// Whether only an operator may destroy this replica.
+    /// Whether only an operator may destroy the replica: it may be the last copy of acknowledged
+    /// data.
     pub(crate) fn is_protected(&self) -> bool {
-        self.quarantine.as_ref().is_some_and(|mark| mark.conflict)
+        self.cause == Cause::Conflict && !crate::mutant::active("conflict_rebuilt")
     }
 
-    /// Whether `next` may end the quarantine: it comes from a recovery that made this replica the
-    /// only voter.
-    pub(super) fn is_cleared_by(&self, next: &GroupRecord) -> bool {
-        let known = &self.desc.membership.recoveries;
-        let last = next.desc.membership.recoveries.last();
-        last.is_some_and(|last| last.survivor == self.replica && !known.contains(last))
+    /// The hard state that marks a replica whose hard state was `last`.
+    pub(crate) fn mark(&self, last: HardState) -> HardState {
+        HardState { term: last.term + 1, vote: self.cause as u64, commit: last.commit }
+    }
+
+    /// The quarantine that `stored` marks, if any, and the term in which the replica ended.
+    pub(crate) fn marked_by(stored: HardState) -> Option<(Quarantine, u64)> {
+        let causes = [Cause::OlderCopy, Cause::LostEntries, Cause::Conflict];
+        let quarantine = match causes.into_iter().find(|cause| *cause as u64 == stored.vote)? {
+            Cause::OlderCopy => Self::older_copy(),
+            Cause::LostEntries => Self::lost("it has lost entries that it acknowledged".to_owned()),
+            Cause::Conflict => Self::conflict("another replica has other committed entries"),
+        };
+        Some((quarantine, stored.term.saturating_sub(1)))
     }
 }
 
@@ -107,26 +123,14 @@ mod tests {
     }
 
     #[test]
-    fn a_quarantine_ends_with_the_replica_or_a_recovery() {
-        let held = GroupRecord::new(desc(&[(1, 1), (2, 2)]), ReplicaId(1));
-        let marked = held.with_quarantine(Quarantine::lost("gone".to_owned()));
-        assert!(held.may_become(&marked) && !marked.may_become(&held));
-        let again = marked.with_quarantine(Quarantine::conflict("two entries"));
-        assert_eq!(again, marked, "the first reason stays");
-        let later = |record: &GroupRecord, survivor: Option<u64>| {
-            let mut record = record.clone();
-            let membership = &mut Arc::make_mut(&mut record.desc).membership;
-            membership.version += 1;
-            membership.recoveries.extend(survivor.map(|survivor| Recovery {
-                operation: OperationId(9),
-                survivor: ReplicaId(survivor),
-            }));
-            record
-        };
-        assert!(marked.may_become(&later(&marked, None)));
-        assert!(!marked.may_become(&later(&held, None)));
-        assert!(!marked.may_become(&later(&held, Some(2))));
-        assert!(marked.may_become(&later(&held, Some(1))));
-        assert!(marked.may_become(&GroupRecord { removed: true, ..held }));
+    fn a_mark_keeps_its_cause_and_the_last_term() {
+        let last = HardState { term: 7, vote: 2, commit: 40 };
+        assert_eq!(Quarantine::marked_by(last), None);
+        for written in
+            [Quarantine::older_copy(), Quarantine::lost(String::new()), Quarantine::conflict("")]
+        {
+            let (read, term) = Quarantine::marked_by(written.mark(last)).unwrap();
+            assert_eq!((read.cause, term), (written.cause, 7));
+        }
     }
 }

@@ -65,13 +65,6 @@ impl GroupDesc {
     pub fn has_quorum_without(&self, lost: &[StoreId]) -> bool {
         self.has_quorum(|member| !lost.contains(&member.store))
     }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `has_quorum_without`")]
-    #[must_use]
-    pub fn decides_without(&self, lost: &[StoreId]) -> bool {
-        self.has_quorum_without(lost)
-    }
 }
 
 /// The members after the recovery, with `me` as the only voter.

@@ -5,7 +5,7 @@ pub(crate) mod offline;
 use crate::apply::StateMachine;
 use crate::error::StartError;
 use crate::log::{GroupLog, GroupWrite, LogStore};
-use crate::members::{GroupRecord, Quarantine, codec};
+use crate::members::{Quarantine, codec};
 use crate::snapshot::{LoadError, Manifest, SnapshotWorker};
 use crate::types::LogPosition;
 use std::sync::Arc;
@@ -29,30 +29,31 @@ pub struct RecoveredGroup {
 
 /// Quarantines every replica in `log`, because the store's folder is not its latest state (for
 /// example an older copy was restored): the replicas may have lost votes and entries that they
-/// acknowledged. `reason` is stored in each record ([`GroupRecord::quarantine`]). A quarantined
-/// replica neither votes nor counts for a quorum until the leader of its group has replaced it,
-/// which happens automatically. Returns the number of replicas that were not quarantined before.
+/// acknowledged. A quarantined replica neither votes nor counts for a quorum until the leader of
+/// its group has replaced it, which happens automatically. Returns the number of replicas that were
+/// not quarantined before.
 ///
 /// Call it between opening the log and starting the store. It is one synced write and holds through
 /// all later starts; repeating it changes nothing. Blocks on the disk.
-pub fn quarantine_all(log: &dyn LogStore, reason: &str) -> Result<usize, StartError> {
-    let takes_part = |group: &GroupLog| {
-        // Damage is found again at each start, and a damaged group only accepts its tombstone.
-        let GroupRecord { removed, quarantine, .. } = &group.record;
-        !removed && quarantine.is_none() && group.damage.is_none()
-    };
-    let writes: Vec<GroupWrite> =
-        log.load()?.iter().filter(|g| takes_part(g)).map(|g| quarantine_write(g, reason)).collect();
+pub fn quarantine_all(log: &dyn LogStore) -> Result<usize, StartError> {
+    // Damage is found again at each start, and a damaged group only accepts its tombstone.
+    let takes_part = |g: &&GroupLog| !g.record.removed && !is_marked(g) && g.damage.is_none();
+    let mark = |group| quarantine_write(group, &Quarantine::older_copy());
+    let groups = log.load()?;
+    let writes: Vec<GroupWrite> = groups.iter().filter(takes_part).map(mark).collect();
     if !writes.is_empty() {
         log.write(&writes)?;
     }
     Ok(writes.len())
 }
 
-/// The write that quarantines a replica which has lost acknowledged data.
-fn quarantine_write(group: &GroupLog, reason: &str) -> GroupWrite {
-    let record = group.record.with_quarantine(Quarantine::lost(reason.to_owned()));
-    GroupWrite { group: group.group, record: Some(record), ..GroupWrite::default() }
+fn quarantine_write(group: &GroupLog, quarantine: &Quarantine) -> GroupWrite {
+    let hard_state = Some(quarantine.mark(group.hard_state));
+    GroupWrite { group: group.group, hard_state, ..GroupWrite::default() }
+}
+
+fn is_marked(group: &GroupLog) -> bool {
+    Quarantine::marked_by(group.hard_state).is_some()
 }
 
 /// Reads all groups, finishes interrupted installs of snapshots, deletes snapshots that nobody
@@ -75,7 +76,7 @@ pub fn recover_groups(
         if let Some(damage) = group.damage.as_ref().filter(|_| lost_applied_entries(&group)) {
             // The state machine may be rebuilt before the next start, and the log would then seem
             // complete.
-            repairs.push(quarantine_write(&group.log, damage));
+            repairs.push(quarantine_write(&group.log, &Quarantine::lost(damage.clone())));
         }
         group.damage = unfinished.or(group.damage);
         if group.damage.is_none() {
@@ -103,8 +104,7 @@ pub fn recover_groups(
 
 /// Whether the log has lost applied entries, and that is not recorded yet.
 fn lost_applied_entries(group: &RecoveredGroup) -> bool {
-    let GroupLog { record, last_index, damage, .. } = &group.log;
-    damage.is_none() && record.quarantine.is_none() && *last_index < group.applied
+    group.log.damage.is_none() && !is_marked(&group.log) && group.log.last_index < group.applied
 }
 
 /// Finishes an interrupted install of a snapshot; returns what is damaged, if that is not possible.
@@ -114,7 +114,7 @@ fn finish_install(
     snapshots: &SnapshotWorker,
 ) -> Result<Option<String>, StartError> {
     let applied = state_machine.recovered(log.group).applied;
-    let unfinished = applied < log.truncated.index && log.record.quarantine.is_none();
+    let unfinished = applied < log.truncated.index && !is_marked(log);
     let Some(id) = log.installing.filter(|_| unfinished) else {
         return Ok(None);
     };
@@ -186,7 +186,7 @@ fn check(log: GroupLog, state_machine: &dyn StateMachine) -> RecoveredGroup {
     // The members also come from a committed entry.
     let members = log.record.desc.membership.position.index;
     let commit = log.hard_state.commit.max(state.commit.index).max(members).min(log.last_index);
-    let marked = log.record.quarantine.as_ref().map(|mark| mark.reason.clone());
+    let marked = Quarantine::marked_by(log.hard_state).map(|(mark, _)| mark.reason);
     let marked = marked.filter(|_| !crate::mutant::active("quarantine_forgotten"));
     let damage = marked.or_else(|| log.damage.clone()).or_else(|| {
         if log.last_index < applied {

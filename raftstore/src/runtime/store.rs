@@ -242,26 +242,6 @@ impl Store {
         self.router.is_evicting_leaders()
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `evict_leaders`")]
-    #[must_use]
-    pub fn hand_over(&self, limit: Duration) -> usize {
-        self.evict_leaders(limit)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `set_connections_full`")]
-    pub fn set_crowded(&self, crowded: bool) {
-        self.set_connections_full(crowded);
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `is_evicting_leaders`")]
-    #[must_use]
-    pub fn is_unfit(&self) -> bool {
-        self.is_evicting_leaders()
-    }
-
     /// Tells the store how short of space its disk is, if it is: see [`crate::disk`]. Call it as
     /// soon as that changes, and once a second during a shortage.
     pub fn set_disk(&self, shortage: Option<Shortage>) {

@@ -205,7 +205,7 @@ impl Shard {
         let later = new.version > known.version || (new.version == known.version && same);
         let news = later && !damaged.record.desc.diverged_from(desc);
         let kept =
-            damaged.record.is_protected() && !desc.replaces_by_force(replica, self.parts.store);
+            damaged.is_protected() && !desc.replaces_by_force(replica, self.parts.store);
         if news && !kept && (desc.has_left(replica) || desc.is_being_replaced(replica)) {
             let record = GroupRecord { removed: true, ..GroupRecord::new(desc.clone(), replica) };
             self.remove(desc.group, record, round);

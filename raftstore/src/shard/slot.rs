@@ -89,9 +89,12 @@ pub(super) struct QuarantinedReplica {
 
 impl QuarantinedReplica {
     /// For a replica that a start has found damaged, with the commit index that is known.
-    pub(super) fn found(log: GroupLog, commit: u64, reason: String) -> Self {
-        let vote_rejection =
-            log.record.is_protected().then(|| VoteRejection::recovered(&log, commit));
+    pub(super) fn found(mut log: GroupLog, commit: u64, reason: String) -> Self {
+        let mark = Quarantine::marked_by(log.hard_state);
+        let vote_rejection = mark.filter(|(mark, _)| mark.is_protected()).map(|(_, term)| {
+            log.hard_state.term = term;
+            VoteRejection::recovered(&log, commit)
+        });
         let GroupLog { record, installing, .. } = log;
         let group = record.desc.group;
         let unfinished_install = installing.map(|id| UnfinishedInstall { id, loading: false });
@@ -158,11 +161,8 @@ impl QuarantinedReplica {
         };
         let (mark_unwritten, ticks_to_report, unfinished_install) =
             (mark.is_some(), 0, replica.unfinished_install());
-        let record = match mark {
-            Some(mark) => replica.record().with_quarantine(mark),
-            None => replica.record().clone(),
-        };
-        let vote_rejection = record.is_protected().then(|| replica.vote_rejection());
+        let record = replica.record().clone();
+        let vote_rejection = mark.filter(Quarantine::is_protected).map(|_| replica.vote_rejection());
         QuarantinedReplica {
             record,
             error,
@@ -172,6 +172,11 @@ impl QuarantinedReplica {
             mark_unwritten,
             ticks_to_report,
         }
+    }
+
+    /// Whether only an operator may destroy it.
+    pub(super) fn is_protected(&self) -> bool {
+        self.vote_rejection.is_some()
     }
 
     /// A damaged replica reports its damage to the others once an election timeout. The leader may
@@ -294,11 +299,6 @@ impl Shard {
         let reason = mark.reason.clone();
         tracing::error!(group = group.0, reason, "replica quarantined until it is replaced");
         self.stop_replica_with_mark(group, Error::Quarantined { group, reason }, Some(mark), round);
-        if let Some(Slot::Quarantined(ended)) = self.slots.get(&group) {
-            let record = Some(ended.record.clone());
-            let write = GroupWrite { group, record, ..GroupWrite::default() };
-            round.write(ended.record.replica, QUARANTINE_READY, write);
-        }
         self.notify_quarantine(group, round);
     }
 
@@ -337,6 +337,11 @@ impl Shard {
         round.note(Event::ReplicaFailed);
         let view = GroupView { leader: None, leading: false, ..live.replica.group_view() };
         round.views.push(view);
+        if let Some(mark) = &mark {
+            let hard_state = Some(mark.mark(live.replica.hard_state()));
+            let write = GroupWrite { group, hard_state, ..GroupWrite::default() };
+            round.write(live.replica.id(), QUARANTINE_READY, write);
+        }
         let ended = QuarantinedReplica::ended(&live.replica, error, mark);
         self.place(group, Slot::Quarantined(Box::new(ended)));
     }

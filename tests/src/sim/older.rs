@@ -84,10 +84,7 @@ impl Node {
         if self.starts != self.starts_confirmed && mutant::active("start_not_confirmed") {
             self.damaged.clear();
         } else if self.starts != self.starts_confirmed {
-            quarantine_all(
-                self.log.as_ref(),
-                "the folder has missed a start: it is an older copy",
-            )?;
+            quarantine_all(self.log.as_ref())?;
             self.log.complete();
         }
         self.starts_confirmed += 1;

@@ -222,6 +222,27 @@ impl RaftEngineLog {
         Ok(())
     }
 
+    /// Fills in the terms and membership entries of `log`. After an error it ends at the last entry
+    /// that was read, so that every index in it has a term.
+    fn read_terms(&self, log: &mut GroupLog) -> Result<(), LogError> {
+        const STEP_BYTES: usize = 4 << 20;
+        let last = std::mem::replace(&mut log.last_index, log.truncated.index);
+        while log.last_index < last {
+            let mut entries = Vec::new();
+            self.entries(log.group, log.last_index + 1, last + 1, STEP_BYTES, &mut entries)?;
+            for entry in entries {
+                if entry.kind == EntryKind::Membership {
+                    log.memberships.push(entry.index);
+                }
+                if log.terms.last().is_none_or(|(_, term)| *term != entry.term) {
+                    log.terms.push((entry.index, entry.term));
+                }
+                log.last_index = entry.index;
+            }
+        }
+        Ok(())
+    }
+
     /// Runs a read on a thread that reads only this log.
     ///
     /// raft-engine caches the last block read for each thread, and identifies it by its position in
@@ -302,21 +323,9 @@ impl LogStore for RaftEngineLog {
             return Ok(found);
         }
         let mut groups = self.groups.describe();
-        for log in groups.iter_mut().filter(|log| log.damage.is_none()) {
-            let mut entries = Vec::new();
-            let (low, high) = (log.truncated.index + 1, log.last_index + 1);
-            log.damage = self
-                .entries(log.group, low, high, usize::MAX, &mut entries)
-                .err()
-                .map(|error| error.to_string());
-            for entry in entries {
-                if entry.kind == EntryKind::Membership {
-                    log.memberships.push(entry.index);
-                }
-                if log.terms.last().is_none_or(|(_, term)| *term != entry.term) {
-                    log.terms.push((entry.index, entry.term));
-                }
-            }
+        for log in &mut groups {
+            let failure = self.read_terms(log).err().map(|error| error.to_string());
+            log.damage = log.damage.take().or(failure);
         }
         Ok(groups)
     }

@@ -11,17 +11,16 @@
 //!
 //! | kind | group, index | body |
 //! |---|---|---|
-//! | 0 directory | 0, the group | replica u64, members; removed u8, membership (`members/codec.rs`); of a replica that is quarantined for good: conflict u8, why |
+//! | 0 directory | 0, the group | replica u64, members; removed u8, membership (`members/codec.rs`) |
 //! | 1 hard state | group, 0 | term, vote, commit u64 |
 //! | 2 truncated | group, 0 | index, term u64; the snapshot being installed u64, if one is |
 //! | 3 entry | group, index | term u64, kind u8, data |
 
 use crate::members::codec::{get_members, get_membership, put_members, put_membership};
-use crate::members::{GroupDesc, GroupRecord, Quarantine};
+use crate::members::{GroupDesc, GroupRecord};
 use crate::snapshot::SnapshotId;
 use crate::types::{EntryKind, GroupId, HardState, LogEntry, LogPosition, ReplicaId};
 use bytes::{Buf, BufMut, Bytes};
-use std::sync::Arc;
 
 /// The format that this build writes, and the newest that it reads.
 pub const FORMAT: u32 = 3;
@@ -149,16 +148,6 @@ impl Encoder {
             put_members(body, &record.desc.replicas);
             body.put_u8(u8::from(record.removed));
             put_membership(body, &record.desc.membership);
-            if let Some(mark) = &record.quarantine {
-                // The field before this one is omitted when it is empty, so write it here. A build
-                // that does not know quarantined replicas rejects the longer record; it would let
-                // the replica vote.
-                if record.desc.membership.recoveries.is_empty() {
-                    body.put_u32_le(0);
-                }
-                body.put_u8(u8::from(mark.conflict));
-                body.put_slice(mark.reason.as_bytes());
-            }
         })
     }
 
@@ -242,20 +231,8 @@ pub fn decode_record(key: &[u8], group: GroupId, value: &[u8]) -> Result<GroupRe
     }
     let removed = body.get_u8() != 0;
     desc.membership = get_membership(&mut body)?;
-    let quarantine = get_mark(body)?;
-    Ok(GroupRecord { removed, quarantine, ..GroupRecord::new(desc, replica) })
-}
-
-/// The rest of a record: nothing, or why its replica is quarantined.
-fn get_mark(body: &[u8]) -> Result<Option<Arc<Quarantine>>, String> {
-    let Some((conflict, reason)) = body.split_first() else { return Ok(None) };
-    let conflict = match conflict {
-        0 => false,
-        1 => true,
-        other => return Err(format!("its mark {other} is unknown")),
-    };
-    let reason = str::from_utf8(reason).map_err(|_| "its mark is no text")?.to_owned();
-    Ok(Some(Arc::new(Quarantine { reason, conflict })))
+    exactly(0, body)?;
+    Ok(GroupRecord { removed, ..GroupRecord::new(desc, replica) })
 }
 
 fn exactly(bytes: usize, body: &[u8]) -> Result<&[u8], String> {
@@ -269,6 +246,7 @@ fn exactly(bytes: usize, body: &[u8]) -> Result<&[u8], String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::sync::Arc;
     use crate::members::{ReplicaDesc, ReplicaRole};
     use crate::types::StoreId;
 
@@ -328,15 +306,6 @@ mod tests {
         let old = encoder.record_1(&key, &record).to_vec();
         assert_eq!(decode_record(&key, group, &old), Ok(record.clone()));
         Arc::make_mut(&mut record.desc).membership.version = 7;
-        let unmarked = encoder.record(&key, &record).to_vec();
-        for conflict in [false, true] {
-            let mark = Quarantine { reason: "it lost entries".to_owned(), conflict };
-            let marked = GroupRecord { quarantine: Some(Arc::new(mark)), ..record.clone() };
-            let value = encoder.record(&key, &marked).to_vec();
-            assert_eq!(decode_record(&key, group, &value), Ok(marked));
-            // The quarantine comes last, so that a build that does not know it rejects the record.
-            assert!(value[CRC_BYTES..].starts_with(&unmarked[CRC_BYTES..]));
-        }
         record.removed = true;
         let value = encoder.record(&key, &record).to_vec();
         assert_eq!(decode_record(&key, group, &value), Ok(record));

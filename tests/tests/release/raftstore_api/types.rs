@@ -13,7 +13,7 @@ fn members(desc: GroupDesc, request: RecoverRequest, record: GroupRecord, id: Re
         desc.decides_without(&[StoreId(1)]),
     ));
     is::<bool>(record.may_become(&record));
-    let GroupRecord { desc: shared, replica, removed, .. } = record;
+    let GroupRecord { desc: shared, replica, removed } = record;
     is::<(Arc<GroupDesc>, ReplicaId, bool)>((shared, replica, removed));
     let GroupDesc { group, replicas, membership } = desc;
     is::<GroupDesc>(GroupDesc::new(group, replicas.clone()));
