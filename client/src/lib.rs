@@ -72,6 +72,8 @@ pub mod settings;
 pub use address::{Address, Addresses};
 pub use api::{Client, ClientBuilder, Got, Written, admin, recover};
 pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
+#[doc(hidden)]
+pub use connection::settled_status;
 pub use connection::{Rpc, dial};
 pub use consistency::Consistency;
 pub use error::{Error, Refusal, Result};

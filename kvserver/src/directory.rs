@@ -7,6 +7,7 @@
 
 use crate::kv::{KvStateMachine, RegionMeta};
 use flotilla_client::pb;
+use flotilla_placement::convert::store_route;
 use flotilla_placement::pb::StoreInfo;
 use flotilla_raftstore::{ClusterId, FeatureGate, Store, StoreId};
 use parking_lot::RwLock;
@@ -24,17 +25,9 @@ pub struct Directory {
 
 #[derive(Default)]
 struct RouteCache {
-    stores: BTreeMap<StoreId, StoreEntry>,
+    stores: BTreeMap<StoreId, StoreInfo>,
     /// region → leader's store and its term.
     leaders: FxHashMap<u64, (StoreId, u64)>,
-}
-
-#[derive(Clone)]
-struct StoreEntry {
-    address: String,
-    state: String,
-    unreachable: String,
-    missing: Vec<u64>,
 }
 
 const UP: &str = "up";
@@ -49,12 +42,8 @@ impl Directory {
         address: String,
         features: Arc<FeatureGate>,
     ) -> Self {
-        let own = StoreEntry {
-            address,
-            state: UP.to_owned(),
-            unreachable: String::new(),
-            missing: Vec::new(),
-        };
+        let own =
+            StoreInfo { store: store.0, address, state: UP.to_owned(), ..StoreInfo::default() };
         let cache = RouteCache { stores: BTreeMap::from([(store, own)]), ..RouteCache::default() };
         Directory { cluster, store, features, cache: RwLock::new(cache) }
     }
@@ -80,18 +69,10 @@ impl Directory {
     /// Replaces the stores by those that placement knows. This store keeps its own address.
     pub fn set_stores(&self, stores: impl IntoIterator<Item = StoreInfo>) {
         let mut cache = self.cache.write();
-        let own = cache.stores.remove(&self.store);
-        let entry = |info: StoreInfo| {
-            let StoreInfo { store, address, state, unreachable, missing } = info;
-            (StoreId(store), StoreEntry { address, state, unreachable, missing })
-        };
-        cache.stores = stores.into_iter().map(entry).collect();
-        let reported = cache.stores.remove(&self.store);
-        let own = own.map(|own| match reported {
-            Some(reported) => StoreEntry { address: own.address, state: own.state, ..reported },
-            None => StoreEntry { unreachable: String::new(), missing: Vec::new(), ..own },
-        });
-        cache.stores.extend(own.map(|own| (self.store, own)));
+        let before = cache.stores.remove(&self.store).unwrap_or_default();
+        cache.stores = stores.into_iter().map(|info| (StoreId(info.store), info)).collect();
+        let own = cache.stores.entry(self.store).or_default();
+        (own.store, own.address, own.state) = (before.store, before.address, before.state);
     }
 
     /// Adds leaders that placement has reported, as (region, leader's store, term). The later term
@@ -139,17 +120,10 @@ impl Directory {
         let regions: Vec<_> =
             machine.regions().iter().map(|region| self.route(region, store)).collect();
         let cache = self.cache.read();
-        let stores = cache.stores.iter().map(|(id, entry)| pb::Store {
-            store: id.0,
-            address: entry.address.clone(),
-            state: entry.state.clone(),
-            leaders: regions.iter().filter(|region| region.leader_store == id.0).count() as u64,
-            replicas: regions
-                .iter()
-                .filter(|region| region.replicas.iter().any(|replica| replica.store == id.0))
-                .count() as u64,
-            unreachable: entry.unreachable.clone(),
-            missing: entry.missing.clone(),
+        let stores = cache.stores.values().map(|info| {
+            let led = regions.iter().filter(|region| region.leader_store == info.store);
+            let held = regions.iter().filter(|r| r.replicas.iter().any(|r| r.store == info.store));
+            store_route(info.clone(), led.count() as u64, held.count() as u64)
         });
         let stores = stores.collect();
         pb::RoutesResponse { cluster: self.cluster.to_string(), regions, stores }

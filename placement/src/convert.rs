@@ -1,30 +1,25 @@
 //! Converts between the types of the cluster map and the messages to and from stores.
 
-use crate::observe::Liveness;
 use crate::pb;
-use crate::state::{Epoch, Region, StoreRecord};
+use crate::state::{Epoch, Region};
+use flotilla_client::pb as client;
 use flotilla_raftstore::{GroupId, ReplicaDesc, ReplicaId, StoreId};
 
-/// A store as reported to others.
-pub(crate) fn info(
-    id: StoreId,
-    record: &StoreRecord,
-    liveness: Liveness,
-    unreachable: String,
-    missing: Vec<u64>,
-) -> pb::StoreInfo {
-    pb::StoreInfo {
-        store: id.0,
-        address: record.address.clone(),
-        state: state_of(record, liveness).to_string(),
+/// A store as clients see it, with the numbers of its leaders and replicas.
+#[must_use]
+pub fn store_route(info: pb::StoreInfo, leaders: u64, replicas: u64) -> client::Store {
+    let pb::StoreInfo { store, address, state, unreachable, missing, waiting, quarantined } = info;
+    client::Store {
+        store,
+        address,
+        state,
+        leaders,
+        replicas,
         unreachable,
         missing,
+        waiting,
+        quarantined,
     }
-}
-
-/// The state of a store as reported to others: `lost` once it was given up.
-pub(crate) fn state_of(record: &StoreRecord, liveness: Liveness) -> &'static str {
-    if record.lost { "lost" } else { liveness.as_str() }
 }
 
 /// A replica as a message.

@@ -4,11 +4,15 @@
 //!
 //! Without I/O and clock: time is an argument. The service calls it under a lock.
 
+mod copies;
+mod warnings;
+
 use crate::pb::{HeartbeatRequest, TransferLeader};
 use crate::plan::leaders::{Condition, RegionView, StoreView, balance_leaders};
 use crate::starts::Start;
-use crate::state::{ClusterMap, Region};
-use flotilla_raftstore::{Nanos, ReplicaDesc, StoreId};
+use crate::state::ClusterMap;
+use copies::WaitingCopy;
+use flotilla_raftstore::{Nanos, StoreId};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -93,6 +97,8 @@ struct ObservedStore {
     /// Stores to which it has no connection.
     disconnected_from: BTreeSet<u64>,
     hosted: BTreeSet<u64>,
+    /// Groups whose replica there takes no part.
+    quarantined: Vec<u64>,
     /// The store has the leaders up to this value of [`Observed::leader_version`].
     leaders_sent: u64,
 }
@@ -127,6 +133,7 @@ pub struct Observed {
     leader_version: u64,
     transfers: BTreeMap<u64, PendingTransfer>,
     cooling_down: BTreeMap<u64, Nanos>,
+    copies: BTreeMap<StoreId, WaitingCopy>,
 }
 
 impl Observed {
@@ -141,6 +148,7 @@ impl Observed {
             leader_version: 0,
             transfers: BTreeMap::new(),
             cooling_down: BTreeMap::new(),
+            copies: BTreeMap::new(),
         }
     }
 
@@ -191,6 +199,7 @@ impl Observed {
         seen.start = heartbeat.start.map(Start::from).unwrap_or_default();
         seen.log_end = heartbeat.log_end;
         seen.disconnected_from = heartbeat.unreachable.iter().copied().collect();
+        seen.quarantined.clone_from(&heartbeat.quarantined);
         if !heartbeat.partial {
             seen.hosted.clear();
             seen.leaders_sent = 0;
@@ -273,20 +282,6 @@ impl Observed {
     #[must_use]
     pub fn hosts(&self, store: StoreId, region: u64) -> bool {
         self.stores.get(&store.0).is_some_and(|seen| seen.hosted.contains(&region))
-    }
-
-    /// Groups whose replica on `store` is gone: an older copy of its folder does not have it, or
-    /// the newest folder is back after another one had got it. It is not created again, since it
-    /// would vote with an empty log.
-    #[must_use]
-    pub fn missing(&self, store: StoreId, map: &ClusterMap, now: Nanos) -> Vec<u64> {
-        let is_incomplete = map.stores.get(&store).is_some_and(|record| record.incomplete);
-        if !is_incomplete || self.liveness(store, now) != Liveness::Up {
-            return Vec::new();
-        }
-        let votes = |r: &ReplicaDesc| r.store == store && r.role.votes();
-        let gone = |r: &&Region| r.replicas.iter().any(votes) && !self.hosts(store, r.region);
-        map.regions.values().filter(gone).map(|r| r.group.0).collect()
     }
 
     /// Whether `store` is up.
@@ -375,40 +370,6 @@ impl Observed {
         }
     }
 
-    /// Records why `store` is not reachable at its address; `None`: it is.
-    pub fn set_unreachable(&mut self, store: StoreId, why: Option<String>) {
-        if let Some(seen) = self.stores.get_mut(&store.0) {
-            if let Some(why) = why.as_ref().filter(|_| seen.unreachable.is_none()) {
-                tracing::error!(%store, reason = why, "a store is heard, and others cannot reach it");
-            }
-            seen.unreachable = why;
-        }
-    }
-
-    /// Why others do not reach `store`, though it sends heartbeats; empty: they do. Placement's own
-    /// check counts, and what more than half of the other stores report.
-    #[must_use]
-    pub fn unreachable_reason(&self, store: StoreId, now: Nanos) -> String {
-        let Some(seen) = self.stores.get(&store.0) else { return String::new() };
-        // Others connect again within some seconds after a start.
-        let settled = since(seen.up_since, now) > self.timing.down_after;
-        if self.liveness(store, now) != Liveness::Up || !settled {
-            return String::new();
-        }
-        if let Some(why) = &seen.unreachable {
-            return why.clone();
-        }
-        let others = self.stores.iter().filter(|(id, _)| **id != store.0);
-        let others: Vec<_> =
-            others.filter(|(id, _)| self.liveness(StoreId(**id), now) == Liveness::Up).collect();
-        let missing = others.iter().filter(|(_, other)| other.disconnected_from.contains(&store.0));
-        let missing: Vec<String> = missing.map(|(id, _)| id.to_string()).collect();
-        match missing.len() * 2 > others.len() {
-            true => format!("stores {} have no connection to it", missing.join(", ")),
-            false => String::new(),
-        }
-    }
-
     /// The number of stores that report a slow disk.
     #[must_use]
     pub fn slow_stores(&self, now: Nanos) -> usize {
@@ -439,7 +400,9 @@ impl Observed {
     }
 
     fn plan(&mut self, map: &ClusterMap, now: Nanos) {
-        let stores: Vec<_> = map.stores.keys().map(|store| self.store_view(*store, now)).collect();
+        let unreachable = self.unreachable(now);
+        let view = |store: &StoreId| self.store_view(*store, unreachable.contains_key(store), now);
+        let stores: Vec<_> = map.stores.keys().map(view).collect();
         let regions: Vec<_> =
             map.regions.keys().map(|id| self.region_view(map, *id, now)).collect();
         let deadline = Nanos(now.0 + self.timing.transfer_timeout);
@@ -451,7 +414,7 @@ impl Observed {
         }
     }
 
-    fn store_view(&self, store: StoreId, now: Nanos) -> StoreView {
+    fn store_view(&self, store: StoreId, unreachable: bool, now: Nanos) -> StoreView {
         let settled = |seen: &ObservedStore| {
             since(seen.up_since, now) >= self.timing.settle
                 && since(seen.last_heartbeat, now) <= self.timing.disconnected_after
@@ -459,9 +422,7 @@ impl Observed {
         let condition = match (self.liveness(store, now), self.stores.get(&store.0)) {
             (Liveness::Down, _) => Condition::Down,
             // A store that others do not reach cannot lead either.
-            (Liveness::Up, Some(seen))
-                if settled(seen) && (seen.slow || seen.unreachable.is_some()) =>
-            {
+            (Liveness::Up, Some(seen)) if settled(seen) && (seen.slow || unreachable) => {
                 Condition::Slow
             }
             (Liveness::Up, Some(seen)) if settled(seen) => Condition::Ready,

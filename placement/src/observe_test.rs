@@ -52,6 +52,8 @@ struct World {
     obey: bool,
     /// The store whose disk is slow: it transfers by itself what it leads.
     slow: Option<u64>,
+    /// The stores to which no other has a connection.
+    unreachable: Vec<u64>,
 }
 
 impl World {
@@ -66,6 +68,7 @@ impl World {
             transfers: 0,
             obey: true,
             slow: None,
+            unreachable: Vec::new(),
         }
     }
 
@@ -76,8 +79,11 @@ impl World {
                 let now = at(second * 10 + store);
                 let led: Vec<_> = self.led(store);
                 let slow = self.slow == Some(store);
-                let beat =
-                    HeartbeatRequest { slow, ..heartbeat(store, store, self.sequence, &led) };
+                let beat = HeartbeatRequest {
+                    slow,
+                    unreachable: self.unreachable.clone(),
+                    ..heartbeat(store, store, self.sequence, &led)
+                };
                 self.observed.record_heartbeat(&beat, now);
                 for order in self.observed.transfers_for(StoreId(store), &self.map, now) {
                     self.transfers += 1;
@@ -123,6 +129,36 @@ fn a_store_with_a_slow_disk_gets_no_leader_until_it_is_fast_again() {
 }
 
 #[test]
+fn a_store_that_only_its_peers_do_not_reach_gets_no_leader() {
+    let mut world = World::new(3, 24);
+    world.run(0..20);
+    world.unreachable = vec![3];
+    world.leader.values_mut().for_each(|leader| *leader = (1, leader.1 + 1));
+    world.run(20..60);
+    assert_eq!(world.counts(), [12, 12, 0]);
+}
+
+#[test]
+fn a_copy_waits_until_each_of_its_groups_is_heard_to_have_a_majority() {
+    let mut world = World::new(5, 20);
+    let ask = |world: &mut World, tenths| {
+        world.observed.admit_copy(StoreId(1), Start::default(), "old", &world.map, at(tenths))
+    };
+    world.run(0..1);
+    let why = ask(&mut world, 9).unwrap_err();
+    assert!(why.contains("until most stores run"), "they may have stopped since: {why}");
+    assert_eq!(world.observed.store_infos(&world.map, at(9))[0].waiting, why);
+    assert_eq!(world.observed.store_infos(&world.map, at(99))[0].waiting, "", "it has gone");
+    world.alive = [3, 4, 5].into();
+    world.run(1..2);
+    let why = ask(&mut world, 19).unwrap_err();
+    assert!(why.contains("most stores of group"), "it shares groups with store 2: {why}");
+    world.alive.insert(2);
+    world.run(2..3);
+    assert_eq!(ask(&mut world, 29), Ok(()));
+}
+
+#[test]
 fn a_store_is_unreachable_when_most_others_say_so() {
     let mut observed = Observed::new(TIMING, at(0));
     let mut beat = |store, sequence, tenths, unreachable: &[u64]| {
@@ -131,7 +167,7 @@ fn a_store_is_unreachable_when_most_others_say_so() {
             &HeartbeatRequest { unreachable: unreachable.to_vec(), ..beat },
             at(tenths),
         );
-        observed.unreachable_reason(StoreId(3), at(tenths))
+        observed.unreachable(at(tenths)).remove(&StoreId(3)).unwrap_or_default()
     };
     for store in 1..=3 {
         assert_eq!(beat(store, 1, 0, &[3]), "", "it has just started");
@@ -149,7 +185,7 @@ fn replicas_that_an_older_copy_lacks_are_named() {
     let gone = HeartbeatRequest { partial: true, hosted_no_longer: vec![4], ..Default::default() };
     observed
         .record_heartbeat(&HeartbeatRequest { store: 2, start_id: 2, sequence: 2, ..gone }, at(2));
-    let missing = |map: &ClusterMap| observed.missing(StoreId(2), map, at(3));
+    let missing = |map: &ClusterMap| observed.store_infos(map, at(3)).remove(1).missing;
     assert!(missing(&map).is_empty(), "placement has it created again");
     map.stores.get_mut(&StoreId(2)).unwrap().incomplete = true;
     assert_eq!(missing(&map), [map.regions[&4].group.0]);

@@ -38,6 +38,10 @@ struct Store {
     unreachable: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     missing: Vec<u64>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    waiting: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    quarantined: Vec<u64>,
 }
 
 #[derive(Serialize)]
@@ -90,8 +94,18 @@ pub(crate) fn json(shared: &MemberState) -> String {
 }
 
 fn store(store: pb::Store) -> Store {
-    let pb::Store { store, address, state, leaders, replicas, unreachable, missing } = store;
-    Store { store, address, state, leaders, replicas, unreachable, missing }
+    let pb::Store {
+        store,
+        address,
+        state,
+        leaders,
+        replicas,
+        unreachable,
+        missing,
+        waiting,
+        quarantined,
+    } = store;
+    Store { store, address, state, leaders, replicas, unreachable, missing, waiting, quarantined }
 }
 
 fn region(region: pb::Region) -> Region {

@@ -395,17 +395,25 @@ async fn an_older_copy_of_a_folder_does_not_take_part() {
     member.register(RegisterRequest { level: 1, ..new_store(2) }).await.unwrap();
     member.register(RegisterRequest { level: 1, ..new_store(3) }).await.unwrap();
     assert_eq!((other(2, 1).await, other(3, 1).await), (24, 24));
+    // A copy is let in when the others were heard after it first asked.
+    let admit = async |request: RegisterRequest, sequence| {
+        let error = member.client.register(request.clone()).await.unwrap_err();
+        assert!(matches!(error, PlacementError::Outdated(_)), "{error}");
+        other(2, sequence).await;
+        other(3, sequence).await;
+        register(request).await
+    };
 
     // A copy that was made while it ran, and one from before it ran.
-    for (token, before, log_end) in [(1, Some(1), 49), (2, None, 9)] {
-        let stands_in = register(copy(2, token, before, log_end)).await;
+    for (token, before, log_end) in [(2, Some(1), 49), (3, None, 9)] {
+        let stands_in = admit(copy(2, token, before, log_end), token).await;
         assert!(stands_in.outdated.contains("it is a copy"), "{stands_in:?}");
         assert_ne!(stands_in.start.unwrap().token, token, "it may be the newest folder's own");
     }
     // The newest folder itself is welcome at any time.
     let newest = register(starts(&cluster, 2, Some(1), 50)).await;
     assert_eq!(newest.outdated, "");
-    let stands_in = register(starts(&cluster, 9, Some(1), 99)).await;
+    let stands_in = admit(starts(&cluster, 9, Some(1), 99), 4).await;
     assert!(stands_in.outdated.contains("copy from start 1"), "{stands_in:?}");
     let (copy, newest) = (stands_in.start.unwrap(), newest.start.unwrap());
     // What it lacks is not created again: it would vote with an empty log.
@@ -528,5 +536,38 @@ async fn data_is_refused_and_the_pages_are_there() {
     assert!(metrics.contains("flotilla_placement_registrations_total 1"), "{metrics}");
     assert!(metrics.contains("flotilla_placement_leads 1"));
     assert!(http(&member.address, "/nothing").await.0.contains("404"));
+    member.node.stop().await;
+}
+
+/// As behind a load balancer that forgets a connection: it stays open, and nothing passes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_that_falls_silent_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::start(dir.path()).await;
+    member.add(1).await;
+    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = PlacementClient::connect(vec![proxy.local_addr().unwrap().to_string()]).unwrap();
+    let mut silent = Vec::new();
+    for _ in 0..2 {
+        let forward = async {
+            let (store, _) = proxy.accept().await.unwrap();
+            silent.push((store, tokio::net::TcpStream::connect(&member.address).await.unwrap()));
+            let (store, placement) = silent.last_mut().unwrap();
+            tokio::io::copy_bidirectional(store, placement).await
+        };
+        let register = async {
+            for _ in 0..10 {
+                if client.register(new_store(1)).await.is_ok() {
+                    return;
+                }
+            }
+            panic!("the client keeps the silent connection");
+        };
+        tokio::select! {
+            ended = forward => panic!("the connection has ended: {ended:?}"),
+            () = register => {}
+        }
+    }
+    drop(silent);
     member.node.stop().await;
 }

@@ -1,7 +1,7 @@
 //! A cluster of real processes: one placement member and several stores, each of which can be
 //! killed and restarted. Everything listens on 127.0.0.1 and uses a temporary folder.
 
-use crate::process::{Process, free_ports, write_file};
+use crate::process::{Process, command, free_ports, run_within, write_file};
 use flotilla_client::Client;
 use flotilla_client::pb::kv_client::KvClient;
 use flotilla_client::pb::request::Consistency;
@@ -218,6 +218,34 @@ impl Cluster {
             client.put(key, "").await.map_err(|e| format!("region {}: {e}", region.region))?;
         }
         Ok(())
+    }
+
+    /// What `kv` prints for these arguments.
+    ///
+    /// # Panics
+    /// When it fails.
+    pub fn kv(&self, words: &[&str]) -> String {
+        let mut kv = command("kv");
+        kv.args(["--placement", &self.placement_address(), "--timeout", "20s"]).args(words);
+        let output = run_within(kv, SERVING_MAX);
+        assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).expect("kv prints text")
+    }
+
+    /// Waits until the output of `kv status` is as `wanted`, and returns it.
+    ///
+    /// # Panics
+    /// When that takes longer than a minute.
+    pub async fn wait_status(&self, wanted: impl Fn(&str) -> bool) -> String {
+        let deadline = Instant::now() + SERVING_MAX;
+        loop {
+            let status = self.kv(&["status"]);
+            if wanted(&status) {
+                return status;
+            }
+            assert!(Instant::now() < deadline, "{status}\n{}", self.log_tails());
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     /// The last lines of every process.

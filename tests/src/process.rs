@@ -287,3 +287,17 @@ pub fn write_file(folder: &Path, name: &str, text: &str) -> PathBuf {
     std::fs::write(&path, text).expect("a file in a temporary folder");
     path
 }
+
+/// Copies a folder as a backup program does.
+///
+/// # Panics
+/// When that fails.
+pub fn copy_folder(from: &Path, to: &Path) {
+    let mut cp = Command::new("cp");
+    cp.arg("-a").arg(from).arg(to);
+    assert!(
+        run_within(cp, Duration::from_secs(30)).status.success(),
+        "{} is copied",
+        from.display()
+    );
+}

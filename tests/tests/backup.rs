@@ -2,26 +2,10 @@
 //! processes together, or the records of a dump.
 
 use flotilla_tests::cluster::{Cluster, Options, PLACEMENT, store_name};
-use flotilla_tests::process::{command, run_within};
-use std::path::Path;
-use std::process::{Command, Output};
+use flotilla_tests::process::copy_folder;
 use std::time::Duration;
 
 const WAIT_MAX: Duration = Duration::from_secs(30);
-
-fn copy(from: &Path, to: &Path) {
-    let mut cp = Command::new("cp");
-    cp.arg("-a").arg(from).arg(to);
-    assert!(run_within(cp, WAIT_MAX).status.success(), "{} is copied", from.display());
-}
-
-fn kv(cluster: &Cluster, words: &[&str]) -> Output {
-    let mut kv = command("kv");
-    kv.args(["--placement", &cluster.placement_address(), "--timeout", "20s"]).args(words);
-    let output = run_within(kv, WAIT_MAX);
-    assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
-    output
-}
 
 fn stop(cluster: &mut Cluster) {
     for store in cluster.store_indexes() {
@@ -41,7 +25,7 @@ async fn all_folders_together_are_a_backup() {
         client.put(format!("k{n}"), "then").await.unwrap();
     }
     stop(&mut cluster);
-    copy(&live, &backup);
+    copy_folder(&live, &backup);
     cluster.placement().start();
     for store in cluster.store_indexes() {
         cluster.start_store(store);
@@ -79,12 +63,12 @@ async fn a_dump_is_loaded_into_another_cluster() {
             .unwrap();
     }
     let file = cluster.dir().join("all.jsonl");
-    std::fs::write(&file, kv(&cluster, &["dump"]).stdout).unwrap();
+    std::fs::write(&file, cluster.kv(&["dump"])).unwrap();
 
     let other = Cluster::start(Options { regions: 3, ..options }).await;
-    kv(&other, &["load", &file.display().to_string()]);
+    other.kv(&["load", &file.display().to_string()]);
     let records = |cluster: &Cluster| {
-        let text = String::from_utf8(kv(cluster, &["scan", ""]).stdout).unwrap();
+        let text = cluster.kv(&["scan", ""]);
         text.lines().filter(|line| !line.contains("probe")).map(str::to_owned).collect::<Vec<_>>()
     };
     let before = records(&cluster);

@@ -74,11 +74,14 @@ async fn store_without_free_connections_transfers_its_leaderships() {
             Ok(answers) => busy.push(answers),
             Err(status) => {
                 assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
+                assert!(status.metadata().contains_key("flotilla-settled"), "nothing was done");
                 refused += 1;
                 tokio::time::sleep(SETTLE_TIME).await;
             }
         }
     }
     assert!(busy.len() <= 8, "{} at once", busy.len());
+    let (_, metrics) = http_get(&cluster.store_address(0), "/metrics");
+    assert!(metrics.contains("flotilla_raft_transfers_slow_disk_total 0"), "its disk is fast");
     cluster.client().await.put("a", "key").await.expect("the others serve");
 }

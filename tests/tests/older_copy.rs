@@ -3,9 +3,9 @@
 
 use flotilla_client::{Client, Consistency};
 use flotilla_tests::cluster::{Cluster, Options};
-use flotilla_tests::process::{Process, free_ports, run_within};
+use flotilla_tests::playground::http_get;
+use flotilla_tests::process::{Process, command, copy_folder, free_ports, run_within};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
@@ -15,12 +15,6 @@ static SERIAL: Mutex<()> = Mutex::const_new(());
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The exit code of a process that runs on an older copy of a running store's folder.
 const REPLACED: i32 = 4;
-
-fn copy(from: &Path, to: &Path) {
-    let mut cp = Command::new("cp");
-    cp.arg("-a").arg(from).arg(to);
-    assert!(run_within(cp, WAIT_MAX).status.success(), "{} is copied", from.display());
-}
 
 /// Starts a cluster of one region and waits until its starts are confirmed by placement.
 async fn cluster(settings: &'static str) -> (Cluster, Client) {
@@ -45,6 +39,38 @@ fn restore(cluster: &Cluster, store: u16, copy: &Path) {
     std::fs::rename(copy, &dir).expect("the copy takes its place");
 }
 
+fn stop_and_trust(cluster: &mut Cluster, store: u16) {
+    assert!(cluster.store(store).terminate().success());
+    let mut trust = command("kvserver");
+    trust.args(["trust", "--dir"]).arg(cluster.store_dir(store));
+    assert!(run_within(trust, WAIT_MAX).status.success());
+}
+
+fn readiness(cluster: &Cluster, store: u16) -> String {
+    http_get(&cluster.store_address(store), "/readyz").1
+}
+
+/// Kills the stores, copies their folders, lets them start once more, and starts them on the copies.
+async fn go_back(cluster: &mut Cluster, stores: &[u16]) {
+    let backup = |cluster: &Cluster, store| cluster.dir().join(format!("backup-{store}"));
+    stores.iter().for_each(|store| cluster.kill_store(*store));
+    for &store in stores {
+        copy_folder(&cluster.store_dir(store), &backup(cluster, store));
+        let starts = cluster.store_dir(store).join("starts");
+        let read = || std::fs::read_to_string(&starts).expect("the file is there");
+        let (before, due) = (read(), Instant::now() + WAIT_MAX);
+        cluster.start_store(store);
+        while read() == before || read().contains("[asked]") {
+            assert!(Instant::now() < due, "no confirmed start\n{}", cluster.log_tails());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    cluster.wait_serving().await;
+    stores.iter().for_each(|store| cluster.kill_store(*store));
+    stores.iter().for_each(|&store| restore(cluster, store, &backup(cluster, store)));
+    stores.iter().for_each(|store| cluster.start_store(*store));
+}
+
 async fn get(client: &Client, key: &'static str) -> Option<String> {
     let got = client.get(key).await.expect("a get");
     got.value.map(|value| String::from_utf8_lossy(&value).into_owned())
@@ -58,10 +84,10 @@ async fn nothing_acknowledged_is_lost(taken_while_it_runs: bool) {
     client.put("k", "old").await.expect("a put");
     let backup = cluster.dir().join("backup");
     if taken_while_it_runs {
-        copy(&cluster.store_dir(2), &backup);
+        copy_folder(&cluster.store_dir(2), &backup);
     } else {
         assert!(cluster.store(2).terminate().success());
-        copy(&cluster.store_dir(2), &backup);
+        copy_folder(&cluster.store_dir(2), &backup);
         cluster.start_store(2);
         cluster.wait_serving().await;
     }
@@ -111,7 +137,7 @@ async fn process_on_an_older_copy_of_a_running_folder_ends() {
     let _guard = SERIAL.lock().await;
     let (mut cluster, client) = cluster("").await;
     let clone: PathBuf = cluster.dir().join("clone");
-    copy(&cluster.store_dir(2), &clone);
+    copy_folder(&cluster.store_dir(2), &clone);
     let port = free_ports(1);
     let words =
         ["run", "--dir", &clone.display().to_string(), "--addr"].map(str::to_owned).to_vec();
@@ -142,7 +168,7 @@ async fn without_placement_only_an_original_folder_starts() {
         assert!(cluster.store(store).terminate().success());
     }
     let backup = cluster.dir().join("backup");
-    copy(&cluster.store_dir(2), &backup);
+    copy_folder(&cluster.store_dir(2), &backup);
     restore(&cluster, 2, &backup);
     cluster.start_store(0);
     cluster.start_store(2);
@@ -151,11 +177,55 @@ async fn without_placement_only_an_original_folder_starts() {
     cluster.start_store(1);
     assert_eq!(get(&client, "k").await.as_deref(), Some("1"), "two that are in their place");
     // An operator may declare the copy to be the newest one.
-    assert!(cluster.store(2).terminate().success());
-    let mut trust = flotilla_tests::process::command("kvserver");
-    trust.args(["trust", "--dir"]).arg(cluster.store_dir(2));
-    assert!(run_within(trust, WAIT_MAX).status.success());
+    assert!(readiness(&cluster, 2).contains("kvserver trust"));
+    stop_and_trust(&mut cluster, 2);
     cluster.start_store(2);
     cluster.kill_store(0);
     client.put("k", "2").await.expect("a put that needs the trusted copy");
+}
+
+/// Placement runs on, and has heard all stores a moment ago.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stores_that_are_restored_together_wait_for_the_operator() {
+    let _guard = SERIAL.lock().await;
+    let (mut cluster, client) = cluster("").await;
+    client.put("k", "1").await.expect("a put");
+    go_back(&mut cluster, &[0, 1, 2]).await;
+    cluster.wait_status(|status| status.matches("kvserver trust").count() == 3).await;
+
+    // The stores refuse an order while they wait, so its outcome is known.
+    let hasty = client.with_timeout(Duration::from_secs(2));
+    let error = hasty.admin().snapshot(1, None).await.expect_err("nobody serves");
+    assert!(matches!(error, flotilla_client::Error::Unavailable { .. }), "{error}");
+    for store in cluster.store_indexes() {
+        assert!(readiness(&cluster, store).contains("not its newest state"));
+        stop_and_trust(&mut cluster, store);
+    }
+    cluster.store_indexes().for_each(|store| cluster.start_store(store));
+    assert_eq!(get(&client, "k").await.as_deref(), Some("1"));
+    cluster.wait_status(|status| status.contains("3 of 3 up") && !status.contains("warning")).await;
+}
+
+/// The last resort: the other stores are lost before the copy was rebuilt.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quarantined_replica_is_named_and_can_be_recovered() {
+    let _guard = SERIAL.lock().await;
+    let (mut cluster, client) = cluster("[raft]\nrebuild_damaged = false\n").await;
+    client.put("k", "1").await.expect("a put");
+    let address = cluster.store_address(2);
+    flotilla_tests::cluster::replica_contents(&address).await; // It has the put now.
+    go_back(&mut cluster, &[2]).await;
+    cluster.wait_status(|status| status.contains("has a quarantined replica of group 1")).await;
+
+    let stores = client.routes().await.expect("routes").stores;
+    let lost = stores.iter().filter(|store| store.address != address);
+    let lost: Vec<String> = lost.map(|store| store.store.to_string()).collect();
+    cluster.store_indexes().for_each(|store| cluster.kill_store(store));
+    let mut recover = command("kvserver");
+    recover.args(["recover", "--all", "--lost-stores", &lost.join(","), "--dir"]);
+    recover.arg(cluster.store_dir(2));
+    let output = run_within(recover, WAIT_MAX);
+    assert!(output.status.success(), "{output:?}");
+    cluster.start_store(2);
+    assert_eq!(get(&client, "k").await.as_deref(), Some("1"));
 }

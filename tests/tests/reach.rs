@@ -1,7 +1,7 @@
 //! A store that reaches placement, but that no other store can reach.
 
 use flotilla_tests::cluster::{Cluster, Options};
-use flotilla_tests::process::{Process, command, free_ports, run_within};
+use flotilla_tests::process::{Process, free_ports};
 use std::time::{Duration, Instant};
 
 const WAIT_MAX: Duration = Duration::from_secs(40);
@@ -18,19 +18,9 @@ async fn a_store_with_a_mistyped_address_is_named() {
     let words = words.into_iter().chain([placement.as_str()]).map(str::to_owned).collect();
     let mut store = Process::new("mistyped", "kvserver", words, cluster.dir().join("mistyped.log"));
     store.start();
+    let status = cluster.wait_status(|status| status.contains("store 4 is up and cannot be")).await;
+    assert!(status.contains(&advertise), "{status}");
     let due = Instant::now() + WAIT_MAX;
-    loop {
-        let mut kv = command("kv");
-        kv.args(["--placement", &placement, "status"]);
-        let said = run_within(kv, WAIT_MAX);
-        let text = String::from_utf8_lossy(&said.stdout).into_owned();
-        if text.contains("store 4 is up and cannot be reached") {
-            assert!(text.contains(&advertise), "{text}");
-            break;
-        }
-        assert!(Instant::now() < due, "{text}\n{}", store.log_tail());
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
     // The next answer to the store's heartbeat tells it.
     while !store.log_tail().contains("check --advertise-addr") {
         assert!(Instant::now() < due, "{}", store.log_tail());

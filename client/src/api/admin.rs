@@ -13,7 +13,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::client::Client;
-use crate::connection::{MESSAGE_BYTES_MAX, channel};
+use crate::connection::{MESSAGE_BYTES_MAX, channel, was_not_accepted};
 use crate::pb::admin_client::AdminClient;
 use crate::pb::error::Kind;
 use crate::pb::stores_client::StoresClient;
@@ -60,7 +60,7 @@ pub struct SnapshotMade {
 /// How one call ended.
 enum CallOutcome {
     Answered(Option<pb::Error>),
-    /// Not sent.
+    /// Not sent, or not accepted.
     Unsent(String),
     /// Sent, but there was no response.
     Lost(String),
@@ -305,6 +305,9 @@ async fn call_once(
     };
     match timeout_at(deadline, send(AdminClient::new(channel))).await {
         Ok(Ok(error)) => CallOutcome::Answered(error),
+        Ok(Err(status)) if was_not_accepted(&status) => {
+            CallOutcome::Unsent(format!("{address}: {}", status.message()))
+        }
         Ok(Err(status)) => CallOutcome::Lost(format!("{address}: {}", status.message())),
         Err(_) => CallOutcome::Lost(format!("{address}: no answer")),
     }

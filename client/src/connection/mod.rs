@@ -4,13 +4,15 @@
 //!    gRPC channel.
 //! 2. `stream` sends the operations of all callers in frames, which `batch` packs; `unary` makes a
 //!    call for each.
-//! 3. `health` tells the routing whether the store answers.
+//! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
+//!    done something.
 
 mod batch;
 mod channel;
 pub mod dial;
 mod health;
 mod hedge;
+mod status;
 mod stream;
 mod unary;
 
@@ -19,4 +21,6 @@ pub use channel::Rpc;
 pub(crate) use channel::{ClientContext, MESSAGE_BYTES_MAX, channel, connect};
 pub(crate) use health::SUSPECT_AFTER_BREAK;
 pub(crate) use hedge::Hedged;
+pub use status::settled_status;
+pub(crate) use status::was_not_accepted;
 pub(crate) use stream::StoreConnection;

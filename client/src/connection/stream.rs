@@ -24,14 +24,12 @@ use tonic::Streaming;
 use super::batch::InflightRequests;
 use super::channel::{CONNECT_TIMEOUT, ClientContext, connect, describe};
 use super::health::{Health, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
+use super::status::is_settled;
 use super::unary::UnaryClient;
 use crate::operation::Job;
 use crate::pb;
 use crate::queue::{self, Receiver, Sender};
 
-/// Metadata key of the status with which a store closes a stream in good order; see `rpc Stream` in
-/// `kv.proto`.
-const SETTLED_METADATA: &str = "flotilla-settled";
 /// How often expired jobs are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 /// Frames queued between the task and HTTP/2. Few with batching, which makes the next frame fuller.
@@ -229,7 +227,7 @@ impl ConnectionTask {
             }
             Ok(None) => Err(format!("{} closed the stream", self.name())),
             Err(status) => {
-                *settled = status.metadata().contains_key(SETTLED_METADATA);
+                *settled = is_settled(&status);
                 Err(format!("stream to {} broke: {}", self.name(), describe(&status)))
             }
         }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
-use tonic::Code;
 use tonic::transport::Channel;
 
 use super::batch;
 use super::channel::{self, ClientContext};
 use super::health::{Health, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
+use super::status::was_not_accepted;
 use crate::operation::{OpResponse, Operation, Outcome};
 use crate::pb;
 use crate::pb::kv_client::KvClient;
@@ -53,14 +53,9 @@ impl UnaryClient {
                 *self.client.lock().await = None;
                 let reason: Arc<str> =
                     format!("{}: {}", health.address(), channel::describe(&status)).into();
-                // The service returns these codes before it looks at the request.
-                match status.code() {
-                    Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {
-                        Outcome::Unsent(operation, reason)
-                    }
-                    // The connection was lost before, and there is no new one.
-                    _ if has_no_connection(&status) => Outcome::Unsent(operation, reason),
-                    _ => Outcome::Lost(operation, reason),
+                match was_not_accepted(&status) {
+                    true => Outcome::Unsent(operation, reason),
+                    false => Outcome::Lost(operation, reason),
                 }
             }
             Err(_) => {
@@ -80,11 +75,6 @@ impl UnaryClient {
         *cached = Some(client.clone());
         Ok(client)
     }
-}
-
-fn has_no_connection(status: &tonic::Status) -> bool {
-    let causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
-    causes.into_iter().any(|cause| cause.is::<tonic::ConnectError>())
 }
 
 fn outcome(operation: Operation, region: u64, response: pb::Response) -> Outcome {

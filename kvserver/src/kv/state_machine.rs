@@ -16,7 +16,7 @@ use flotilla_raftstore::{
 };
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,6 +32,7 @@ pub struct KvStateMachine {
     changes: AtomicU64,
     /// Deletes whose disk space was not reclaimed yet.
     garbage: Mutex<GarbageTracker>,
+    quarantined: Mutex<BTreeSet<GroupId>>,
 }
 
 /// The regions of this store by group, id and start key.
@@ -74,9 +75,21 @@ impl KvStateMachine {
             region_map.insert(meta, GroupState::decode(&state)?);
         }
         let region_map = RwLock::new(region_map);
-        let (create_lock, changes) = Default::default();
+        let (create_lock, changes, quarantined) = Default::default();
         let garbage = Mutex::new(GarbageTracker::new(Instant::now()));
-        Ok(Arc::new(KvStateMachine { engine, region_map, create_lock, changes, garbage }))
+        Ok(Arc::new(KvStateMachine {
+            engine,
+            region_map,
+            create_lock,
+            changes,
+            garbage,
+            quarantined,
+        }))
+    }
+
+    /// The groups whose replica here is quarantined, or has stopped at an entry.
+    pub fn quarantined(&self) -> Vec<GroupId> {
+        self.quarantined.lock().iter().copied().collect()
     }
 
     /// Creates one region, as [`Self::create_regions`] does.
@@ -339,6 +352,7 @@ impl StateMachine for KvStateMachine {
         let _one_at_a_time = self.create_lock.lock();
         // Readers find no region from here on.
         self.change(|region_map| region_map.remove(group));
+        self.quarantined.lock().remove(&group);
         // A region that a snapshot was to replace is not visible, but may still be stored.
         self.stored(group)?.map_or(Ok(()), |meta| self.destroy_region(&meta))
     }
@@ -383,6 +397,10 @@ impl StateMachine for KvStateMachine {
         self.engine.sync()?;
         self.change(|region_map| region_map.insert(meta, state));
         Ok(())
+    }
+
+    fn on_error(&self, group: GroupId, _error: &flotilla_raftstore::Error) {
+        self.quarantined.lock().insert(group);
     }
 
     fn may_wait(&self) -> bool {

@@ -2,9 +2,10 @@
 
 use super::NodeError;
 use super::open::OpenedStore;
+use super::server::StoreServer;
 use crate::config::Address;
 use crate::folder::Member;
-use crate::placement_agent::{self, ConfirmContext, IdentityService, StartStatus};
+use crate::placement_agent::{self, ConfirmContext, StartStatus};
 use flotilla_placement::client::PlacementClient;
 use flotilla_raftstore::quarantine_all;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ pub(super) async fn confirm(
     client: &PlacementClient,
     opened: &mut OpenedStore,
     advertise: &Address,
-    identity_service: &IdentityService,
+    server: &StoreServer,
 ) -> Result<(Member, StartStatus), NodeError> {
     if let Some(why) = opened.folder.retired() {
         return Err(NodeError::Retired(why));
@@ -26,8 +27,8 @@ pub(super) async fn confirm(
         client,
         advertise,
         log_end: opened.log.end(),
-        starting: true,
-        identity_service,
+        starting: Some(&server.health),
+        identity_service: &server.identity_service,
     };
     let confirmed = placement_agent::confirm_start(&context, &mut opened.folder).await?;
     if opened.folder.starts().unmarked_reason().is_some() {

@@ -219,7 +219,7 @@ impl PlacementAgent {
                 client: &self.context.client,
                 advertise: &self.context.advertise,
                 log_end: self.context.store.log_end(),
-                starting: false,
+                starting: None,
                 identity_service: &self.context.identity_service,
             };
             (_, start) = confirm_start(&context, folder).await?;
@@ -336,6 +336,7 @@ impl PlacementAgent {
             unreachable: self.unconnected_stores(),
             nonce: folder.identity().nonce.clone(),
             outdated: folder.starts().outdated().is_some(),
+            quarantined: self.context.machine.quarantined().iter().map(|group| group.0).collect(),
             ..news
         };
         self.context.client.heartbeat(request).await

@@ -11,6 +11,7 @@ use crate::config::Address;
 use crate::folder::{Folder, Member};
 use flotilla_placement::client::{PlacementClient, PlacementError};
 use flotilla_placement::pb;
+use flotilla_placement::server::health::{Health, Phase};
 use flotilla_raftstore::{FEATURE_LEVEL, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -21,6 +22,9 @@ const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(3);
 const OUTDATED_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a store that could start without placement waits for it.
 const FALLBACK_TIMEOUT: Duration = Duration::from_millis(2_500);
+
+const COPY_WAITS: &str = "waiting for placement to confirm this start, since the folder was copied or moved; \
+    if it is surely the store's newest state: kvserver trust --dir";
 
 /// Whether placement has confirmed a start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,11 +43,19 @@ pub struct ConfirmContext<'a> {
     pub advertise: &'a Address,
     /// The end of its log, see `LogStore::end`.
     pub log_end: u64,
-    /// Whether the store has not started yet. Then it can wait until its folder is accepted, and an
-    /// operator is told why it waits.
-    pub starting: bool,
+    /// Set while the store has not started yet. Then it can wait until its folder is accepted, and
+    /// probes are told why it waits.
+    pub starting: Option<&'a Health>,
     /// Gets the identity of the store.
     pub identity_service: &'a IdentityService,
+}
+
+impl ConfirmContext<'_> {
+    fn report_waiting(&self, why: &str) {
+        if let Some(health) = self.starting {
+            health.enter(Phase::Waiting, why);
+        }
+    }
 }
 
 /// Has the start of the store in `folder` confirmed; a new one learns who it is and writes it down. Waits for
@@ -95,7 +107,8 @@ pub async fn confirm_start(
                 return Err(AgentError::Retired(reason));
             }
             // A folder that is no longer the newest one waits, wherever it lies.
-            Err(PlacementError::Outdated(reason)) if context.starting => {
+            Err(PlacementError::Outdated(reason)) if context.starting.is_some() => {
+                context.report_waiting(&reason);
                 if logged.is_none_or(|at| at.elapsed() >= OUTDATED_LOG_INTERVAL) {
                     tracing::error!(reason, "this store does not take part yet");
                     logged = Some(Instant::now());
@@ -108,7 +121,7 @@ pub async fn confirm_start(
             Err(error) => return Err(refused(error, folder)),
         };
         if let Some(member) = fallback {
-            if context.starting {
+            if context.starting.is_some() {
                 tracing::warn!(
                     reason,
                     "placement does not confirm this start: going on with what is known"
@@ -121,12 +134,8 @@ pub async fn confirm_start(
             if new {
                 tracing::warn!(reason, new, "waiting for placement to confirm this start");
             } else {
-                tracing::warn!(
-                    reason,
-                    new,
-                    "waiting for placement to confirm this start, since the folder was copied or moved; \
-                     if it is surely the store's newest state: kvserver trust --dir"
-                );
+                tracing::warn!(reason, new, "{COPY_WAITS}");
+                context.report_waiting(COPY_WAITS);
             }
             logged = Some(Instant::now());
         }

@@ -12,14 +12,14 @@
 //!
 //! A store that stops ends its streams itself ([`ClientStreams::close`]): once a client has been
 //! quiet for a moment, or after [`CLOSE_TIMEOUT`] in any case, it accepts no more requests, answers
-//! the accepted ones, and says so in the status ([`SETTLED_METADATA`]): a request without a
+//! the accepted ones, and says so in the status ([`settled_status`]): a request without a
 //! response then was not accepted.
 
 use super::core::{Core, InflightRequest, NextStep};
 use super::refuse::{error, refused};
 use crate::config::Limits;
-use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;
+use flotilla_client::{pb, settled_status};
 use flotilla_raftstore::{Completion, Outcome, Outcomes, Reply};
 use futures::task::AtomicWaker;
 use futures::{Stream, StreamExt};
@@ -32,15 +32,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
-use tonic::metadata::MetadataValue;
 
 /// A response frame is closed before it grows beyond this.
 const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Frames taken before anything else is done.
 const FRAMES_TAKEN_MAX: usize = 64;
 
-/// In the metadata of the status with which a store ends a stream; see `rpc Stream` in `kv.proto`.
-const SETTLED_METADATA: &str = "flotilla-settled";
 /// While the store stops, a client that has sent nothing for so long will send nothing more.
 const QUIET_TIMEOUT: Duration = Duration::from_millis(50);
 /// How often a stop checks whether all streams have ended.
@@ -151,7 +148,8 @@ where
                 self.inbound = None;
             }
             if self.inbound.is_none() && self.inflight.count == 0 {
-                return self.close_deadline.take().map(|_| Err(settled_status()));
+                let why = "the store has stopped, and answered all that it took";
+                return self.close_deadline.take().map(|_| Err(settled_status(why)));
             }
             let input = match self.close_deadline {
                 Some(end) if self.inbound.is_some() => {
@@ -310,13 +308,6 @@ enum Event {
     Read(pb::Response),
     /// The store stops.
     Close,
-}
-
-/// The status with which the store ends a stream.
-fn settled_status() -> Status {
-    let mut status = Status::unavailable("the store has stopped, and answered all that it took");
-    status.metadata_mut().insert(SETTLED_METADATA, MetadataValue::from_static("1"));
-    status
 }
 
 /// Collects the outcomes of all requests of a stream, and wakes its task.

@@ -12,6 +12,7 @@
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
+use flotilla_client::settled_status;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use std::sync::{Arc, OnceLock};
@@ -136,7 +137,7 @@ impl Health {
     #[must_use]
     pub fn refusal(&self) -> Status {
         let State { phase, text } = self.state();
-        let mut status = Status::unavailable(format!("this server does not serve: {text}"));
+        let mut status = settled_status(format!("this server does not serve: {text}"));
         let name = phase.name().parse().expect("the name of a phase is a word");
         status.metadata_mut().insert(PHASE_METADATA, name);
         status

@@ -10,6 +10,7 @@ use axum::extract::Request as HttpRequest;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response as HttpResponse};
 use bytes::Bytes;
+use flotilla_client::settled_status;
 use flotilla_raftstore::transport::grpc;
 use futures::Stream;
 use http_body::{Frame, SizeHint};
@@ -107,7 +108,7 @@ impl Service<Request<Body>> for ServerRouter {
             && request.uri().path().starts_with(CLIENT_SERVICES)
         {
             connection.record_rejection();
-            let refusal = Status::unavailable("all connections of this server are busy");
+            let refusal = settled_status("all connections of this server are busy");
             return Box::pin(std::future::ready(Ok(refusal.into_http())));
         }
         let call = connection.map(ConnectionHandle::call);

@@ -2,7 +2,7 @@
 //! stores.
 
 use super::MemberState;
-use crate::convert::state_of;
+use crate::convert::store_route;
 use crate::state::{ClusterMap, Region};
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::kv_server::Kv;
@@ -106,14 +106,10 @@ pub(crate) fn routes(shared: &MemberState, map: &ClusterMap) -> RoutesResponse {
         region.replicas.iter().for_each(|r| *replicas.entry(r.store.0).or_default() += 1);
         regions.push(route(region, leader));
     }
-    let stores = map.stores.iter().map(|(id, record)| pb::Store {
-        store: id.0,
-        address: record.address.clone(),
-        state: state_of(record, observed.liveness(*id, now)).to_string(),
-        leaders: leaders.get(&id.0).copied().unwrap_or_default(),
-        replicas: replicas.get(&id.0).copied().unwrap_or_default(),
-        unreachable: observed.unreachable_reason(*id, now),
-        missing: observed.missing(*id, map, now),
+    let stores = observed.store_infos(map, now).into_iter().map(|info| {
+        let [leaders, replicas] =
+            [&leaders, &replicas].map(|of| *of.get(&info.store).unwrap_or(&0));
+        store_route(info, leaders, replicas)
     });
     RoutesResponse { cluster: shared.cluster.to_string(), stores: stores.collect(), regions }
 }

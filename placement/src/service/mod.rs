@@ -10,7 +10,7 @@ pub(crate) mod reachability;
 mod register;
 
 use crate::config::Address;
-use crate::convert::{info, region_from_pb, region_to_pb};
+use crate::convert::{region_from_pb, region_to_pb};
 use crate::folder::FormatFile;
 use crate::metrics::Metrics;
 use crate::observe::{Freshness, Observed};
@@ -200,14 +200,7 @@ impl MemberState {
             term,
         };
         HeartbeatResponse {
-            stores: map
-                .stores
-                .iter()
-                .map(|(id, s)| {
-                    let why = observed.unreachable_reason(*id, now);
-                    info(*id, s, observed.liveness(*id, now), why, observed.missing(*id, map, now))
-                })
-                .collect(),
+            stores: observed.store_infos(map, now),
             create: map.regions.values().filter(missing).map(region_to_pb).collect(),
             transfers,
             leaders: leaders.into_iter().map(leader).collect(),

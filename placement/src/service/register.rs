@@ -87,7 +87,10 @@ impl MemberState {
         let verdict = judge_start(known.as_ref(), last_log_end, &start_request);
         let starts = match (&verdict, known) {
             (StartVerdict::Outdated(why), Some(known)) => {
-                self.check_others_are_newest(store, why)?;
+                let admitted = self.replicated.read(|map| {
+                    self.observed.lock().admit_copy(store, start.into(), why, map, self.now())
+                });
+                admitted.map_err(Status::out_of_range)?;
                 known.standing_in(&start_request, Some(rand::random::<u64>() >> 1))
             }
             (StartVerdict::StandsIn, Some(known)) => known.standing_in(&start_request, None),
@@ -99,6 +102,7 @@ impl MemberState {
                 return Err(Status::unavailable(reason));
             }
         }
+        self.observed.lock().forget_copy(store);
         if start_request.vouched {
             // Its groups may begin again at earlier terms than heartbeats have reported.
             self.observed.lock().forget_leaders();
@@ -111,28 +115,6 @@ impl MemberState {
             tracing::error!(%store, reason = outdated, "an older copy of a store's folder was started");
         }
         Ok((Some(starts.stand_in.unwrap_or(starts.last)), outdated))
-    }
-
-    /// An older copy is accepted only while most stores run on their newest folders: then their
-    /// groups rebuild its replicas. If all stores were restored together, no store has newer data,
-    /// and an operator has to confirm that.
-    fn check_others_are_newest(&self, store: StoreId, why: &str) -> Result<(), Status> {
-        let stores: Vec<(StoreId, bool)> = self.replicated.read(|map| {
-            let there = map.stores.iter().filter(|(_, record)| !record.lost);
-            let stands_in = |r: &StoreRecord| r.starts.is_some_and(|s| s.stand_in.is_some());
-            there.map(|(id, record)| (*id, stands_in(record))).collect()
-        });
-        let (observed, now) = (self.observed.lock(), self.now());
-        let newest = stores.iter().filter(|(id, stands_in)| {
-            *id != store && !stands_in && observed.liveness(*id, now) == Liveness::Up
-        });
-        if newest.count() * 2 > stores.len() {
-            return Ok(());
-        }
-        Err(Status::out_of_range(format!(
-            "the folder of store {store} is not its newest state: {why}; it waits until most stores run on their newest \
-             folders; if all were restored together, say so for each: kvserver trust --dir DIR"
-        )))
     }
 
     /// Refuses the heartbeat of a process that is not the one that runs as this store.

@@ -58,11 +58,7 @@ fn replicas_stay_quarantined_until_they_are_replaced() {
             ..GroupWrite::default()
         };
         log.write(&[end(gone)]).unwrap();
-        assert_eq!(
-            quarantine_all(&*log).unwrap(),
-            2,
-            "a tombstone promises nothing"
-        );
+        assert_eq!(quarantine_all(&*log).unwrap(), 2, "a tombstone promises nothing");
         assert_eq!(quarantine_all(&*log).unwrap(), 0);
         let old = || Some(Quarantine::older_copy().reason);
         assert_eq!(marks(&*log), [old(), None, old()]);

@@ -159,16 +159,15 @@ impl Router {
     /// Sets whether the store refuses clients because it has too many connections.
     pub(crate) fn set_connections_full(&self, full: bool) {
         if self.connections_full.swap(full, Ordering::Relaxed) != full {
-            tracing::info!(
-                crowded = full,
-                "whether this store leads depends on its room for clients"
-            );
+            tracing::info!(full, "whether this store leads depends on its room for clients");
             self.announce_eviction();
         }
     }
 
     /// The shards react in the same way to every reason for which other stores should lead.
     fn announce_eviction(&self) {
+        // Two threads announce. Without the lock the older state could reach the shards last.
+        let _in_order = self.disk.lock();
         let evicting = self.is_evicting_leaders();
         self.broadcast(|| ShardMessage::DiskSlow(evicting));
     }

@@ -78,7 +78,7 @@ async fn carry_out(round: Round, queues: &Queues, shell: &Shell) -> Result<(), F
     shell.router.publish(round.views);
     shell.router.retract(&round.gone);
     shell.router.metrics.count_reads(&round.reads);
-    shell.router.metrics.observe_round(&round.seen);
+    shell.router.metrics.observe_round(&round.seen, shell.router.disk_is_slow());
     let sends = !round.sends.is_empty();
     for (store, envelopes) in round.sends {
         shell.router.metrics.envelopes_sent.inc_by(envelopes.len() as u64);

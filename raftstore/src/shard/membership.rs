@@ -204,8 +204,7 @@ impl Shard {
         let same = new.position == known.position;
         let later = new.version > known.version || (new.version == known.version && same);
         let news = later && !damaged.record.desc.diverged_from(desc);
-        let kept =
-            damaged.is_protected() && !desc.replaces_by_force(replica, self.parts.store);
+        let kept = damaged.is_protected() && !desc.replaces_by_force(replica, self.parts.store);
         if news && !kept && (desc.has_left(replica) || desc.is_being_replaced(replica)) {
             let record = GroupRecord { removed: true, ..GroupRecord::new(desc.clone(), replica) };
             self.remove(desc.group, record, round);

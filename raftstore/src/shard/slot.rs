@@ -162,7 +162,8 @@ impl QuarantinedReplica {
         let (mark_unwritten, ticks_to_report, unfinished_install) =
             (mark.is_some(), 0, replica.unfinished_install());
         let record = replica.record().clone();
-        let vote_rejection = mark.filter(Quarantine::is_protected).map(|_| replica.vote_rejection());
+        let vote_rejection =
+            mark.filter(Quarantine::is_protected).map(|_| replica.vote_rejection());
         QuarantinedReplica {
             record,
             error,

@@ -57,7 +57,21 @@ fn warnings(stores: &[pb::Store]) -> Vec<String> {
             "warning  store {store} has lost its replica of group {group}: `kv admin group rebuild {group} --store {store}`"
         )
     });
-    stores.iter().filter(lost).filter_map(warn).chain(unreachable).chain(missing).collect()
+    let waiting = stores.iter().filter(|store| !store.waiting.is_empty());
+    let waiting = waiting.map(|store| format!("warning  {}", store.waiting));
+    let lines = stores.iter().filter(lost).filter_map(warn).chain(unreachable).chain(missing);
+    lines.chain(waiting).chain(stores.iter().filter_map(quarantine_warning)).collect()
+}
+
+fn quarantine_warning(store: &pb::Store) -> Option<String> {
+    let (first, others) = store.quarantined.split_first()?;
+    let more =
+        if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    Some(format!(
+        "warning  store {} has a quarantined replica of group {first}{more}; if it is not rebuilt by itself, \
+         `kv admin group describe {first}` says why",
+        store.store
+    ))
 }
 
 pub async fn regions(client: &Client, out: &mut Output) -> Result<(), Failure> {
@@ -127,6 +141,12 @@ pub async fn stores(client: &Client, out: &mut Output) -> Result<(), Failure> {
             }
             if !store.missing.is_empty() {
                 object["missing"] = store.missing.clone().into();
+            }
+            if !store.waiting.is_empty() {
+                object["waiting"] = store.waiting.as_str().into();
+            }
+            if !store.quarantined.is_empty() {
+                object["quarantined"] = store.quarantined.clone().into();
             }
             out.object(&object)?;
         }

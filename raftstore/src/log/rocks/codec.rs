@@ -246,9 +246,9 @@ fn exactly(bytes: usize, body: &[u8]) -> Result<&[u8], String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Arc;
     use crate::members::{ReplicaDesc, ReplicaRole};
     use crate::types::StoreId;
+    use std::sync::Arc;
 
     #[test]
     fn keys_sort_by_group_and_index_and_decode_to_themselves() {

@@ -367,3 +367,16 @@ fn blocks_of_a_snapshot_come_on_a_stream_of_their_own() {
     assert_eq!(fetch(&a, HELD, 4).len(), 1);
     [a, b, c].iter().for_each(Node::stop);
 }
+
+#[test]
+fn each_address_of_a_name_is_tried_until_the_store_answers() {
+    let runtime = runtime();
+    let [sender, wanted, other] =
+        [1, 2, 3].map(|store| Node::start(&runtime, ClusterId(7), store, GrpcConfig::default()));
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let addresses = vec![silent.local_addr().unwrap(), other.address, wanted.address];
+    let peer = Arc::new(peer::Peer::new(StoreId(2), &GrpcConfig::default()));
+    let _stream = runtime.block_on(peer::open(&peer, &sender.transport.shared, addresses)).unwrap();
+    peer.connected.store(true, Ordering::Relaxed);
+    assert_eq!(peer.socket_address(), Some(wanted.address.to_string()));
+}

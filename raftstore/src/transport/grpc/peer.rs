@@ -152,7 +152,9 @@ async fn stream(
     outage: &mut Outage,
     accepted_at: &mut Option<Instant>,
 ) -> StreamError {
-    let (accepted, mut answers) = match open(peer, shared, address).await {
+    let last = *peer.socket_address.lock();
+    let opened = async { open(peer, shared, resolve(address, last).await?).await };
+    let (accepted, mut answers) = match opened.await {
         Ok(begun) => begun,
         Err(error) => return error,
     };
@@ -170,16 +172,15 @@ async fn stream(
 
 type AcceptedStream = (pb::Accepted, tonic::Streaming<pb::Accepted>);
 
-/// Opens the stream at the first IP address behind `address` at which the store answers. A name may
-/// have several, and some may be unused or belong to another server.
-async fn open(
+/// Opens the stream at the first of `addresses` at which the store answers. A name may have
+/// several, and some may be unused or belong to another server.
+pub(super) async fn open(
     peer: &Arc<Peer>,
     shared: &Arc<TransportInner>,
-    address: &str,
+    addresses: Vec<SocketAddr>,
 ) -> Result<AcceptedStream, StreamError> {
-    let last = *peer.socket_address.lock();
     let mut first_error = None;
-    for socket_address in resolve(address, last).await? {
+    for socket_address in addresses {
         let hello = async {
             let channel = endpoint(&shared.config, &socket_address.to_string())?
                 .connect()

@@ -1,0 +1,83 @@
+//! The state of each store as others see it, with what needs an operator. Every answer to a
+//! heartbeat has it, so each part takes one pass over the stores or the regions.
+
+use super::{Liveness, Observed, since};
+use crate::pb::StoreInfo;
+use crate::state::{ClusterMap, StoreRecord};
+use flotilla_raftstore::{Nanos, StoreId};
+use std::collections::BTreeMap;
+
+impl Observed {
+    /// All stores of `map`, by id.
+    #[must_use]
+    pub fn store_infos(&self, map: &ClusterMap, now: Nanos) -> Vec<StoreInfo> {
+        let (mut unreachable, mut missing) = (self.unreachable(now), self.missing(map, now));
+        let info = |(store, record): (&StoreId, &StoreRecord)| {
+            let liveness = self.liveness(*store, now);
+            let running = self.stores.get(&store.0).filter(|_| liveness == Liveness::Up);
+            StoreInfo {
+                store: store.0,
+                address: record.address.clone(),
+                state: if record.lost { "lost" } else { liveness.as_str() }.to_owned(),
+                unreachable: unreachable.remove(store).unwrap_or_default(),
+                missing: missing.remove(store).unwrap_or_default(),
+                waiting: self.why_copy_waits(*store, now).unwrap_or_default().to_owned(),
+                quarantined: running.map(|seen| seen.quarantined.clone()).unwrap_or_default(),
+            }
+        };
+        map.stores.iter().map(info).collect()
+    }
+
+    /// Records why `store` is not reachable at its address; `None`: it is.
+    pub fn set_unreachable(&mut self, store: StoreId, why: Option<String>) {
+        if let Some(seen) = self.stores.get_mut(&store.0) {
+            if let Some(why) = why.as_ref().filter(|_| seen.unreachable.is_none()) {
+                tracing::error!(%store, reason = why, "a store is heard, and others cannot reach it");
+            }
+            seen.unreachable = why;
+        }
+    }
+
+    /// The stores that others do not reach, though they send heartbeats, and why. Placement's own
+    /// check counts, and what more than half of the other stores report.
+    pub(super) fn unreachable(&self, now: Nanos) -> BTreeMap<StoreId, String> {
+        let is_up = |store: u64| self.liveness(StoreId(store), now) == Liveness::Up;
+        let up: Vec<_> = self.stores.iter().filter(|(store, _)| is_up(**store)).collect();
+        let mut reporters: BTreeMap<u64, Vec<String>> = BTreeMap::new();
+        for (store, seen) in &up {
+            for other in seen.disconnected_from.iter().filter(|other| other != store) {
+                reporters.entry(*other).or_default().push(store.to_string());
+            }
+        }
+        // Others connect again within some seconds after a start.
+        let settled = up.iter().filter(|(_, s)| since(s.up_since, now) > self.timing.down_after);
+        let reasons = settled.filter_map(|(store, seen)| {
+            let most = reporters.get(store).filter(|stores| stores.len() * 2 > up.len() - 1);
+            let reported = || Some(format!("stores {} have no connection to it", most?.join(", ")));
+            Some((StoreId(**store), seen.unreachable.clone().or_else(reported)?))
+        });
+        reasons.collect()
+    }
+
+    /// By store, the groups whose replica is gone: an older copy of its folder does not have it, or
+    /// the newest folder is back after another one had got it. It is not created again, since it
+    /// would vote with an empty log.
+    fn missing(&self, map: &ClusterMap, now: Nanos) -> BTreeMap<StoreId, Vec<u64>> {
+        let incomplete = map.stores.iter().filter(|(_, record)| record.incomplete);
+        let up = incomplete.filter(|(store, _)| self.liveness(**store, now) == Liveness::Up);
+        let mut missing: BTreeMap<_, _> = up.map(|(store, _)| (*store, Vec::new())).collect();
+        if missing.is_empty() {
+            return missing;
+        }
+        for region in map.regions.values() {
+            for voter in region.replicas.iter().filter(|r| r.role.votes()) {
+                if let Some(groups) = missing.get_mut(&voter.store)
+                    && !self.hosts(voter.store, region.region)
+                {
+                    groups.push(region.group.0);
+                }
+            }
+        }
+        missing
+    }
+}
