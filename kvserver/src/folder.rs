@@ -42,14 +42,6 @@ pub(crate) const KIND: FolderKind = FolderKind {
     unfinished: "new",
     repair: "keep this folder, start with an empty --dir to join as a new store, and replace this one's replicas by its \
              (kv admin group)",
-    attempts: [
-        "creating it",
-        "reading it",
-        "creating LOCK",
-        "locking LOCK",
-        "reading {}",
-        "writing {}",
-    ],
 };
 
 /// Who the store in a folder is.

@@ -13,7 +13,7 @@
 //!
 //! Folders of release c878e3a have no such file and are trusted once.
 
-use flotilla_placement::server::folder::{Attempt, DataFolder, FolderError};
+use flotilla_placement::server::folder::{DataFolder, FolderError};
 use flotilla_placement::starts::Start;
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -196,7 +196,7 @@ fn place(files: &DataFolder) -> Result<String, FolderError> {
     let file = match fs::metadata(files.path().join(PLACE)) {
         Ok(file) => file,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(String::new()),
-        Err(error) => return Err(files.failed(Attempt::Read, PLACE)(error)),
+        Err(error) => return Err(files.failed("reading", PLACE)(error)),
     };
     // Some file systems do not know it.
     let born = file.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());

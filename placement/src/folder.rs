@@ -39,14 +39,6 @@ const KIND: FolderKind = FolderKind {
     format: FORMAT,
     unfinished: UNFINISHED,
     repair: REBUILD,
-    attempts: [
-        "create it",
-        "list it",
-        "open its file 'LOCK'",
-        "lock it",
-        "read its file '{}'",
-        "write its file '{}'",
-    ],
 };
 
 /// Who the member in a folder is.

@@ -13,7 +13,7 @@ use crate::recover::RecoveredState;
 use crate::replicated::ReplicatedMap;
 use crate::server::connections::Connections;
 use crate::server::describe;
-use crate::server::folder::{FolderError, write_atomically};
+use crate::server::folder::FolderError;
 use crate::server::health::{Health, Phase};
 use crate::server::http_pages;
 use crate::server::router::ServerRouter;
@@ -172,7 +172,7 @@ impl Node {
         let (own, file) = (Arc::downgrade(&shared), folder.path().join(describe::FILE));
         describe::on_signal(signals, folder.path(), move || {
             let status = status::json(&*own.upgrade()?);
-            Some(write_atomically(&file, UNFINISHED, status.as_bytes()))
+            Some(flotilla_raftstore::durable::replace(&file, UNFINISHED, status.as_bytes()))
         });
         router.set_routes(routes(&health, &shared, &transport));
         let own = Arc::clone(&shared);

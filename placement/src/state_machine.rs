@@ -7,11 +7,10 @@
 //! File `STATE`: one line `flotilla-placement-state FORMAT crc32c=HEX`, then JSON.
 
 use crate::folder::{REBUILD, UNFINISHED};
-use crate::server::folder::write_atomically;
 use crate::state::{ClusterMap, Command, CommandResult};
 use bytes::Bytes;
 use flotilla_raftstore::{
-    AppliedState, Fatal, GroupApply, GroupId, LeaderStop, LogPosition, StateMachine, page_cache,
+    AppliedState, Fatal, GroupApply, GroupId, LeaderStop, LogPosition, StateMachine, durable,
 };
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -78,8 +77,7 @@ impl MapStateMachine {
     pub fn open(dir: &Path, group: GroupId) -> Result<Arc<Self>, DumpError> {
         let file = dir.join(FILE);
         // The log will be truncated up to what is read here, so the name must be durable first.
-        page_cache::sync_names(dir)
-            .map_err(|reason| DumpError::Io { path: file.clone(), reason })?;
+        durable::sync(dir).map_err(|reason| DumpError::Io { path: file.clone(), reason })?;
         let snapshot = Arc::new(load(&file)?);
         Ok(Arc::new(MapStateMachine {
             group,
@@ -253,7 +251,7 @@ fn dump(file: &Path, snapshot: &Snapshot) -> std::io::Result<()> {
     let mut content =
         format!("{MAGIC} {FORMAT} crc32c={:08x}\n", crc32c::crc32c(&json)).into_bytes();
     content.extend_from_slice(&json);
-    write_atomically(file, UNFINISHED, &content)
+    durable::replace(file, UNFINISHED, &content)
 }
 
 #[cfg(test)]

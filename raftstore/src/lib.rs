@@ -166,6 +166,7 @@ pub mod commands;
 mod completion;
 pub mod config;
 pub mod disk;
+pub mod durable;
 pub mod error;
 pub mod feature;
 pub mod members;

@@ -58,15 +58,7 @@ pub fn sync_and_drop_database(dir: &Path) -> io::Result<()> {
             sync_and_drop(&path)?;
         }
     }
-    sync_names(dir)
-}
-
-/// Makes the file names in `dir` durable, including renames.
-///
-/// # Errors
-/// As [`sync_and_drop`].
-pub fn sync_names(dir: &Path) -> io::Result<()> {
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| named(dir, &error))
+    crate::durable::sync(dir)
 }
 
 fn named(path: &Path, error: &io::Error) -> io::Error {

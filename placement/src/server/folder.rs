@@ -6,13 +6,12 @@
 //! ```
 //! A folder without its marker but with other things in it is somebody else's, and stays untouched.
 
+use flotilla_raftstore::durable::{self, LOCK_FILE};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind, Write};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-
-const LOCK: &str = "LOCK";
 
 /// Why a folder cannot be used, and what to do about it. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
@@ -32,25 +31,6 @@ pub struct FolderKind {
     pub unfinished: &'static str,
     /// What to do about a damaged file.
     pub repair: &'static str,
-    /// The words for each [`Attempt`], in that order; `{}` stands for the file.
-    pub attempts: [&'static str; 6],
-}
-
-/// What the system may refuse.
-#[derive(Clone, Copy, Debug)]
-pub enum Attempt {
-    /// To create the folder.
-    Create,
-    /// To list it.
-    List,
-    /// To open its lock file.
-    OpenLock,
-    /// To lock that.
-    Lock,
-    /// To read a file.
-    Read,
-    /// To write one.
-    Write,
 }
 
 /// A data folder, whoever has its lock. Cheap to clone.
@@ -81,29 +61,25 @@ impl DataFolder {
             let what = "is a file, not a directory: choose another --dir";
             return Err(FolderError(format!("{path} {what}")));
         }
-        fs::create_dir_all(&self.path).map_err(self.failed(Attempt::Create, ""))?;
+        fs::create_dir_all(&self.path).map_err(self.failed("creating", "it"))?;
         if !self.path.join(self.kind.marker).exists() {
             self.refuse_foreign()?;
         }
-        let lock =
-            File::create(self.path.join(LOCK)).map_err(self.failed(Attempt::OpenLock, LOCK))?;
-        match lock.try_lock() {
-            Ok(()) => Ok(lock),
-            Err(TryLockError::WouldBlock) => Err(FolderError(format!(
+        durable::lock(&self.path).map_err(self.failed("locking", LOCK_FILE))?.ok_or_else(|| {
+            FolderError(format!(
                 "folder {path} is in use by another process: stop that process or choose another --dir"
-            ))),
-            Err(TryLockError::Error(error)) => Err(self.failed(Attempt::Lock, LOCK)(error)),
-        }
+            ))
+        })
     }
 
     fn refuse_foreign(&self) -> Result<(), FolderError> {
         let FolderKind { owner, marker, unfinished, .. } = self.kind;
         // A lock or an unfinished marker is what a start that was cut off leaves.
-        let own = [LOCK.to_owned(), format!("{marker}.{unfinished}")];
-        for entry in fs::read_dir(&self.path).map_err(self.failed(Attempt::List, ""))? {
-            let name = entry.map_err(self.failed(Attempt::List, ""))?.file_name();
+        let own = [PathBuf::from(LOCK_FILE), Path::new(marker).with_extension(unfinished)];
+        for entry in fs::read_dir(&self.path).map_err(self.failed("reading", "it"))? {
+            let name = entry.map_err(self.failed("reading", "it"))?.file_name();
             let name = name.to_string_lossy();
-            if !own.iter().any(|own| *own == name) {
+            if !own.iter().any(|own| own == Path::new(&*name)) {
                 return Err(FolderError(format!(
                     "folder {} is not empty and holds no {owner} (it has '{name}'): choose an empty --dir",
                     self.path.display()
@@ -135,12 +111,12 @@ impl DataFolder {
         let text = match fs::read_to_string(self.path.join(file)) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(self.failed(Attempt::Read, file)(error)),
+            Err(error) => return Err(self.failed("reading", file)(error)),
         };
         toml::from_str(&text).map(Some).map_err(|error| self.damaged(file, error.message()))
     }
 
-    /// Replaces a file as [`write_atomically`] does.
+    /// Replaces a file as [`durable::replace`] does.
     pub fn write_toml(&self, file: &str, value: &impl Serialize) -> Result<(), FolderError> {
         self.write(
             file,
@@ -150,8 +126,8 @@ impl DataFolder {
 
     /// The same for any text.
     pub fn write(&self, file: &str, text: &str) -> Result<(), FolderError> {
-        write_atomically(&self.path.join(file), self.kind.unfinished, text.as_bytes())
-            .map_err(self.failed(Attempt::Write, file))
+        durable::replace(&self.path.join(file), self.kind.unfinished, text.as_bytes())
+            .map_err(self.failed("writing", file))
     }
 
     /// The error for a file whose content makes no sense.
@@ -163,28 +139,15 @@ impl DataFolder {
     }
 
     /// The error for what the system refuses.
-    pub fn failed(&self, attempt: Attempt, file: &str) -> impl FnOnce(io::Error) -> FolderError {
+    pub fn failed(&self, doing: &str, file: &str) -> impl FnOnce(io::Error) -> FolderError {
         move |error| {
-            let what = self.kind.attempts[attempt as usize].replace("{}", file);
             let remedy = match error.kind() {
                 ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some space on its disk",
                 ErrorKind::ReadOnlyFilesystem => "mount its file system for writing",
                 _ => "check its owner and permissions or choose another --dir",
             };
             let path = self.path.display();
-            FolderError(format!("folder {path} cannot be used: {what}: {error}; {remedy}"))
+            FolderError(format!("folder {path} cannot be used: {doing} {file}: {error}; {remedy}"))
         }
     }
-}
-
-/// Replaces `file` by `content`: a crash leaves the old or the new file, whole and durable. Until it is complete, its
-/// name ends in `unfinished`, too.
-pub fn write_atomically(file: &Path, unfinished: &str, content: &[u8]) -> io::Result<()> {
-    let new = file.with_added_extension(unfinished);
-    let mut out = File::create(&new)?;
-    out.write_all(content)?;
-    out.sync_all()?;
-    fs::rename(&new, file)?;
-    let dir = file.parent().expect("a file in a folder has a parent");
-    File::open(dir)?.sync_all()
 }

@@ -9,13 +9,14 @@
 //! renamed. Entries applied after the last sync are in the log.
 
 use super::{AppliedState, GroupApply, LeaderStop, StateMachine};
+use crate::durable;
 use crate::error::{Error, Fatal};
 use crate::members::GroupDesc;
 use crate::types::{GroupId, LogPosition, ReplicaId};
 use bytes::{Buf, BufMut};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -66,7 +67,7 @@ impl<M: StateMachine> StateFiles<M> {
         fs::create_dir_all(dir).map_err(failed)?;
         // The log is truncated up to the state that is read here, so file names must be durable,
         // too.
-        crate::page_cache::sync_names(dir).map_err(failed)?;
+        durable::sync(dir).map_err(failed)?;
         let mut groups = FxHashMap::default();
         for entry in fs::read_dir(dir).map_err(failed)? {
             let path = entry.map_err(failed)?.path();
@@ -122,23 +123,12 @@ impl<M: StateMachine> StateFiles<M> {
             *progress
         };
         bytes.put_u32_le(crc32c::crc32c(&bytes));
-        self.replace(group, &bytes)
+        durable::replace(&self.path(group), "new", &bytes)
             .map_err(|e| Fatal::new(format!("save the state of group {group}"), e))?;
         if let Some(now) = self.groups.lock().get_mut(&group) {
             now.saved = progress.applied.index;
         }
         Ok(())
-    }
-
-    /// Replaces the file atomically: a crash leaves the old or the new one, complete and durable.
-    fn replace(&self, group: GroupId, bytes: &[u8]) -> io::Result<()> {
-        let path = self.path(group);
-        let new = path.with_extension("new");
-        let mut file = File::create(&new)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        File::open(&self.dir)?.sync_all()
     }
 }
 
@@ -234,7 +224,7 @@ impl<M: StateMachine> StateMachine for StateFiles<M> {
         self.groups.lock().remove(&group);
         let deleted = match fs::remove_file(self.path(group)) {
             Err(e) if e.kind() != ErrorKind::NotFound => Err(e),
-            _ => File::open(&self.dir).and_then(|dir| dir.sync_all()),
+            _ => durable::sync(&self.dir),
         };
         deleted.map_err(|e| Fatal::new(format!("delete the state of group {group}"), e))?;
         self.machine.destroy(group)

@@ -15,14 +15,13 @@
 //! 4. Write the state `ready`, and the newest version if the folder has an older one: both engines
 //!    read older versions, but older builds cannot read what is written from now on.
 
+use crate::durable::{self, LOCK_FILE};
 use crate::error::LogError;
-use crate::page_cache;
-use std::fs::{self, File, TryLockError};
-use std::io::{ErrorKind, Write};
+use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 const NAME: &str = "flotilla-raft-log";
-const LOCK_FILE: &str = "LOCK";
 pub(super) const FORMAT_FILE: &str = "FORMAT";
 const FORMAT_NEW_FILE: &str = "FORMAT.new";
 
@@ -56,9 +55,9 @@ impl LockedFolder {
     /// Locks `dir` and checks that it has this `format`. Creates the folder if it is missing.
     pub fn open(dir: &Path, format: Format) -> Result<LockedFolder, LogError> {
         fs::create_dir_all(dir).map_err(|e| io("create", dir, &e))?;
-        let lock = lock(dir)?;
-        let sync =
-            |dir: &Path| page_cache::sync_names(dir).map_err(|e| LogError::Io(e.to_string()));
+        let lock = durable::lock(dir).map_err(|e| io("write to", &dir.join(LOCK_FILE), &e))?;
+        let lock = lock.ok_or_else(|| in_use(dir))?;
+        let sync = |dir: &Path| durable::sync(dir).map_err(|e| LogError::Io(e.to_string()));
         sync(dir)?;
         let (state, version) = match read_format(dir, format)? {
             Some(found) => found,
@@ -93,22 +92,6 @@ impl LockedFolder {
 pub(super) fn engine_of(dir: &Path) -> Result<Option<String>, LogError> {
     let text = read_text(&dir.join(FORMAT_FILE))?;
     Ok(text.and_then(|text| text.split_whitespace().nth(1).map(str::to_owned)))
-}
-
-/// Takes the folder's lock; an error if another process has it.
-fn lock(dir: &Path) -> Result<File, LogError> {
-    let path = dir.join(LOCK_FILE);
-    let file = File::options()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(&path)
-        .map_err(|e| io("write to", &path, &e))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(in_use(dir)),
-        Err(TryLockError::Error(e)) => Err(io("lock", &path, &e)),
-    }
 }
 
 pub(super) fn in_use(dir: &Path) -> LogError {
@@ -175,16 +158,9 @@ fn read_format(dir: &Path, format: Format) -> Result<Option<(State, u32)>, LogEr
 }
 
 fn write_format(dir: &Path, format: Format, state: State) -> Result<(), LogError> {
-    let new = dir.join(FORMAT_NEW_FILE);
+    let file = dir.join(FORMAT_FILE);
     let line = format!("{NAME} {} {} {}\n", format.engine, format.version, state.word());
-    let write = || {
-        let mut file = File::create(&new)?;
-        file.write_all(line.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, dir.join(FORMAT_FILE))?;
-        File::open(dir)?.sync_all()
-    };
-    write().map_err(|e: std::io::Error| io("write", &new, &e))
+    durable::replace(&file, "new", line.as_bytes()).map_err(|e| io("write", &file, &e))
 }
 
 /// A folder without FORMAT may only contain files of an interrupted start.

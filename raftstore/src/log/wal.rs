@@ -151,7 +151,7 @@ fn cut_file(path: &Path, bytes: usize) -> std::io::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
     file.set_len(bytes as u64)?;
     file.sync_all()?;
-    path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+    path.parent().map_or(Ok(()), crate::durable::sync)
 }
 
 /// Checks the content of one file.

@@ -8,15 +8,16 @@
 //! Numbers are little endian. A block's checksum includes its number, so that a block at a wrong
 //! position is detected.
 
-use super::{SnapshotId, SnapshotStore, SyncFailed};
+use super::{SnapshotId, SnapshotStore};
 use crate::config::BLOCK_BYTES_MAX;
-use crate::page_cache::{sync_and_drop, sync_names};
+use crate::durable::{self, synced};
+use crate::page_cache::sync_and_drop;
 use bytes::Bytes;
 use crossbeam::channel::{Sender, unbounded};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,10 +34,6 @@ const FREE_REST: Duration = Duration::from_millis(30);
 const BLOCKS: &str = "blocks";
 const MANIFEST: &str = "manifest";
 const FAILURES: &str = "flotilla_snapshot_write_failures_total";
-
-fn synced(done: io::Result<()>) -> io::Result<()> {
-    done.map_err(|error| io::Error::other(SyncFailed(error)))
-}
 
 /// A [`SnapshotStore`] in a folder.
 pub struct SnapshotDir {
@@ -63,7 +60,7 @@ impl SnapshotDir {
         create_writable(dir)
             .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", dir.display())))?;
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            File::open(parent)?.sync_all()?;
+            durable::sync(parent)?;
         }
         let (freeing, unnamed) = unbounded::<File>();
         std::thread::Builder::new()
@@ -84,9 +81,9 @@ impl SnapshotDir {
             {
                 sync_and_drop(file)?;
             }
-            sync_names(&dir)?;
+            durable::sync(&dir)?;
         }
-        sync_names(&self.dir)
+        durable::sync(&self.dir)
     }
 
     /// Why snapshots cannot be written, if the last write failed.
@@ -141,19 +138,12 @@ impl SnapshotDir {
     fn write_manifest(&self, id: SnapshotId, manifest: &[u8]) -> io::Result<()> {
         let dir = self.path(id);
         fs::create_dir_all(&dir)?;
-        match File::open(dir.join(BLOCKS)) {
-            Ok(blocks) => synced(blocks.sync_all())?,
-            Err(e) if e.kind() == ErrorKind::NotFound => {}
-            Err(e) => return Err(e),
+        if dir.join(BLOCKS).try_exists()? {
+            durable::sync(&dir.join(BLOCKS))?;
         }
-        let new = dir.join("manifest.new");
-        let mut file = File::create(&new)?;
-        file.write_all(&crc32c::crc32c(manifest).to_le_bytes())?;
-        file.write_all(manifest)?;
-        synced(file.sync_all())?;
-        fs::rename(&new, dir.join(MANIFEST))?;
-        synced(File::open(&dir)?.sync_all())?;
-        synced(File::open(&self.dir)?.sync_all())
+        let content = [&crc32c::crc32c(manifest).to_le_bytes(), manifest].concat();
+        durable::replace(&dir.join(MANIFEST), "new", &content)?;
+        durable::sync(&self.dir)
     }
 }
 

@@ -28,6 +28,7 @@ mod registry;
 pub(crate) mod task;
 mod worker;
 
+pub use crate::durable::SyncFailed;
 pub use dir::SnapshotDir;
 pub use manifest::{Content, Manifest, SnapshotId};
 pub use memory::MemorySnapshots;
@@ -40,12 +41,6 @@ pub use crate::compat::{Receiving, Traffic};
 
 use bytes::Bytes;
 use std::io;
-
-/// A failed sync. Data written before it may be lost even if later syncs succeed, so the store must
-/// stop.
-#[derive(Debug, thiserror::Error)]
-#[error("sync: {0}")]
-pub struct SyncFailed(pub io::Error);
 
 /// Whether `error` is a failed sync.
 pub(crate) fn is_sync_failure(error: &io::Error) -> bool {

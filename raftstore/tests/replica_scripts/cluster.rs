@@ -293,7 +293,7 @@ impl goldenscript::Runner for Cluster {
                 self.settle()?;
             }
             "copy" => self.store(&store)?.copy(),
-            "old" => self.store(&store)?.go_back(more.as_deref())?,
+            "old" => self.store(&store)?.go_back(more.is_some())?,
             "why" => {
                 let damage =
                     self.store(&store)?.damage().unwrap_or_else(|| "it is well".to_owned());

@@ -138,14 +138,13 @@ impl Store {
         self.copy = Some((copy(&*self.log), Arc::new(self.journal.copy())));
     }
 
-    /// Replaces its folder by the copy and restarts it. `why`: the copy is known not to be trusted,
-    /// for this reason.
-    pub fn go_back(&mut self, why: Option<&str>) -> Result<(), Box<dyn std::error::Error>> {
+    /// Replaces its folder by the copy and restarts it. `noticed`: it is known to be a copy.
+    pub fn go_back(&mut self, noticed: bool) -> Result<(), Box<dyn std::error::Error>> {
         (self.log, self.journal) = self.copy.take().ok_or("no copy was made")?;
         let (made, machine) = (Arc::clone(self.snapshots.store()), Arc::clone(&self.journal));
         self.snapshots = SnapshotWorker::new(made, machine, 4);
-        if let Some(why) = why {
-            quarantine_all(&*self.log, why)?;
+        if noticed {
+            quarantine_all(&*self.log)?;
         }
         Ok(self.restart()?)
     }

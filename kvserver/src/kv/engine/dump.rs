@@ -5,19 +5,13 @@
 
 use super::OpenError;
 use super::content::GroupImage;
-use flotilla_raftstore::GroupId;
-use std::fs::File;
-use std::io::{self, Write};
+use flotilla_raftstore::{GroupId, durable};
+use std::io;
 use std::path::{Path, PathBuf};
 
 /// Writes the dump file of `image`. Durable once the folder is synced as well.
 pub fn write(dir: &Path, image: &GroupImage) -> io::Result<()> {
-    let path = dir.join(file_name(image.group()));
-    let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary)?;
-    file.write_all(image.bytes())?;
-    file.sync_all()?;
-    std::fs::rename(&temporary, &path)
+    durable::write_and_rename(&dir.join(file_name(image.group())), "tmp", image.bytes())
 }
 
 /// Reads every dump of the folder and deletes the temporary files of interrupted dumps.
@@ -44,11 +38,6 @@ pub fn read_all(dir: &Path) -> Result<Vec<GroupImage>, OpenError> {
         }
     }
     Ok(images)
-}
-
-/// Makes renames in the folder durable.
-pub fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }
 
 fn file_name(group: GroupId) -> String {

@@ -15,10 +15,8 @@ use super::content::GroupImage;
 use super::table::{Base, GroupCheckpoint, Throttle};
 use super::{Column, OpenError, PageBuilder, Pair, View, dump};
 use bytes::Bytes;
-use flotilla_raftstore::{Fatal, GroupId};
+use flotilla_raftstore::{Fatal, GroupId, durable};
 use parking_lot::RwLock;
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -37,15 +35,11 @@ impl MemoryBase {
     /// Loads the last dumps of `dir`, which is created if it does not exist.
     pub fn open(dir: &Path) -> Result<MemoryBase, OpenError> {
         std::fs::create_dir_all(dir).map_err(|e| OpenError::io(dir, e))?;
-        let lock = File::create(dir.join("LOCK")).map_err(|e| OpenError::io(dir, e))?;
-        match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => {}
-            Err(Errno::WOULDBLOCK) => return Err(OpenError::InUse { dir: dir.to_owned() }),
-            Err(e) => return Err(OpenError::io(dir, e)),
-        }
+        let lock = durable::lock(dir).map_err(|e| OpenError::io(dir, e))?;
+        let lock = lock.ok_or_else(|| OpenError::InUse { dir: dir.to_owned() })?;
         // A crash may have come between a dump's rename and the sync of the folder. The log may be
         // truncated up to what is read here, so the name must be durable first.
-        dump::sync_dir(dir).map_err(|e| OpenError::io(dir, e))?;
+        durable::sync(dir).map_err(|e| OpenError::io(dir, e))?;
         let images = dump::read_all(dir)?;
         let images = images.into_iter().map(|image| (image.group(), Arc::new(image)));
         let images = RwLock::new(images.collect());
@@ -76,7 +70,7 @@ impl Base for MemoryBase {
             drop(old);
             throttle.pause_if_due();
         }
-        dump::sync_dir(&self.dir)
+        durable::sync(&self.dir)
             .map_err(|e| Fatal::new(format!("sync the folder {}", self.dir.display()), e))
     }
 

@@ -31,13 +31,13 @@ use super::fence::Fenced;
 use super::folder::{Format, LOST_FILES_ADVICE, LockedFolder, io};
 use super::groups::{Groups, Prepared};
 use super::{GroupLog, GroupWrite, LogEngine, LogStore};
+use crate::durable;
 use crate::error::{Fatal, LogError};
-use crate::page_cache::sync_names;
 use crate::types::{EntryKind, GroupId, LogEntry};
 use parking_lot::Mutex;
 use raft_engine::{Command, Config, LogBatch, ReadableSize, RecoveryMode};
 use std::cell::Cell;
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -292,7 +292,7 @@ fn prepare_files(path: &Path, creating: bool) -> Result<Span, LogError> {
         return Ok(Span::default());
     }
     if path.exists() {
-        sync_names(path).map_err(|e| LogError::Io(e.to_string()))?;
+        durable::sync(path).map_err(|e| LogError::Io(e.to_string()))?;
     }
     Span::read(path)
 }
@@ -300,10 +300,10 @@ fn prepare_files(path: &Path, creating: bool) -> Result<Span, LogError> {
 /// Makes all files and the folder durable.
 fn sync_all(path: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(path)? {
-        File::open(entry?.path())?.sync_all()?;
+        durable::sync(&entry?.path())?;
     }
-    File::open(path)?.sync_all()?;
-    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    durable::sync(path)?;
+    path.parent().map_or(Ok(()), durable::sync)
 }
 
 fn explain(path: &Path, files: &Files, error: &str) -> LogError {

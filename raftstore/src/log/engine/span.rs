@@ -16,7 +16,7 @@
 use crate::error::LogError;
 use crate::log::folder::{LOST_FILES_ADVICE, io};
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
@@ -25,7 +25,6 @@ pub(super) const APPEND: &str = "raftlog";
 /// Extension of the files with copies.
 pub(super) const REWRITE: &str = "rewrite";
 const SPAN_FILE: &str = "SPAN";
-const SPAN_NEW_FILE: &str = "SPAN.new";
 
 /// The numbers of the files of one queue that must exist.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,12 +95,7 @@ impl Span {
             append.first, append.last, rewrite.first, rewrite.last
         );
         let line = format!("{numbers} {:08x}\n", crc32c::crc32c(numbers.as_bytes()));
-        let new = dir.join(SPAN_NEW_FILE);
-        let mut file = File::create(&new)?;
-        file.write_all(line.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, dir.join(SPAN_FILE))?;
-        File::open(dir)?.sync_all()
+        crate::durable::replace(&dir.join(SPAN_FILE), "new", line.as_bytes())
     }
 }
 
