@@ -174,6 +174,10 @@ pub mod mutant;
 pub mod page_cache;
 pub mod status;
 mod types;
+#[doc(hidden)]
+pub mod varint;
+#[doc(hidden)]
+pub mod wake_queue;
 
 // The four things that a shard needs done.
 pub mod apply;

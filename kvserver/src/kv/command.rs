@@ -10,8 +10,9 @@
 
 use super::region::Epoch;
 use super::update;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use flotilla_client::pb;
+use flotilla_raftstore::varint;
 use prost::Message;
 use std::ops::Range;
 
@@ -39,13 +40,14 @@ impl Command {
     /// The bytes for the log.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(1 + 3 * 10 + self.batch.len());
-        out.put_u8(VERSION);
-        for field in [self.region, self.epoch.version, self.epoch.members] {
-            put_varint(&mut out, field);
-        }
-        out.put_slice(&self.batch);
-        out.freeze()
+        let numbers = [self.region, self.epoch.version, self.epoch.members];
+        // A vector without spare capacity becomes `Bytes` without a second allocation.
+        let header = 1 + numbers.into_iter().map(varint::length).sum::<usize>();
+        let mut out = Vec::with_capacity(header + self.batch.len());
+        out.push(VERSION);
+        numbers.into_iter().for_each(|number| varint::put(&mut out, number));
+        out.extend_from_slice(&self.batch);
+        out.into()
     }
 
     /// Reads a command back; `batch` is a slice of `bytes`.
@@ -54,9 +56,9 @@ impl Command {
             return Err(Malformed { at: 0 });
         }
         let mut at = 1;
-        let region = varint(bytes, &mut at)?;
-        let version = varint(bytes, &mut at)?;
-        let members = varint(bytes, &mut at)?;
+        let region = varint_at(bytes, &mut at)?;
+        let version = varint_at(bytes, &mut at)?;
+        let members = varint_at(bytes, &mut at)?;
         Ok(Command { region, epoch: Epoch { version, members }, batch: bytes.slice(at..) })
     }
 }
@@ -138,19 +140,19 @@ fn field(bytes: &[u8], at: &mut usize) -> Result<(u64, Option<Range<usize>>), Ma
     const FIXED_32: u64 = 5;
 
     let start = *at;
-    let tag = varint(bytes, at)?;
+    let tag = varint_at(bytes, at)?;
     let number = tag >> 3;
     if number == 0 {
         return Err(Malformed { at: start });
     }
     let len = match tag & 7 {
         VARINT => {
-            varint(bytes, at)?;
+            varint_at(bytes, at)?;
             return Ok((number, None));
         }
         FIXED_64 => 8,
         FIXED_32 => 4,
-        LENGTH_DELIMITED => varint(bytes, at)?,
+        LENGTH_DELIMITED => varint_at(bytes, at)?,
         _ => return Err(Malformed { at: start }),
     };
     if len > (bytes.len() - *at) as u64 {
@@ -161,27 +163,14 @@ fn field(bytes: &[u8], at: &mut usize) -> Result<(u64, Option<Range<usize>>), Ma
     Ok((number, (tag & 7 == LENGTH_DELIMITED).then_some(content)))
 }
 
-fn varint(bytes: &[u8], at: &mut usize) -> Result<u64, Malformed> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let Some(&byte) = bytes.get(*at) else {
-            break;
-        };
-        *at += 1;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Ok(value);
-        }
-    }
-    Err(Malformed { at: *at })
-}
-
-fn put_varint(out: &mut BytesMut, mut value: u64) {
-    while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.put_u8(value as u8);
+#[inline]
+fn varint_at(bytes: &[u8], at: &mut usize) -> Result<u64, Malformed> {
+    let mut rest = &bytes[*at..];
+    let Some(value) = varint::take(&mut rest) else {
+        return Err(Malformed { at: bytes.len().min(*at + varint::BYTES_MAX) });
+    };
+    *at = bytes.len() - rest.len();
+    Ok(value)
 }
 
 /// What a batch needs to be applied.

@@ -20,8 +20,8 @@ use super::refuse::{error, refused};
 use crate::config::Limits;
 use flotilla_client::pb::error::Kind;
 use flotilla_client::{pb, settled_status};
+use flotilla_raftstore::wake_queue::WakeQueue;
 use flotilla_raftstore::{Completion, Outcome, Outcomes, Reply};
-use futures::task::AtomicWaker;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
@@ -185,8 +185,7 @@ where
     async fn wait_for_input(&mut self) -> ReadyInput {
         let (queue, inbound) = (&self.queue, &mut self.inbound);
         poll_fn(|context| {
-            queue.waker.register(context.waker());
-            let events = std::mem::take(&mut *queue.events.lock());
+            let events = queue.0.take(context);
             let mut input = ReadyInput { events, ..ReadyInput::default() };
             if let Some(inbound) = inbound {
                 input.take_ready(inbound, context);
@@ -312,27 +311,11 @@ enum Event {
 
 /// Collects the outcomes of all requests of a stream, and wakes its task.
 #[derive(Default)]
-struct EventQueue {
-    events: Mutex<Vec<Event>>,
-    waker: AtomicWaker,
-}
+struct EventQueue(WakeQueue<Event>);
 
 impl EventQueue {
     fn push(&self, event: Event) {
-        self.extend(std::iter::once(event));
-    }
-
-    fn extend(&self, new: impl Iterator<Item = Event>) {
-        let first = {
-            let mut events = self.events.lock();
-            let first = events.is_empty();
-            events.extend(new);
-            first
-        };
-        // Later ones of a burst find the task woken already.
-        if first {
-            self.waker.wake();
-        }
+        self.0.extend([event]);
     }
 }
 
@@ -342,7 +325,7 @@ impl Completion for EventQueue {
     }
 
     fn complete_all(&self, outcomes: &mut Outcomes) {
-        self.extend(outcomes.drain(..).map(|(ticket, outcome)| Event::Outcome(ticket, outcome)));
+        self.0.extend(outcomes.drain(..).map(|(ticket, outcome)| Event::Outcome(ticket, outcome)));
     }
 }
 

@@ -11,12 +11,12 @@
 use super::lease::Stamp;
 use super::storage::conf_snapshot;
 use crate::snapshot::Manifest;
+use crate::varint;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 const REJECT: u8 = 1;
 const STAMPED: u8 = 2;
-const VARINT_BYTES_MAX: usize = 10;
 
 /// Encodes `message`, in one allocation of its exact size.
 pub(crate) fn encode(message: &Message, stamp: Option<Stamp>) -> Bytes {
@@ -46,13 +46,13 @@ pub(crate) fn encode(message: &Message, stamp: Option<Stamp>) -> Bytes {
 /// The fixed fields, encoded on the stack: type, flags and ten numbers. Most messages have little
 /// else.
 struct Header {
-    bytes: [u8; 2 + 10 * VARINT_BYTES_MAX],
+    bytes: [u8; 2 + 10 * varint::BYTES_MAX],
     length: usize,
 }
 
 impl Default for Header {
     fn default() -> Self {
-        Header { bytes: [0; 2 + 10 * VARINT_BYTES_MAX], length: 0 }
+        Header { bytes: [0; 2 + 10 * varint::BYTES_MAX], length: 0 }
     }
 }
 
@@ -64,12 +64,8 @@ impl Header {
     }
 
     #[inline]
-    fn varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.byte(value as u8 | 0x80);
-            value >>= 7;
-        }
-        self.byte(value as u8);
+    fn varint(&mut self, value: u64) {
+        varint::encode(value, |byte| self.byte(byte));
     }
 }
 
@@ -85,11 +81,7 @@ struct Length(usize);
 impl Sink for Length {
     #[inline]
     fn varint(&mut self, value: u64) {
-        self.0 += match value {
-            // Most numbers are small.
-            0..0x80 => 1,
-            _ => (64 - value.leading_zeros() as usize).div_ceil(7),
-        };
+        self.0 += varint::length(value);
     }
 
     fn bytes(&mut self, bytes: &[u8]) {
@@ -100,12 +92,8 @@ impl Sink for Length {
 
 impl Sink for Vec<u8> {
     #[inline]
-    fn varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.push(value as u8 | 0x80);
-            value >>= 7;
-        }
-        self.push(value as u8);
+    fn varint(&mut self, value: u64) {
+        varint::put(self, value);
     }
 
     fn bytes(&mut self, bytes: &[u8]) {
@@ -238,25 +226,7 @@ impl Input<'_> {
 
     #[inline]
     fn varint(&mut self) -> Result<u64, UnexpectedEnd> {
-        match *self.rest {
-            [small @ 0..0x80, ref rest @ ..] => {
-                self.rest = rest;
-                Ok(u64::from(small))
-            }
-            _ => self.long_varint(),
-        }
-    }
-
-    fn long_varint(&mut self) -> Result<u64, UnexpectedEnd> {
-        let mut value = 0;
-        for (at, byte) in self.rest.iter().take(VARINT_BYTES_MAX).enumerate() {
-            value |= u64::from(byte & 0x7f) << (7 * at);
-            if byte & 0x80 == 0 {
-                self.rest = &self.rest[at + 1..];
-                return Ok(value);
-            }
-        }
-        Err(UnexpectedEnd)
+        varint::take(&mut self.rest).ok_or(UnexpectedEnd)
     }
 
     /// A slice that shares the memory of the whole message.

@@ -8,8 +8,7 @@ use crate::error::Error;
 use crate::message::ShardMessage;
 use crate::transport::Envelope;
 use crate::types::StoreId;
-use futures::task::AtomicWaker;
-use parking_lot::Mutex;
+use crate::wake_queue::WakeQueue;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,10 +20,10 @@ pub(crate) struct Inbox {
     state: Arc<InboxState>,
 }
 
+#[derive(Default)]
 struct InboxState {
-    /// `None` once the shard has ended.
-    messages: Mutex<Option<Vec<ShardMessage>>>,
-    waker: AtomicWaker,
+    /// Closed once the shard has ended.
+    messages: WakeQueue<ShardMessage>,
     /// How many messages from peers are waiting.
     from_peers: AtomicUsize,
 }
@@ -34,12 +33,7 @@ pub(crate) struct InboxReceiver(Inbox);
 
 /// Creates an empty inbox.
 pub(crate) fn inbox() -> (Inbox, InboxReceiver) {
-    let state = InboxState {
-        messages: Mutex::new(Some(Vec::new())),
-        waker: AtomicWaker::new(),
-        from_peers: AtomicUsize::new(0),
-    };
-    let inbox = Inbox { state: Arc::new(state) };
+    let inbox = Inbox { state: Arc::default() };
     (inbox.clone(), InboxReceiver(inbox))
 }
 
@@ -47,17 +41,8 @@ impl Inbox {
     /// Queues a message. If the shard has ended, requests are refused and everything else is
     /// dropped.
     pub(crate) fn push(&self, message: ShardMessage) {
-        let mut messages = self.state.messages.lock();
-        let Some(list) = &mut *messages else {
-            drop(messages);
-            return refuse(message);
-        };
-        list.push(message);
-        let first = list.len() == 1;
-        drop(messages);
-        // The first message has already woken the shard.
-        if first {
-            self.state.waker.wake();
+        if let Some([message]) = self.state.messages.extend([message]) {
+            refuse(message);
         }
     }
 
@@ -83,11 +68,8 @@ impl InboxReceiver {
     pub(crate) async fn take(&mut self) -> Vec<ShardMessage> {
         let state = &*self.0.state;
         let messages = poll_fn(|context| {
-            state.waker.register(context.waker());
-            match &mut *state.messages.lock() {
-                Some(list) if !list.is_empty() => Poll::Ready(std::mem::take(list)),
-                _ => Poll::Pending,
-            }
+            let messages = state.messages.take(context);
+            if messages.is_empty() { Poll::Pending } else { Poll::Ready(messages) }
         })
         .await;
         let from_peers = |m: &ShardMessage| match m {
@@ -102,9 +84,7 @@ impl InboxReceiver {
 
 impl Drop for InboxReceiver {
     fn drop(&mut self) {
-        let waiting = self.0.state.messages.lock().take();
-        // Outside of the lock: answering a request may push to an inbox.
-        waiting.into_iter().flatten().for_each(refuse);
+        self.0.state.messages.close().into_iter().for_each(refuse);
     }
 }
 

@@ -18,6 +18,7 @@
 //! key-value with the number of the atomic group in place of the group, a key of its own, and
 //! whether it is the first, a middle or the last part.
 
+use crate::varint;
 use bytes::Buf;
 
 const MAGIC: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5";
@@ -104,15 +105,15 @@ impl Batch<'_> {
         let mut rest = self.items;
         let mut found = Vec::new();
         let mut begin = 0;
-        for _ in 0..varint(&mut rest)? {
-            let group = varint(&mut rest)?;
+        for _ in 0..varint::take(&mut rest)? {
+            let group = varint::take(&mut rest)?;
             match byte(&mut rest)? {
                 1 => {
-                    let count = varint(&mut rest)?;
-                    let first = if count > 0 { varint(&mut rest)? } else { continue };
+                    let count = varint::take(&mut rest)?;
+                    let first = if count > 0 { varint::take(&mut rest)? } else { continue };
                     let mut ends = Vec::new();
                     for _ in 0..count {
-                        ends.push(usize::try_from(varint(&mut rest)?).ok()?);
+                        ends.push(usize::try_from(varint::take(&mut rest)?).ok()?);
                     }
                     if !ends.is_sorted() || ends[0] < begin {
                         return None;
@@ -122,7 +123,7 @@ impl Batch<'_> {
                     begin = end;
                 }
                 2 => match byte(&mut rest)? {
-                    2 => found.push(Item::Compact { group, index: varint(&mut rest)? }),
+                    2 => found.push(Item::Compact { group, index: varint::take(&mut rest)? }),
                     // Groups are never removed.
                     _ => return None,
                 },
@@ -151,21 +152,9 @@ fn byte(rest: &mut &[u8]) -> Option<u8> {
     rest.try_get_u8().ok()
 }
 
-fn varint(rest: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let byte = byte(rest)?;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
-}
-
 /// Length-prefixed bytes.
 fn block<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::try_from(varint(rest)?).ok()?;
+    let length = usize::try_from(varint::take(rest)?).ok()?;
     let (block, behind) = rest.split_at_checked(length)?;
     *rest = behind;
     Some(block)

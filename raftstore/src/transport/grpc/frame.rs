@@ -26,15 +26,15 @@
 use crate::disk::Shortage;
 use crate::transport::{Envelope, Payload, StoreHeartbeat};
 use crate::types::{ClusterId, GroupId, LogPosition, ReplicaId, StoreId};
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use crate::varint;
+use bytes::{Buf, BufMut, Bytes};
 
 /// Bytes before the first envelope.
 pub const HEADER_BYTES: usize = 4 + 16 + 8 + 8 + 4;
 
 /// The maximum size of an envelope in a frame, without its payload's bytes.
-pub const ENVELOPE_OVERHEAD_BYTES_MAX: usize = 1 + 8 * VARINT_BYTES_MAX;
+pub const ENVELOPE_OVERHEAD_BYTES_MAX: usize = 1 + 8 * varint::BYTES_MAX;
 
-const VARINT_BYTES_MAX: usize = 10;
 const CRC_BYTES: usize = 4;
 
 /// The minimum size of an envelope: kind, group, sender and receiver, one byte each.
@@ -95,7 +95,7 @@ pub enum FrameError {
 #[must_use]
 pub fn encode(link: Link, envelopes: &[Envelope]) -> Bytes {
     let size: usize = envelopes.iter().map(encoded_size_max).sum();
-    let mut frame = BytesMut::with_capacity(HEADER_BYTES + size);
+    let mut frame = Vec::with_capacity(HEADER_BYTES + size);
     frame.put_u32_le(0);
     frame.put_u128_le(link.cluster.0);
     frame.put_u64_le(link.from.0);
@@ -106,7 +106,7 @@ pub fn encode(link: Link, envelopes: &[Envelope]) -> Bytes {
     }
     let crc = crc32c::crc32c(&frame[CRC_BYTES..]);
     frame[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
-    frame.freeze()
+    frame.into()
 }
 
 /// The maximum size of `envelope` in a frame, used for limits and capacities.
@@ -137,9 +137,9 @@ pub fn decode(link: Link, frame: Bytes) -> Result<Vec<Envelope>, FrameError> {
     if bytes < HEADER_BYTES {
         return Err(damaged("shorter than a header"));
     }
-    let mut rest = frame;
+    let mut rest = &frame[..];
     let crc = rest.get_u32_le();
-    if crc32c::crc32c(&rest) != crc {
+    if crc32c::crc32c(rest) != crc {
         return Err(damaged("checksum mismatch"));
     }
     let got = Link {
@@ -157,7 +157,7 @@ pub fn decode(link: Link, frame: Bytes) -> Result<Vec<Envelope>, FrameError> {
     }
     let mut envelopes = Vec::with_capacity(count);
     for _ in 0..count {
-        envelopes.push(get_envelope(&mut rest).ok_or_else(|| damaged("bad envelope"))?);
+        envelopes.push(get_envelope(&frame, &mut rest).ok_or_else(|| damaged("bad envelope"))?);
     }
     if rest.has_remaining() {
         return Err(damaged("bytes after the last envelope"));
@@ -165,7 +165,7 @@ pub fn decode(link: Link, frame: Bytes) -> Result<Vec<Envelope>, FrameError> {
     Ok(envelopes)
 }
 
-fn put_envelope(frame: &mut BytesMut, envelope: &Envelope) {
+fn put_envelope(frame: &mut Vec<u8>, envelope: &Envelope) {
     let kind = match &envelope.payload {
         Payload::Raft { bulk: false, .. } => KIND_RAFT,
         Payload::Raft { bulk: true, .. } => KIND_RAFT_BULK,
@@ -181,70 +181,70 @@ fn put_envelope(frame: &mut BytesMut, envelope: &Envelope) {
         Payload::ReadIndex { .. } => KIND_READ_INDEX,
     };
     frame.put_u8(kind);
-    put_varint(frame, envelope.group.0);
-    put_varint(frame, envelope.from.0);
-    put_varint(frame, envelope.to.0);
+    varint::put(frame, envelope.group.0);
+    varint::put(frame, envelope.from.0);
+    varint::put(frame, envelope.to.0);
     match &envelope.payload {
         Payload::Raft { bytes, .. } | Payload::Members(bytes) => {
-            put_varint(frame, bytes.len() as u64);
+            varint::put(frame, bytes.len() as u64);
             frame.put_slice(bytes);
         }
-        Payload::DurableApplied(index) => put_varint(frame, *index),
-        Payload::AskIndex { number, .. } => put_varint(frame, *number),
+        Payload::DurableApplied(index) => varint::put(frame, *index),
+        Payload::AskIndex { number, .. } => varint::put(frame, *number),
         Payload::ReadIndex { number, position } => {
-            put_varint(frame, *number);
-            put_varint(frame, position.index);
-            put_varint(frame, position.term);
+            varint::put(frame, *number);
+            varint::put(frame, position.index);
+            varint::put(frame, position.term);
         }
         Payload::SnapshotFailed | Payload::Damaged => {}
         Payload::Sleep(last) => {
-            put_varint(frame, last.index);
-            put_varint(frame, last.term);
+            varint::put(frame, last.index);
+            varint::put(frame, last.term);
         }
         Payload::Alive(StoreHeartbeat { shard, shards, life, shortage, slow: _ }) => {
-            put_varint(frame, u64::from(*shard));
-            put_varint(frame, u64::from(*shards));
-            put_varint(frame, *life);
+            varint::put(frame, u64::from(*shard));
+            varint::put(frame, u64::from(*shards));
+            varint::put(frame, *life);
             // No limit is 0.
-            put_varint(frame, shortage.map_or(0, |shortage| shortage.limit));
-            put_varint(frame, shortage.map_or(0, |shortage| shortage.free));
+            varint::put(frame, shortage.map_or(0, |shortage| shortage.limit));
+            varint::put(frame, shortage.map_or(0, |shortage| shortage.free));
         }
     }
 }
 
-fn get_envelope(rest: &mut Bytes) -> Option<Envelope> {
+fn get_envelope(frame: &Bytes, rest: &mut &[u8]) -> Option<Envelope> {
     let kind = rest.try_get_u8().ok()?;
-    let group = GroupId(get_varint(rest)?);
-    let from = ReplicaId(get_varint(rest)?);
-    let to = ReplicaId(get_varint(rest)?);
+    let group = GroupId(varint::take(rest)?);
+    let from = ReplicaId(varint::take(rest)?);
+    let to = ReplicaId(varint::take(rest)?);
     let payload = match kind {
         KIND_RAFT | KIND_RAFT_BULK => {
-            Payload::Raft { bytes: get_bytes(rest)?, bulk: kind == KIND_RAFT_BULK }
+            Payload::Raft { bytes: get_bytes(frame, rest)?, bulk: kind == KIND_RAFT_BULK }
         }
-        KIND_MEMBERS => Payload::Members(get_bytes(rest)?),
+        KIND_MEMBERS => Payload::Members(get_bytes(frame, rest)?),
         KIND_SNAPSHOT_FAILED => Payload::SnapshotFailed,
         KIND_DAMAGED => Payload::Damaged,
         KIND_SLEEP => {
-            Payload::Sleep(LogPosition { index: get_varint(rest)?, term: get_varint(rest)? })
+            Payload::Sleep(LogPosition { index: varint::take(rest)?, term: varint::take(rest)? })
         }
         KIND_ALIVE | KIND_ALIVE_SLOW => Payload::Alive(StoreHeartbeat {
-            shard: u32::try_from(get_varint(rest)?).ok()?,
-            shards: u32::try_from(get_varint(rest)?).ok()?,
-            life: get_varint(rest)?,
+            shard: u32::try_from(varint::take(rest)?).ok()?,
+            shards: u32::try_from(varint::take(rest)?).ok()?,
+            life: varint::take(rest)?,
             slow: kind == KIND_ALIVE_SLOW,
             shortage: {
-                let (limit, free) = (get_varint(rest)?, get_varint(rest)?);
+                let (limit, free) = (varint::take(rest)?, varint::take(rest)?);
                 (limit > 0).then_some(Shortage { free, limit })
             },
         }),
-        KIND_DURABLE_APPLIED => Payload::DurableApplied(get_varint(rest)?),
+        KIND_DURABLE_APPLIED => Payload::DurableApplied(varint::take(rest)?),
         KIND_ASK_INDEX | KIND_ASK_INDEX_BY_LEASE => {
             let by_lease = kind == KIND_ASK_INDEX_BY_LEASE;
-            Payload::AskIndex { number: get_varint(rest)?, by_lease }
+            Payload::AskIndex { number: varint::take(rest)?, by_lease }
         }
         KIND_READ_INDEX => {
-            let number = get_varint(rest)?;
-            let position = LogPosition { index: get_varint(rest)?, term: get_varint(rest)? };
+            let number = varint::take(rest)?;
+            let position = LogPosition { index: varint::take(rest)?, term: varint::take(rest)? };
             Payload::ReadIndex { number, position }
         }
         _ => return None,
@@ -252,33 +252,9 @@ fn get_envelope(rest: &mut Bytes) -> Option<Envelope> {
     Some(Envelope { group, from, to, payload })
 }
 
-fn get_bytes(rest: &mut Bytes) -> Option<Bytes> {
-    let length = usize::try_from(get_varint(rest)?).ok()?;
-    (length <= rest.len()).then(|| rest.split_to(length))
-}
-
-fn put_varint(frame: &mut BytesMut, mut value: u64) {
-    while value >= 0x80 {
-        frame.put_u8(value as u8 | 0x80);
-        value >>= 7;
-    }
-    frame.put_u8(value as u8);
-}
-
-fn get_varint(rest: &mut Bytes) -> Option<u64> {
-    let mut value = 0u64;
-    for shift in (0..VARINT_BYTES_MAX as u32).map(|i| i * 7) {
-        let byte = rest.try_get_u8().ok()?;
-        let bits = u64::from(byte & 0x7f);
-        if shift == 63 && bits > 1 {
-            return None;
-        }
-        value |= bits << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
+fn get_bytes(frame: &Bytes, rest: &mut &[u8]) -> Option<Bytes> {
+    let length = usize::try_from(varint::take(rest)?).ok()?;
+    Some(frame.slice_ref(rest.split_off(..length)?))
 }
 
 #[cfg(test)]
