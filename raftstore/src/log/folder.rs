@@ -8,12 +8,10 @@
 //! 1. Take the lock: the next steps may change files. Sync the folder before its file names are
 //!    relied on: a process may have been killed between a rename and the sync.
 //! 2. Read FORMAT. If there is none, the folder must be empty; FORMAT is created with the state
-//!    `creating`. A folder of another engine or a newer version is refused before anything is
-//!    changed.
+//!    `creating`. A folder of another engine or version is refused before anything is changed.
 //! 3. The engine opens its files; it may create them only in the state `creating`, so that lost
 //!    files are an error and not a fresh, empty log.
-//! 4. Write the state `ready`, and the newest version if the folder has an older one: both engines
-//!    read older versions, but older builds cannot read what is written from now on.
+//! 4. Write the state `ready`.
 
 use crate::durable::{self, LOCK_FILE};
 use crate::error::LogError;
@@ -32,7 +30,7 @@ pub const LOST_FILES_ADVICE: &str = "keep this folder, and put no older copy in 
     a store with an empty --dir and replace this one's replicas by its (kv admin group). Otherwise \
     restore all stores together, from copies taken while all were stopped, or load a dump (kv load)";
 
-/// The engine in FORMAT, and the newest version of its format that this build reads.
+/// The engine in FORMAT, and the version of its format.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Format {
     pub engine: &'static str,
@@ -46,8 +44,6 @@ pub(super) struct LockedFolder {
     format: Format,
     /// The engine's files do not exist yet, or were never used.
     pub creating: bool,
-    /// It has an older version of the format.
-    outdated: bool,
     _lock: File,
 }
 
@@ -59,7 +55,7 @@ impl LockedFolder {
         let lock = lock.ok_or_else(|| in_use(dir))?;
         let sync = |dir: &Path| durable::sync(dir).map_err(|e| LogError::Io(e.to_string()));
         sync(dir)?;
-        let (state, version) = match read_format(dir, format)? {
+        let state = match read_format(dir, format)? {
             Some(found) => found,
             None => {
                 refuse_foreign(dir)?;
@@ -69,20 +65,18 @@ impl LockedFolder {
                     sync(parent)?;
                 }
                 write_format(dir, format, State::Creating)?;
-                (State::Creating, format.version)
+                State::Creating
             }
         };
         let creating = state == State::Creating;
-        let outdated = version < format.version;
-        Ok(LockedFolder { dir: dir.to_owned(), format, creating, outdated, _lock: lock })
+        Ok(LockedFolder { dir: dir.to_owned(), format, creating, _lock: lock })
     }
 
-    /// Called when the engine has opened its files: from now on they must exist, in the newest
-    /// version.
+    /// Called when the engine has opened its files: from now on they must exist.
     pub fn ready(&mut self) -> Result<(), LogError> {
-        if self.creating || self.outdated {
+        if self.creating {
             write_format(&self.dir, self.format, State::Ready)?;
-            (self.creating, self.outdated) = (false, false);
+            self.creating = false;
         }
         Ok(())
     }
@@ -124,8 +118,8 @@ fn read_text(path: &Path) -> Result<Option<String>, LogError> {
     }
 }
 
-/// State and version in FORMAT; `None` without such a file.
-fn read_format(dir: &Path, format: Format) -> Result<Option<(State, u32)>, LogError> {
+/// The state in FORMAT; `None` without such a file.
+fn read_format(dir: &Path, format: Format) -> Result<Option<State>, LogError> {
     let path = dir.join(FORMAT_FILE);
     let Some(text) = read_text(&path)? else {
         return Ok(None);
@@ -151,8 +145,13 @@ fn read_format(dir: &Path, format: Format) -> Result<Option<(State, u32)>, LogEr
         );
         return Err(refused(&path, &why));
     }
+    if version < format.version {
+        let why =
+            format!("it has format {version}, which no release wrote; use the build that did");
+        return Err(refused(&path, &why));
+    }
     match [State::Creating, State::Ready].into_iter().find(|known| known.word() == state) {
-        Some(state) => Ok(Some((state, version))),
+        Some(state) => Ok(Some(state)),
         None => Err(refused(&path, &format!("its state {state:?} is unknown"))),
     }
 }

@@ -1,13 +1,8 @@
 //! Folders of other programs, empty folders, and folders in use, with both engines.
 
 use super::*;
-use crate::log::contract_test::{append, create, entries, once_free, record};
-use crate::log::{
-    GroupWrite, Install, LogEngine, LogOptions, LogStore, RaftEngineLog, RaftEngineLogOptions,
-    RocksLog, RocksLogOptions, open,
-};
-use crate::snapshot::SnapshotId;
-use crate::types::{GroupId, HardState, LogPosition};
+use crate::log::contract_test::create;
+use crate::log::{LogEngine, LogOptions, LogStore, RocksLog, RocksLogOptions, open};
 use std::sync::Arc;
 
 fn open_with(engine: LogEngine, dir: &Path) -> Result<Arc<dyn LogStore>, LogError> {
@@ -58,6 +53,10 @@ fn a_newer_format_and_other_engines_are_refused_untouched() {
         assert_eq!(fs::read_to_string(&format).unwrap(), line);
         for (line, text) in [
             (
+                format!("flotilla-raft-log {engine} 2 ready"),
+                "format 2, which no release".to_owned(),
+            ),
+            (
                 format!("flotilla-raft-log {engine} 4 ready"),
                 "newer format 4, and this build reads up to format 3".to_owned(),
             ),
@@ -70,7 +69,7 @@ fn a_newer_format_and_other_engines_are_refused_untouched() {
                 "its version \"one\" is not a number".to_owned(),
             ),
             (
-                format!("flotilla-raft-log {engine} 1 broken"),
+                format!("flotilla-raft-log {engine} 3 broken"),
                 "its state \"broken\" is unknown".to_owned(),
             ),
             (
@@ -83,96 +82,6 @@ fn a_newer_format_and_other_engines_are_refused_untouched() {
             assert!(error.contains(&text), "{error}");
             assert_eq!(fs::read_to_string(&format).unwrap(), line);
         }
-    }
-}
-
-/// A closed folder as format 1 was: group 1 with three entries, its record without a tail.
-fn write_format_1(engine: LogEngine, dir: &Path) -> HardState {
-    let state = HardState { term: 1, vote: 11, commit: 2 };
-    let write = GroupWrite { hard_state: Some(state), ..append(1, 1, &[1, 1, 1]) };
-    match engine {
-        LogEngine::Rocksdb => {
-            let log = RocksLog::open(dir, RocksLogOptions::default()).unwrap();
-            log.write_format_1(&record(1), &write);
-        }
-        LogEngine::RaftEngine => {
-            let log = RaftEngineLog::open(dir, RaftEngineLogOptions::default()).unwrap();
-            log.write_format_1(&record(1), &write);
-        }
-    }
-    fs::write(dir.join(FORMAT_FILE), format!("flotilla-raft-log {} 1 ready\n", engine.name()))
-        .unwrap();
-    state
-}
-
-#[test]
-fn a_folder_of_format_1_is_taken_over_where_it_is() {
-    for engine in LogEngine::ALL {
-        let dir = tempfile::tempdir().unwrap();
-        let state = write_format_1(engine, dir.path());
-        let reopen = || once_free(|| open_with(engine, dir.path())).unwrap();
-        let log = reopen();
-        let found = log.load().unwrap();
-        assert_eq!((found.len(), &found[0].damage, found[0].last_index), (1, &None, 3));
-        assert_eq!((&found[0].record, found[0].hard_state), (&record(1), state));
-        let line = format!("flotilla-raft-log {} 3 ready\n", engine.name());
-        assert_eq!(fs::read_to_string(dir.path().join(FORMAT_FILE)).unwrap(), line);
-        // It continues with data that only the new format has, next to a group that stays
-        // unchanged.
-        let mut later = record(1);
-        Arc::make_mut(&mut later.desc).membership.version = 1;
-        log.write(&[GroupWrite { record: Some(later.clone()), ..append(1, 4, &[1]) }]).unwrap();
-        drop(log);
-        let log = reopen();
-        assert_eq!(log.load().unwrap()[0].record, later);
-        let mut held = Vec::new();
-        log.entries(GroupId(1), 1, 5, usize::MAX, &mut held).unwrap();
-        assert_eq!(held[..3], entries(1, &[1, 1, 1], 20));
-        assert_eq!(held[3..], entries(4, &[1], 20));
-    }
-}
-
-/// Format 2 has no installs: an older build must not meet one.
-#[test]
-fn a_folder_of_format_2_is_taken_over_where_it_is() {
-    for engine in LogEngine::ALL {
-        let dir = tempfile::tempdir().unwrap();
-        let reopen = || once_free(|| open_with(engine, dir.path())).unwrap();
-        let log = reopen();
-        log.write(&[GroupWrite { append: entries(1, &[1, 1, 1], 20), ..create(1) }]).unwrap();
-        drop(log);
-        // Without an install its content is that of format 2.
-        let line = |version| format!("flotilla-raft-log {} {version} ready\n", engine.name());
-        once_free(|| open_with(engine, dir.path()).map(drop)).unwrap();
-        fs::write(dir.path().join(FORMAT_FILE), line(2)).unwrap();
-        let log = reopen();
-        assert_eq!(fs::read_to_string(dir.path().join(FORMAT_FILE)).unwrap(), line(3));
-        assert_eq!(log.load().unwrap()[0].last_index, 3);
-        let install = Install::Begin(LogPosition { index: 9, term: 2 }, SnapshotId(7));
-        log.write(&[GroupWrite { install: Some(install), ..append(1, 0, &[]) }]).unwrap();
-        drop(log);
-        let held = &reopen().load().unwrap()[0];
-        assert_eq!((held.installing, held.last_index), (Some(SnapshotId(7)), 9));
-    }
-}
-
-/// Until an engine has opened its files, the older build can still use them.
-#[test]
-fn a_folder_of_format_1_that_is_refused_stays_of_format_1() {
-    for (engine, files, what) in
-        [(LogEngine::Rocksdb, "db", "lost or damaged"), (LogEngine::RaftEngine, "files", "SPAN")]
-    {
-        let dir = tempfile::tempdir().unwrap();
-        write_format_1(engine, dir.path());
-        fs::rename(dir.path().join(files), dir.path().join("elsewhere")).unwrap();
-        let reopen = || once_free(|| open_with(engine, dir.path()));
-        let error = reopen().map(drop).unwrap_err().to_string();
-        assert!(error.contains(what), "{error}");
-        let line = format!("flotilla-raft-log {} 1 ready\n", engine.name());
-        assert_eq!(fs::read_to_string(dir.path().join(FORMAT_FILE)).unwrap(), line);
-        let _ = fs::remove_dir_all(dir.path().join(files));
-        fs::rename(dir.path().join("elsewhere"), dir.path().join(files)).unwrap();
-        assert_eq!(reopen().unwrap().load().unwrap()[0].last_index, 3);
     }
 }
 
@@ -212,7 +121,7 @@ fn an_interrupted_creation_goes_on() {
         fs::write(dir.path().join(FORMAT_NEW_FILE), "flotilla-r").unwrap();
         drop(open_with(engine, dir.path()).unwrap());
         for files_too in [true, false] {
-            let line = format!("flotilla-raft-log {engine} 1 creating\n");
+            let line = format!("flotilla-raft-log {engine} 3 creating\n");
             fs::write(dir.path().join(FORMAT_FILE), line).unwrap();
             if !files_too {
                 fs::remove_dir_all(dir.path().join(files)).unwrap();

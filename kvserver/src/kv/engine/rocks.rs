@@ -650,13 +650,16 @@ fn table_options() -> BlockBasedOptions {
     table
 }
 
-/// Reads the format record; writes it into a new database and over an older one.
+/// Reads the format record; writes it into a new database.
 fn check_format(db: &DB, dir: &Path) -> Result<(), OpenError> {
     let found = db.get(FORMAT_KEY).map_err(|e| open_error(dir, e))?;
     let found = found.map(|found| String::from_utf8_lossy(&found).into_owned());
     match found.as_deref().map(str::parse::<u32>) {
         Some(Ok(FORMAT | FORMAT_REWRITTEN)) => Ok(()),
-        None | Some(Ok(1)) => {
+        Some(Ok(old @ ..FORMAT)) => {
+            Err(OpenError::io(dir, format!("format {old}, which no release wrote")))
+        }
+        None => {
             let mut options = WriteOptions::default();
             options.set_sync(true);
             db.put_opt(FORMAT_KEY, FORMAT.to_string(), &options).map_err(|e| open_error(dir, e))

@@ -1,4 +1,4 @@
-//! The format of the log's data in raft-engine (format 3; 2 had no installs).
+//! The format of the log's data in raft-engine (format 3).
 //!
 //! raft-engine keeps entries and key-values by group, with checksums over each write. Numbers are
 //! little endian.
@@ -28,7 +28,7 @@ use raft_engine::MessageExt;
 use std::any::Any;
 use std::sync::OnceLock;
 
-/// The format that this build writes, and the newest that it reads.
+/// The format that this build writes and reads.
 pub(super) const FORMAT: u32 = 3;
 /// The key of a group's record.
 pub(super) const RECORD: &[u8] = b"record";
@@ -201,13 +201,6 @@ pub(super) fn decode_local_state(mut value: &[u8]) -> Result<RaftLocalState, Str
 pub(super) fn encode_record(record: &GroupRecord) -> Vec<u8> {
     let key = Key::Directory(record.desc.group).encode();
     Encoder::default().record(&key, record).to_vec()
-}
-
-/// The value that format 1 had for a group's record.
-#[cfg(test)]
-pub(super) fn encode_record_1(record: &GroupRecord) -> Vec<u8> {
-    let key = Key::Directory(record.desc.group).encode();
-    Encoder::default().record_1(&key, record).to_vec()
 }
 
 /// A group's record from its value.

@@ -397,23 +397,6 @@ impl RaftEngineLog {
         self.engine.write(&mut batch, false).unwrap();
     }
 
-    /// Creates a group with entries and a hard state as a build of format 1 did.
-    pub(super) fn write_format_1(&self, record: &crate::members::GroupRecord, write: &GroupWrite) {
-        let group = record.desc.group;
-        let entries: Vec<Entry> =
-            write.append.iter().map(|entry| Entry::new(group, entry.clone())).collect();
-        let local_state = super::groups::RaftLocalState {
-            hard_state: write.hard_state.unwrap_or_default(),
-            last_index: write.append.last().map_or(0, |entry| entry.index),
-            ..Default::default()
-        };
-        let mut batch = LogBatch::default();
-        batch.put(group.0, RECORD.to_vec(), codec::encode_record_1(record)).unwrap();
-        batch.add_entries::<Entries>(group.0, &entries).unwrap();
-        batch.put(group.0, LOCAL_STATE.to_vec(), codec::encode_local_state(&local_state)).unwrap();
-        self.engine.write(&mut batch, true).unwrap();
-    }
-
     /// Puts another value in the place of a group's record.
     fn corrupt_record(&self, group: GroupId, value: &[u8]) {
         let mut batch = LogBatch::default();

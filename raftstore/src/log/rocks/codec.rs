@@ -1,5 +1,4 @@
-//! The format of the log's keys and values in RocksDB (format 3; 2 had no installs, 1 had shorter
-//! records).
+//! The format of the log's keys and values in RocksDB (format 3).
 //!
 //! Key, 17 bytes: group (u64, big endian), kind (u8), index (u64, big endian). The records of one
 //! group are adjacent, its entries last and in index order. The directory of groups is stored under
@@ -22,7 +21,7 @@ use crate::snapshot::SnapshotId;
 use crate::types::{EntryKind, GroupId, HardState, LogEntry, LogPosition, ReplicaId};
 use bytes::{Buf, BufMut, Bytes};
 
-/// The format that this build writes, and the newest that it reads.
+/// The format that this build writes and reads.
 pub const FORMAT: u32 = 3;
 
 const CRC_BYTES: usize = 4;
@@ -150,20 +149,6 @@ impl Encoder {
             put_membership(body, &record.desc.membership);
         })
     }
-
-    /// The format 1 of a record.
-    #[cfg(test)]
-    pub fn record_1(&mut self, key: &RawKey, record: &GroupRecord) -> &[u8] {
-        self.seal(key, |body| {
-            body.put_u64_le(record.replica.0);
-            body.put_u32_le(record.desc.replicas.len() as u32);
-            for member in &record.desc.replicas {
-                body.put_u64_le(member.replica.0);
-                body.put_u64_le(member.store.0);
-                body.put_u8(u8::from(member.role == crate::members::ReplicaRole::Learner));
-            }
-        })
-    }
 }
 
 /// Checks a value's checksum and gives its body; the error says what is wrong.
@@ -226,10 +211,7 @@ pub fn decode_record(key: &[u8], group: GroupId, value: &[u8]) -> Result<GroupRe
     let mut body = unseal(key, value)?;
     let replica = ReplicaId(body.try_get_u64_le().map_err(|_| "a record is too short")?);
     let mut desc = GroupDesc::new(group, get_members(&mut body)?);
-    if body.is_empty() {
-        return Ok(GroupRecord::new(desc, replica));
-    }
-    let removed = body.get_u8() != 0;
+    let removed = body.try_get_u8().map_err(|_| "a record is too short")? != 0;
     desc.membership = get_membership(&mut body)?;
     exactly(0, body)?;
     Ok(GroupRecord { removed, ..GroupRecord::new(desc, replica) })
@@ -303,15 +285,13 @@ mod tests {
         let members = vec![member(1, ReplicaRole::Voter), member(2, ReplicaRole::Learner)];
         let mut record = GroupRecord::new(GroupDesc::new(group, members), ReplicaId(2));
         let key = Key::Directory(group).encode();
-        let old = encoder.record_1(&key, &record).to_vec();
-        assert_eq!(decode_record(&key, group, &old), Ok(record.clone()));
         Arc::make_mut(&mut record.desc).membership.version = 7;
         record.removed = true;
         let value = encoder.record(&key, &record).to_vec();
         assert_eq!(decode_record(&key, group, &value), Ok(record));
         // Cut short by a mistake of ours, not by a disk: the checksum fits.
         let body = &value[CRC_BYTES..];
-        for end in (0..body.len()).filter(|end| end + CRC_BYTES != old.len()) {
+        for end in 0..body.len() {
             let cut = encoder.seal(&key, |out| out.extend_from_slice(&body[..end])).to_vec();
             assert!(decode_record(&key, group, &cut).is_err(), "cut at {end}");
         }

@@ -172,18 +172,6 @@ impl RocksLog {
         self.db().delete(Key::Entry(group, index).encode()).unwrap();
     }
 
-    /// Creates a group with entries and a hard state as a build of format 1 did.
-    pub(super) fn write_format_1(&self, record: &crate::members::GroupRecord, write: &GroupWrite) {
-        let mut encoder = Encoder::default();
-        let mut batch = WriteBatch::default();
-        let key = Key::Directory(record.desc.group).encode();
-        batch.put(key, encoder.record_1(&key, record));
-        let plan = crate::log::extent::Extent::default().plan(write).unwrap();
-        let prepared = Prepared { plan, after: super::groups::RaftLocalState::default() };
-        encode(&mut batch, &mut encoder, write, &prepared);
-        self.commit(batch).unwrap();
-    }
-
     /// Puts another value in the place of a group's record.
     fn corrupt_record(&self, group: GroupId, value: &[u8]) {
         self.db().put(Key::Directory(group).encode(), value).unwrap();
