@@ -8,8 +8,16 @@
 //! All shards of a store share one [`DiskBudget`]: with a fixed part for each shard, a write larger
 //! than a part would be refused forever, though the disk has space for it.
 //!
-//! A shortage ends only with clearly more free space than it began with, so that a store at its
-//! limit does not change its state with every deleted file.
+//! One setting, the *limit*, gives the three levels of a [`Shortage`]:
+//!
+//! | free, of the limit | level | what changes | why it is a level of its own |
+//! |---|---|---|---|
+//! | under all | short | leaders leave; a group without a quorum elsewhere refuses puts | the store still follows, so no group loses a replica |
+//! | under a quarter | severe | entries and snapshots only if a quorum needs the store | else groups that have room elsewhere would fill the disk |
+//! | under an eighth | critical | small entries only: deletes and membership changes | these free space, and must still fit |
+//!
+//! A shortage ends a quarter above the limit, so that a store does not change its state with every
+//! deleted file.
 
 pub(crate) mod slow;
 
@@ -46,7 +54,12 @@ impl Shortage {
     /// rest is for votes, membership changes, deletes, checkpoints and compaction.
     #[must_use]
     pub const fn is_severe(self) -> bool {
-        self.free < self.limit / 4
+        self.free < self.margin()
+    }
+
+    /// Bytes that stay free as long as no quorum needs this store.
+    const fn margin(self) -> u64 {
+        self.limit / 4
     }
 
     /// Bytes reserved for votes, membership changes, deletes, checkpoints and compaction, even if a
@@ -57,7 +70,7 @@ impl Shortage {
 
     /// Bytes that new entries may still use: more for a member that its group needs for a quorum.
     pub(crate) const fn spare(self, needed: bool) -> u64 {
-        let kept = if needed { self.reserve() } else { self.limit / 4 };
+        let kept = if needed { self.reserve() } else { self.margin() };
         self.free.saturating_sub(kept)
     }
 
@@ -196,7 +209,7 @@ fn reserve_of(bytes: u64) -> u64 {
 }
 
 fn is_short(found: Shortage, before: bool) -> bool {
-    let enough = if before { found.limit / 4 } else { 0 };
+    let enough = if before { found.margin() } else { 0 };
     found.free < found.limit.saturating_add(enough)
 }
 

@@ -7,16 +7,8 @@
 //!    them.
 //! 3. A leader on a store that is short of space transfers leadership to one with enough
 //!    (`leader_eviction.rs`). So groups that have a quorum without that store continue.
-//! 4. The store still receives the entries of these groups until only a quarter of its limit is
-//!    free. Then it is *severely* short, and leaders send it no more entries if they have a quorum
-//!    without it (`replica/ready.rs`); it catches up when it has space again. If a quorum needs the
-//!    store, it accepts entries that it has missed as long as an eighth of the limit stays free.
-//!    After that it accepts only small messages: the reserve is for deletes and membership changes,
-//!    which free space.
-//! 5. The same limits apply to snapshots. A store that is short of space and not needed for a
-//!    quorum is offered one only if a quarter of its limit stays free
-//!    (`replica/snapshot_offer.rs`). The store itself fetches snapshots only if an eighth stays
-//!    free, counting all that it is receiving (`replica/snapshot_install.rs`).
+//! 4. As space runs out, the store gets fewer entries and snapshots: [`crate::disk`] has the table.
+//!    It catches up when it has space again.
 
 use super::Shard;
 use super::slot::Slot;
