@@ -9,12 +9,12 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
 /// The sending half.
-pub(crate) struct Sender<T>(Arc<Shared<T>>);
+pub(crate) struct Sender<T>(Arc<Channel<T>>);
 
 /// The receiving half. Dropping it drops what is queued.
-pub(crate) struct Receiver<T>(Arc<Shared<T>>);
+pub(crate) struct Receiver<T>(Arc<Channel<T>>);
 
-struct Shared<T> {
+struct Channel<T> {
     state: Mutex<State<T>>,
     waker: AtomicWaker,
 }
@@ -29,7 +29,7 @@ struct State<T> {
 /// Creates an unbounded queue; its senders must limit what they add.
 pub(crate) fn queue<T>() -> (Sender<T>, Receiver<T>) {
     let state = State { items: VecDeque::new(), finished: false, receiver_gone: false };
-    let shared = Arc::new(Shared { state: Mutex::new(state), waker: AtomicWaker::new() });
+    let shared = Arc::new(Channel { state: Mutex::new(state), waker: AtomicWaker::new() });
     (Sender(shared.clone()), Receiver(shared))
 }
 

@@ -1,7 +1,6 @@
-//! Checks that the tests, scenarios and runs named on documentation pages exist.
+//! Checks that the tests, files and runs named on documentation pages exist.
 
 use flotilla_tests::sim::ledger::Ledger;
-use flotilla_tests::sim::scenarios::SCENARIOS;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -61,7 +60,7 @@ fn every_known_bug_has_tests_that_exist() {
             }
         }
     }
-    let scripts = fs::read_dir("../raftstore/tests/scripts").unwrap();
+    let scripts = fs::read_dir("../raftstore/src/replica/scripts").unwrap();
     names.extend(scripts.map(|entry| entry.unwrap().file_name().into_string().unwrap()));
     assert!(names.len() > 100 && names.contains("every_known_bug_has_tests_that_exist"));
     // The list is only compiled with a feature that this test does not enable.
@@ -83,13 +82,15 @@ fn every_known_bug_has_tests_that_exist() {
 }
 
 #[test]
-fn every_scenario_is_told_as_it_is() {
-    let text = page("testing.md");
-    let rows = rows(&text, "### Scenarios").into_iter();
-    let told: Vec<(String, &str)> = rows.map(|row| (row[0].replace('`', ""), row[1])).collect();
-    let there: Vec<(String, &str)> =
-        SCENARIOS.iter().map(|scenario| (scenario.name.to_owned(), scenario.about)).collect();
-    assert_eq!(told, there);
+fn a_put_is_read_in_ten_files() {
+    let text = page("architecture.md");
+    let steps = rows(&text, "## The life of a put");
+    assert!((1..=10).contains(&steps.len()), "{} files", steps.len());
+    for step in steps {
+        let (file, function) = (quoted(step[0])[0], quoted(step[1])[0]);
+        let source = fs::read_to_string(Path::new("..").join(file)).expect(file);
+        assert!(source.contains(&format!("fn {function}(")), "{file} has no {function}");
+    }
 }
 
 #[test]

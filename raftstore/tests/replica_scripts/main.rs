@@ -1,6 +1,6 @@
 //! Golden scripts of replica behaviour: one group on three of five stores, driven step by step.
 //!
-//! Every file in `tests/scripts` is a test: a list of commands and what they print. Nothing runs by
+//! Every file in `src/replica/scripts` is a test: a list of commands and what they print. Nothing runs by
 //! itself: there are no threads, and the clock advances by 100 ms with every tick of a store, or of
 //! all stores. `UPDATE_GOLDENFILES=1` writes the outputs again; read the difference. To learn how
 //! the engine works begin with `intro_pre_vote`, `intro_read_index` and `intro_joint_change`.
@@ -53,7 +53,7 @@ use cluster::Cluster;
 use libtest_mimic::{Arguments, Trial};
 
 fn main() {
-    let scripts = std::fs::read_dir("tests/scripts").expect("the folder of the scripts");
+    let scripts = std::fs::read_dir("src/replica/scripts").expect("the folder of the scripts");
     let paths = scripts.map(|entry| entry.expect("a readable folder").path());
     let trials = paths.map(|path| {
         let name = path.file_name().expect("a file").to_string_lossy().into_owned();

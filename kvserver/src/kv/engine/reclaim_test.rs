@@ -122,3 +122,34 @@ fn a_stop_leaves_it_to_the_next_start() {
         assert_eq!(machine.reclaim(u64::MAX, far), Ok(true), "table {table}");
     }
 }
+
+/// Why `garbage.rs` exists. RocksDB's collector has files with many deletes compacted, but only those
+/// that RocksDB wrote itself, and checkpoints are ingested.
+#[test]
+fn the_collector_of_rocksdb_misses_deletes_in_ingested_files() {
+    let bytes_left = |ingested: bool| {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = rocksdb::Options::default();
+        options.create_if_missing(true);
+        options.add_compact_on_deletion_collector_factory(100, 10, 0.1);
+        let db = rocksdb::DB::open(&options, dir.path()).unwrap();
+        (0..RECORDS).for_each(|number| db.put(key(1, number), value(1, number)).unwrap());
+        db.compact_range::<&[u8], &[u8]>(None, None);
+        if ingested {
+            let file = dir.path().join("checkpoint");
+            let mut writer = rocksdb::SstFileWriter::create(&options);
+            writer.open(&file).unwrap();
+            (0..RECORDS).for_each(|number| writer.delete(key(1, number)).unwrap());
+            writer.finish().unwrap();
+            db.ingest_external_file(vec![file]).unwrap();
+        } else {
+            (0..RECORDS).for_each(|number| db.delete(key(1, number)).unwrap());
+            db.flush().unwrap();
+        }
+        db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
+        db.live_files().unwrap().iter().map(|file| file.size).sum::<usize>()
+    };
+    let (flushed, ingested) = (bytes_left(false), bytes_left(true));
+    println!("bytes left after all was deleted: {flushed} if flushed, {ingested} if ingested");
+    assert!(flushed == 0 && ingested > RECORDS as usize * VALUE_BYTES);
+}
