@@ -139,7 +139,7 @@ fn recover(
     let ids = || held.iter().map(|group| group.record.desc.replica_max().0);
     let wanted = |group: GroupId| args.groups.is_empty() || args.groups.contains(&group.0);
     let mut found = groups_without_quorum(log, &request)?;
-    found.retain(|stranded| wanted(stranded.desc.group));
+    found.retain(|found| wanted(found.desc.group));
     if found.is_empty() {
         writeln!(out, "nothing to recover: no group here has lost its majority with these stores")?;
         let of = |store: StoreId| held.iter().any(|g| g.record.desc.on_store(store).is_some());

@@ -72,19 +72,19 @@ fn a_region_follows_its_leader_and_never_goes_back() {
         let answer = map.apply(Command::ChangeRegion { region: region.clone() });
         (answer, *map != before)
     };
-    let mut told = map.regions[&1].clone();
-    assert!(told.is_as_created());
-    told.epoch.members = 3;
-    told.replicas[0] =
+    let mut reported = map.regions[&1].clone();
+    assert!(reported.is_as_created());
+    reported.epoch.members = 3;
+    reported.replicas[0] =
         ReplicaDesc { replica: ReplicaId(90), store: StoreId(4), role: ReplicaRole::Learner };
-    assert_eq!(change(&mut map, &told), (CommandResult::Done, true));
-    assert_eq!(map.regions[&1], told);
-    assert!(told.is_on(StoreId(4)) && !told.is_as_created());
+    assert_eq!(change(&mut map, &reported), (CommandResult::Done, true));
+    assert_eq!(map.regions[&1], reported);
+    assert!(reported.is_on(StoreId(4)) && !reported.is_as_created());
     assert_eq!(map.next.replica, 91, "ids of members that joined are not handed out again");
 
-    let older = Region { epoch: Epoch { members: 2, ..told.epoch }, ..told.clone() };
+    let older = Region { epoch: Epoch { members: 2, ..reported.epoch }, ..reported.clone() };
     assert_eq!(change(&mut map, &older), (CommandResult::Done, false));
-    let later = Region { epoch: Epoch { members: 9, ..told.epoch }, ..told };
+    let later = Region { epoch: Epoch { members: 9, ..reported.epoch }, ..reported };
     for (odd, word) in [
         (Region { region: 7, ..later.clone() }, "no region 7"),
         (Region { group: GroupId(9), ..later.clone() }, "group 9"),

@@ -49,7 +49,7 @@ pub struct RecordingStateMachine {
 /// The state that the callbacks have reported, to check each new one against.
 #[derive(Default)]
 struct CallbackState {
-    standing: BTreeMap<GroupId, NotifiedRole>,
+    roles: BTreeMap<GroupId, NotifiedRole>,
     /// Term of the last applied entry.
     applied_term: BTreeMap<GroupId, u64>,
     /// The next apply is to fail; this random number selects the entry.
@@ -64,27 +64,27 @@ struct CallbackState {
 
 impl CallbackState {
     fn report(&mut self, group: GroupId, what: &str) {
-        let standing = self.standing.get(&group);
-        self.violations.push(format!("callbacks: group {group}: {what}, after {standing:?}"));
+        let role = self.roles.get(&group);
+        self.violations.push(format!("callbacks: group {group}: {what}, after {role:?}"));
     }
 
     fn begin(&mut self, group: GroupId, next: NotifiedRole) {
-        let before = self.standing.get(&group).copied().unwrap_or_default();
+        let before = self.roles.get(&group).copied().unwrap_or_default();
         if !before.is_idle() || next.term() < before.term() {
             self.report(group, &format!("told {next:?}"));
         }
         if self.failed.contains_key(&group) || self.quarantined.contains(&group) {
             self.report(group, &format!("told {next:?} of a replica that has stopped"));
         }
-        self.standing.insert(group, next);
+        self.roles.insert(group, next);
     }
 
     fn end(&mut self, group: GroupId, expected: impl Fn(NotifiedRole) -> bool) {
-        let before = self.standing.get(&group).copied().unwrap_or_default();
+        let before = self.roles.get(&group).copied().unwrap_or_default();
         if !expected(before) {
             self.report(group, "told the end of another part");
         }
-        self.standing.insert(group, NotifiedRole::Idle { term: before.term() });
+        self.roles.insert(group, NotifiedRole::Idle { term: before.term() });
     }
 }
 
@@ -230,7 +230,7 @@ impl StateMachine for RecordingStateMachine {
         self.inner.destroy(group)?;
         self.engine.make_group_durable(group);
         let mut callbacks = self.callbacks.lock();
-        if !callbacks.standing.remove(&group).unwrap_or_default().is_idle() {
+        if !callbacks.roles.remove(&group).unwrap_or_default().is_idle() {
             callbacks.report(group, "destroyed before its part has ended");
         }
         callbacks.failed.remove(&group);
@@ -286,7 +286,7 @@ impl StateMachine for RecordingStateMachine {
     fn on_error(&self, group: GroupId, error: &Error) {
         self.inner.on_error(group, error);
         let mut callbacks = self.callbacks.lock();
-        let standing = callbacks.standing.get(&group).copied().unwrap_or_default();
+        let role = callbacks.roles.get(&group).copied().unwrap_or_default();
         let expected = match (callbacks.failed.get_mut(&group), error) {
             (Some((at, reported)), Error::Stopped { index, .. }) => {
                 at == index && !std::mem::replace(reported, true)
@@ -296,7 +296,7 @@ impl StateMachine for RecordingStateMachine {
             }
             _ => false,
         };
-        if !expected || !standing.is_idle() {
+        if !expected || !role.is_idle() {
             callbacks.report(group, &format!("error: {error}"));
         }
     }

@@ -186,7 +186,7 @@ pub(super) fn encode_local_state(local_state: &RaftLocalState) -> Vec<u8> {
 pub(super) fn decode_local_state(mut value: &[u8]) -> Result<RaftLocalState, String> {
     let install_begun = value.len() == LOCAL_STATE_BYTES + INSTALLING_BYTES;
     if value.len() != LOCAL_STATE_BYTES && !install_begun {
-        return Err(format!("its standing has {} bytes", value.len()));
+        return Err(format!("its local state has {} bytes", value.len()));
     }
     let mut next = || value.get_u64_le();
     Ok(RaftLocalState {

@@ -74,7 +74,7 @@ fn load_group(
     };
     let record = decode_group_record(group, &value(RECORD, "record")?)
         .map_err(|why| unusable(group, &format!("its record is bad: {why}; it")))?;
-    let local_state = decode_local_state(&value(LOCAL_STATE, "standing")?)
+    let local_state = decode_local_state(&value(LOCAL_STATE, "local state")?)
         .map_err(|why| unusable(group, &format!("{why}; it")))?;
     let mut log = GroupLog {
         group,

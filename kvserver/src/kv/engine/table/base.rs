@@ -1,7 +1,7 @@
 //! The storage below a memtable: it takes checkpoints and serves reads.
 
-use super::pace::Throttle;
 use super::records::Records;
+use super::throttle::Throttle;
 use crate::kv::engine::{Column, KeyRange, RangeStats, RecordIter, View};
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId};

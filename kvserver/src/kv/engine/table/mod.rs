@@ -27,14 +27,14 @@
 
 mod base;
 mod metrics;
-mod pace;
 mod records;
+mod throttle;
 mod view;
 
 pub use base::{Base, GroupCheckpoint};
-pub use pace::{IdleDetector, Throttle, ThrottleLevel};
 pub(super) use records::hash_of;
 pub use records::{Records, Sorted};
+pub use throttle::{IdleDetector, Throttle, ThrottleLevel};
 
 use super::{
     Change, Column, Engine, GroupChanges, KeyRange, RangeStats, RecordIter, View,

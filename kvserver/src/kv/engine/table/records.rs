@@ -17,7 +17,7 @@
 //! a cache miss. So a batch of keys is prefetched first ([`Records::prefetch`]), with so little
 //! work for each that the CPU waits for many cache misses at once.
 
-use super::pace::Throttle;
+use super::throttle::Throttle;
 use hashbrown::HashTable;
 use parking_lot::Mutex;
 use rustc_hash::FxBuildHasher;
