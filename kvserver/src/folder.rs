@@ -40,8 +40,8 @@ pub(crate) const KIND: FolderKind = FolderKind {
     marker: IDENTITY,
     format: FORMAT,
     unfinished: "new",
-    repair: "keep this folder, start with an empty --dir to join as a new store, and replace this one's replicas by its \
-             (kv admin group)",
+    repair: "keep this folder, start with an empty --dir to join as a new store, which gets this one's replicas \
+             (kv status)",
 };
 
 /// Who the store in a folder is.
@@ -296,7 +296,7 @@ fn check_complete(files: &DataFolder, identity: &Identity) -> Result<(), FolderE
             return Err(FolderError(format!(
                 "folder {} is of store {store}, but its folder '{missing}' is missing: without it the store could \
                  break what it has promised, so it must not come back under this id; start with an empty --dir to \
-                 join as a new store, and replace this one's replicas by its (kv admin group)",
+                 join as a new store, which gets this one's replicas (kv status)",
                 files.path().display()
             )));
         }

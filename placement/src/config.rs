@@ -13,6 +13,7 @@ use flotilla_raftstore::Config as RaftConfig;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 pub use crate::server::process::LogFormat;
 pub use flotilla_client::Address;
@@ -75,6 +76,11 @@ pub struct RunArgs {
           value_parser = clap::value_parser!(u64).range(STORE_DOWN_AFTER_MS))]
     pub store_down_after_ms: Option<u64>,
 
+    /// The replicas of a store that is down and has been silent for so long (90s, 2h) are replaced on other
+    /// stores [default: 10m]
+    #[arg(long, env = "FLOTILLA_STORE_REPLACE_AFTER", value_name = "TIME")]
+    pub store_replace_after: Option<String>,
+
     /// Leaders are moved only after all of them, and all stores, have stayed the same for so many
     /// milliseconds [default: 2000]
     #[arg(long, env = "FLOTILLA_LEADER_SETTLE_MS", value_name = "MS",
@@ -114,6 +120,9 @@ pub struct File {
     pub recover_from: Vec<Address>,
     /// See [`RunArgs::store_down_after_ms`].
     pub store_down_after_ms: Option<u64>,
+    /// See [`RunArgs::store_replace_after`].
+    #[serde(deserialize_with = "unless_empty")]
+    pub store_replace_after: Option<String>,
     /// See [`RunArgs::leader_settle_ms`].
     pub leader_settle_ms: Option<u64>,
     /// See [`RunArgs::log_level`].
@@ -151,6 +160,8 @@ pub struct Settings {
     pub recover_from: Vec<Address>,
     /// Silence of a store that means down, in milliseconds.
     pub store_down_after_ms: u64,
+    /// Silence of a store after which its replicas are replaced.
+    pub store_replace_after: Duration,
     /// How long leaders must have been stable before any is moved, in milliseconds.
     pub leader_settle_ms: u64,
     /// Filter of log lines.
@@ -190,6 +201,9 @@ impl Settings {
                 .store_down_after_ms
                 .or(file.store_down_after_ms)
                 .unwrap_or(5_000),
+            store_replace_after: replace_after(
+                args.store_replace_after.or(file.store_replace_after),
+            )?,
             leader_settle_ms: args.leader_settle_ms.or(file.leader_settle_ms).unwrap_or(2_000),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
@@ -231,6 +245,15 @@ impl Settings {
 /// `a, b` is the two keys that it looks like.
 fn without_blanks(key: &str) -> Result<String, String> {
     Ok(key.trim().to_owned())
+}
+
+fn replace_after(text: Option<String>) -> Result<Duration, SettingsError> {
+    let text = text.as_deref().unwrap_or("10m");
+    humantime::parse_duration(text).map_err(|_| {
+        SettingsError(format!(
+            "setting store_replace_after = {text}: must be a time with its unit, as in 90s or 2h"
+        ))
+    })
 }
 
 fn raft(over: toml::Table) -> Result<RaftConfig, SettingsError> {

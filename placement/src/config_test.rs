@@ -71,6 +71,7 @@ fn wrong_values_name_the_flag_or_field_and_the_value() {
         (&[], "regions = 0", &["regions = 0"]),
         (&[], "stores = 0", &["stores = 0: must be 1 to 1000"]),
         (&[], "log_level = \"a=b=c\"", &["log_level", "a=b=c"]),
+        (&["--store-replace-after", "10"], "", &["store_replace_after = 10", "90s"]),
         (&["--split-at", "a,a"], "", &["split_at", "twice"]),
         (&["--split-at", r"a\q"], "", &["split_at", r"\q"]),
         (&["--advertise-addr", "0.0.0.0:1"], "", &["advertise_addr", "0.0.0.0:1"]),

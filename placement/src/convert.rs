@@ -8,7 +8,8 @@ use flotilla_raftstore::{GroupId, ReplicaDesc, ReplicaId, StoreId};
 /// A store as clients see it, with the numbers of its leaders and replicas.
 #[must_use]
 pub fn store_route(info: pb::StoreInfo, leaders: u64, replicas: u64) -> client::Store {
-    let pb::StoreInfo { store, address, state, unreachable, missing, waiting, quarantined } = info;
+    let pb::StoreInfo { store, address, state, unreachable, missing, waiting, quarantined, repair } =
+        info;
     client::Store {
         store,
         address,
@@ -19,6 +20,7 @@ pub fn store_route(info: pb::StoreInfo, leaders: u64, replicas: u64) -> client::
         missing,
         waiting,
         quarantined,
+        repair,
     }
 }
 

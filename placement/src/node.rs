@@ -271,9 +271,10 @@ fn member_state(
     let ms = 1_000_000;
     let timing = Timing {
         down_after: settings.store_down_after_ms * ms,
+        replace_after: u64::try_from(settings.store_replace_after.as_nanos()).unwrap_or(u64::MAX),
         disconnected_after: 2_000 * ms,
         settle: settings.leader_settle_ms * ms,
-        transfer_timeout: 5_000 * ms,
+        order_timeout: 5_000 * ms,
         cooldown: 10_000 * ms,
     };
     let now = flotilla_raftstore::Clock::now(&*clock);

@@ -5,6 +5,7 @@
 //! Without I/O and clock: time is an argument. The service calls it under a lock.
 
 mod copies;
+mod repairs;
 mod warnings;
 
 use crate::pb::{HeartbeatRequest, TransferLeader};
@@ -13,6 +14,7 @@ use crate::starts::Start;
 use crate::state::ClusterMap;
 use copies::WaitingCopy;
 use flotilla_raftstore::{Nanos, StoreId};
+use repairs::Repairs;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,14 +32,16 @@ const REPLACED_MAX: usize = 8;
 pub struct Timing {
     /// A store without a heartbeat for so long is down.
     pub down_after: u64,
+    /// The replicas of a store that is down, and was not heard for so long, are replaced.
+    pub replace_after: u64,
     /// A store without a heartbeat for so long may be dead: it gets no leader, though it does not
     /// count as down yet. A transfer to a dead store would stop its region's writes for a while.
     pub disconnected_after: u64,
     /// A leader or a store must have been there for so long before leaders are moved.
     pub settle: u64,
-    /// A transfer that is not done by then has failed.
-    pub transfer_timeout: u64,
-    /// A region whose transfer has failed is not moved for so long.
+    /// An order that is not carried out by then has failed.
+    pub order_timeout: u64,
+    /// A region whose order has failed gets no other of its kind for so long.
     pub cooldown: u64,
 }
 
@@ -86,6 +90,7 @@ struct ObservedStore {
     sequence: u64,
     replaced: Vec<u64>,
     slow: bool,
+    full: bool,
     /// The feature level of its program, and the one that its folder is prepared for.
     levels: (u32, u32),
     start: Start,
@@ -134,6 +139,7 @@ pub struct Observed {
     transfers: BTreeMap<u64, PendingTransfer>,
     cooling_down: BTreeMap<u64, Nanos>,
     copies: BTreeMap<StoreId, WaitingCopy>,
+    repairs: Repairs,
 }
 
 impl Observed {
@@ -149,6 +155,7 @@ impl Observed {
             transfers: BTreeMap::new(),
             cooling_down: BTreeMap::new(),
             copies: BTreeMap::new(),
+            repairs: Repairs::default(),
         }
     }
 
@@ -194,7 +201,7 @@ impl Observed {
         seen.start_id = heartbeat.start_id;
         seen.last_heartbeat = now;
         seen.sequence = heartbeat.sequence;
-        seen.slow = heartbeat.slow;
+        (seen.slow, seen.full) = (heartbeat.slow, heartbeat.full);
         seen.levels = (heartbeat.level, heartbeat.prepared);
         seen.start = heartbeat.start.map(Start::from).unwrap_or_default();
         seen.log_end = heartbeat.log_end;
@@ -405,7 +412,7 @@ impl Observed {
         let stores: Vec<_> = map.stores.keys().map(view).collect();
         let regions: Vec<_> =
             map.regions.keys().map(|id| self.region_view(map, *id, now)).collect();
-        let deadline = Nanos(now.0 + self.timing.transfer_timeout);
+        let deadline = Nanos(now.0 + self.timing.order_timeout);
         let pending_max = TRANSFERS_MAX.max(regions.len() / REGIONS_PER_TRANSFER);
         for order in balance_leaders(&stores, &regions, pending_max) {
             let transfer =

@@ -8,9 +8,10 @@ use crate::state::Command;
 const SECOND: u64 = 1_000_000_000;
 const TIMING: Timing = Timing {
     down_after: 5 * SECOND,
+    replace_after: 60 * SECOND,
     disconnected_after: 15 * SECOND / 10,
     settle: 2 * SECOND,
-    transfer_timeout: 5 * SECOND,
+    order_timeout: 5 * SECOND,
     cooldown: 10 * SECOND,
 };
 
@@ -343,4 +344,25 @@ fn silence_means_down_after_five_seconds() {
     assert_eq!(observed.leader(1, at(160)), Some((one, 1)));
     assert_eq!(observed.liveness(one, at(161)), Liveness::Down);
     assert_eq!(observed.leader(1, at(161)), None, "a dead store is nobody's leader");
+}
+
+#[test]
+fn a_silent_store_is_replaced_in_time_and_failed_orders_let_others_go_first() {
+    let mut world = World::new(3, 8);
+    world.map.level = 1;
+    world.map.apply(Command::AddStore { nonce: "n4".into(), address: "h4:1".into() });
+    (world.alive, world.obey) = ([1, 2, 4].into(), false);
+    let mut ordered = |seconds: std::ops::Range<u64>| -> Vec<u64> {
+        let now = at(seconds.end * 10);
+        world.run(seconds);
+        let orders = world.observed.repairs_for(StoreId(1), &world.map, now);
+        orders.iter().map(|order| order.region).collect()
+    };
+    assert!(ordered(0..60).is_empty(), "store 3 may come back");
+    assert_eq!(ordered(60..61), [1, 2, 3, 4]);
+    assert_eq!(ordered(61..62), [1, 2, 3, 4], "repeated, since an answer may be lost");
+    assert_eq!(ordered(62..67), [5, 6, 7, 8]);
+    world.alive.insert(3);
+    world.run(67..68);
+    assert!(world.observed.repairs_for(StoreId(1), &world.map, at(680)).is_empty(), "it is back");
 }

@@ -42,6 +42,8 @@ struct Store {
     waiting: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     quarantined: Vec<u64>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    repair: String,
 }
 
 #[derive(Serialize)]
@@ -104,8 +106,20 @@ fn store(store: pb::Store) -> Store {
         missing,
         waiting,
         quarantined,
+        repair,
     } = store;
-    Store { store, address, state, leaders, replicas, unreachable, missing, waiting, quarantined }
+    Store {
+        store,
+        address,
+        state,
+        leaders,
+        replicas,
+        unreachable,
+        missing,
+        waiting,
+        quarantined,
+        repair,
+    }
 }
 
 fn region(region: pb::Region) -> Region {

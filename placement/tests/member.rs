@@ -42,6 +42,7 @@ impl Member {
             layout: Layout::even(24).unwrap(),
             recover_from: Vec::new(),
             store_down_after_ms,
+            store_replace_after: Duration::from_secs(600),
             leader_settle_ms: 200,
             log_level: "info".into(),
             log_format: LogFormat::Text,

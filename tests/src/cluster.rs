@@ -37,6 +37,8 @@ pub struct Options {
     pub log_engine: &'static str,
     /// Settings of all stores, as TOML.
     pub settings: &'static str,
+    /// More flags for placement.
+    pub placement_flags: &'static [&'static str],
     /// The folder with the programs of an earlier release to start with; by default this build's.
     pub release: Option<&'static Path>,
     /// Size of a separate file system for each store in MiB; needs [`can_mount`]. 0: they share
@@ -52,6 +54,7 @@ impl Default for Options {
             storage: "rocksdb",
             log_engine: "raft-engine",
             settings: "",
+            placement_flags: &[],
             release: None,
             disk_mib: 0,
         }
@@ -86,6 +89,7 @@ impl Cluster {
         let mut args = run_args(&data.join(PLACEMENT), base_port);
         args.extend(["--stores".to_owned(), options.stores.to_string()]);
         args.extend(["--regions".to_owned(), options.regions.to_string()]);
+        args.extend(options.placement_flags.iter().map(ToString::to_string));
         let mut cluster = Cluster {
             placement: Process::new(PLACEMENT, "placement", args, log(dir.path(), PLACEMENT)),
             stores: Vec::new(),

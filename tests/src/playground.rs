@@ -39,10 +39,16 @@ impl Playground {
         let output = dir.with_extension(format!("{base_port}.out"));
         let process = Process::new("playground", "kvserver", words, output.clone());
         let mut playground = Playground { process, output, base_port };
-        playground.process.start();
-        let ready = format!("ready placement={}", playground.placement());
-        playground.wait_line(READY_MAX, |line| line == ready);
+        playground.restart();
         playground
+    }
+
+    /// Starts it on the same folder and ports after it has ended, as [`Self::start`] does.
+    pub fn restart(&mut self) {
+        std::fs::write(&self.output, "").expect("a file for its output");
+        self.process.start();
+        let ready = format!("ready placement={}", self.placement());
+        self.wait_line(READY_MAX, |line| line == ready);
     }
 
     /// `HOST:PORT` of placement.

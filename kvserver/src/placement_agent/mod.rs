@@ -6,8 +6,9 @@
 //!    and hosts: all of it after a start or an error, then what has changed (`report.rs`), so that many
 //!    idle regions cost nothing.
 //! 3. The response is carried out: addresses and leaders are stored, missing replicas created
-//!    (`convert.rs`), leaderships transferred. Where the members of a region that is led here have
-//!    changed, placement asks for the region, and the next heartbeat has it.
+//!    (`convert.rs`), leaderships transferred, lost replicas replaced (`repair.rs`). Where the
+//!    members of a region that is led here have changed,
+//!    placement asks for the region, and the next heartbeat has it.
 //!
 //! While placement is away the store goes on with what it knows; the agent tries again, slower
 //! each time up to a limit.
@@ -15,6 +16,7 @@
 mod convert;
 mod identity;
 mod register;
+mod repair;
 mod report;
 
 pub use identity::IdentityService;
@@ -327,6 +329,7 @@ impl PlacementAgent {
             sequence: self.sequence,
             changed: changed.map(|meta| convert::region_to_pb(&meta)).collect(),
             slow: self.context.store.is_evicting_leaders(),
+            full: self.context.store.queues().disk_shortage.is_some(),
             level: FEATURE_LEVEL,
             cluster_level: folder.starts().level(),
             prepared: folder.prepared(),
@@ -364,6 +367,9 @@ impl PlacementAgent {
         }
         for order in response.transfers {
             self.transfer(&order);
+        }
+        for order in &response.repairs {
+            repair::carry_out(order, &self.context.store, &self.context.machine);
         }
         self.to_describe = response.describe.into_iter().collect();
         Ok(())

@@ -81,11 +81,18 @@ fn leaders_by_store(
         }
     }
     if without > 0 {
-        return Err(format!("{without} of {regions} regions have no leader"));
+        let gone = routes.stores.iter().find(|store| !store.repair.is_empty());
+        let why = gone.map(|gone| format!("; store {} is gone: {}", gone.store, gone.repair));
+        return Err(format!(
+            "{without} of {regions} regions have no leader{}",
+            why.unwrap_or_default()
+        ));
     }
     let counts: Vec<usize> = leaders.values().map(Vec::len).collect();
     let (low, high) = (counts.iter().min().copied(), counts.iter().max().copied());
-    if high.unwrap_or(0) - low.unwrap_or(0) > 1 {
+    // A store that replaces a wiped one cannot lead before it has its replicas, which may take long.
+    let repairing = routes.stores.iter().any(|store| store.state != "up" && store.replicas > 0);
+    if high.unwrap_or(0) - low.unwrap_or(0) > 1 && !repairing {
         return Err(format!("leaders are not spread evenly: {counts:?} a store"));
     }
     Ok(leaders)

@@ -21,6 +21,7 @@ impl Observed {
                 state: if record.lost { "lost" } else { liveness.as_str() }.to_owned(),
                 unreachable: unreachable.remove(store).unwrap_or_default(),
                 missing: missing.remove(store).unwrap_or_default(),
+                repair: self.repairs.describe(*store),
                 waiting: self.why_copy_waits(*store, now).unwrap_or_default().to_owned(),
                 quarantined: running.map(|seen| seen.quarantined.clone()).unwrap_or_default(),
             }

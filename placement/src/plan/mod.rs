@@ -8,3 +8,4 @@
 //! 4. The store that leads the region gets the order with the answer to its heartbeat.
 
 pub mod leaders;
+pub mod repair;

@@ -182,6 +182,7 @@ impl MemberState {
         }
         let transfers = observed.transfers_for(store, map, now);
         self.metrics.transfers.inc_by(transfers.len() as u64);
+        let repairs = observed.repairs_for(store, map, now);
         let leaders = observed.leader_changes_for(store, now);
         let may_create = map.stores.get(&store).is_some_and(|record| !record.incomplete);
         let missing = |r: &&state::Region| {
@@ -203,6 +204,7 @@ impl MemberState {
             stores: observed.store_infos(map, now),
             create: map.regions.values().filter(missing).map(region_to_pb).collect(),
             transfers,
+            repairs,
             leaders: leaders.into_iter().map(leader).collect(),
             describe: request.leading.iter().filter(later).map(|l| l.region).collect(),
             tell_all: false,

@@ -192,9 +192,7 @@ impl MemberState {
                 for lost in lost {
                     tracing::warn!(
                         %store, %lost, address,
-                        "a store with a new --dir took the address of one that is down, whose \
-                         replicas stay missing: nothing is moved to the new one; to get them back, \
-                         start the old --dir, just as it was, at another --addr"
+                        "a store with a new --dir took the address of one that is down"
                     );
                 }
                 Ok(store)

@@ -9,6 +9,7 @@ use crate::admin::GroupCommand;
 use crate::common::{Common, at_least_one};
 use crate::metadata;
 use crate::records::RecordCommand;
+use crate::store::StoreCommand;
 
 /// Reads and writes a Flotilla cluster.
 #[derive(Parser, Debug)]
@@ -68,6 +69,9 @@ Example:
     /// Print every store: address, state, leaders, replicas
     #[command(after_help = "Example:\n  kv stores")]
     Stores,
+    /// Orders about one store
+    #[command(subcommand, after_help = "Example:\n  kv store remove 3")]
+    Store(StoreCommand),
     /// What an operator does: look at a group's replicas, change them, move its leadership
     #[command(subcommand, after_help = "Example:\n  kv admin group describe 1")]
     Admin(AdminCommand),

@@ -30,18 +30,10 @@ pub async fn status(client: &Client, out: &mut Output) -> Result<(), Failure> {
 
 /// Warnings that need an operator's action.
 fn warnings(stores: &[pb::Store]) -> Vec<String> {
-    let lost = |old: &&pb::Store| old.state != "up" && old.replicas > 0;
-    let warn = |old: &pb::Store| {
-        let at_its_address =
-            |new: &&pb::Store| new.store != old.store && new.address == old.address;
-        let new = stores.iter().find(at_its_address)?;
-        Some(format!(
-            "warning  store {} is {} and has {} replicas; store {} with a new --dir is at its \
-             address {}: nothing is moved there; to get the replicas back, start the old --dir, \
-             just as it was, at another --addr",
-            old.store, old.state, old.replicas, new.store, old.address
-        ))
-    };
+    let gone = stores.iter().filter(|store| !store.repair.is_empty());
+    let gone = gone.map(|pb::Store { store, state, replicas, repair, .. }| {
+        format!("warning  store {store} is {state} and has {replicas} replicas; {repair}")
+    });
     let unreachable = stores.iter().filter(|store| !store.unreachable.is_empty());
     let unreachable = unreachable.map(|store| {
         format!(
@@ -59,7 +51,7 @@ fn warnings(stores: &[pb::Store]) -> Vec<String> {
     });
     let waiting = stores.iter().filter(|store| !store.waiting.is_empty());
     let waiting = waiting.map(|store| format!("warning  {}", store.waiting));
-    let lines = stores.iter().filter(lost).filter_map(warn).chain(unreachable).chain(missing);
+    let lines = gone.chain(unreachable).chain(missing);
     lines.chain(waiting).chain(stores.iter().filter_map(quarantine_warning)).collect()
 }
 
@@ -142,6 +134,9 @@ pub async fn stores(client: &Client, out: &mut Output) -> Result<(), Failure> {
             if !store.missing.is_empty() {
                 object["missing"] = store.missing.clone().into();
             }
+            if !store.repair.is_empty() {
+                object["repair"] = store.repair.as_str().into();
+            }
             if !store.waiting.is_empty() {
                 object["waiting"] = store.waiting.as_str().into();
             }
@@ -188,18 +183,6 @@ mod tests {
             state: state.into(),
             replicas,
             ..pb::Store::default()
-        }
-    }
-
-    #[test]
-    fn lost_store_whose_address_was_reused_gives_a_warning() {
-        let mut stores = vec![store(1, "a:1", "up", 8), store(2, "b:1", "down", 8)];
-        assert!(warnings(&stores).is_empty(), "down, and nobody took its place");
-        stores.push(store(4, "b:1", "up", 0));
-        let lines = warnings(&stores);
-        assert_eq!(lines.len(), 1);
-        for word in ["store 2 is down", "8 replicas", "store 4", "b:1", "--dir", "--addr"] {
-            assert!(lines[0].contains(word), "{}", lines[0]);
         }
     }
 

@@ -15,6 +15,7 @@ mod load;
 mod metadata;
 mod output;
 mod records;
+mod store;
 mod text;
 
 use std::ffi::OsString;
@@ -141,6 +142,7 @@ async fn dispatch(cli: &Cli, out: &mut Output) -> Result<(), Failure> {
         Command::Status => cluster::status(&connect().await?, out).await,
         Command::Regions => cluster::regions(&connect().await?, out).await,
         Command::Stores => cluster::stores(&connect().await?, out).await,
+        Command::Store(command) => store::execute(&connect().await?, command, out).await,
         Command::Admin(AdminCommand::Group(command)) => {
             admin::execute(&connect().await?, command, out).await
         }
