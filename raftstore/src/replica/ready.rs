@@ -33,7 +33,7 @@ pub(super) struct LogWrites {
     /// The last ready that changed term or vote.
     last_vote_ready: u64,
     /// Term and vote as last handed to the log writer.
-    last_hard_state: HardState,
+    pub(super) last_hard_state: HardState,
 }
 
 impl LogWrites {

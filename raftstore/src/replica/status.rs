@@ -4,7 +4,7 @@ use super::Replica;
 use crate::clock::Time;
 use crate::members::ReplicaDesc;
 use crate::status::{GroupView, PeerProgress, ReplicaStatus, Role, ShardGauges};
-use crate::types::ReplicaId;
+use crate::types::{HardState, ReplicaId};
 use raft::{ProgressState, StateRole};
 
 impl Replica {
@@ -16,6 +16,11 @@ impl Replica {
             term: self.role.published.term,
             leading: self.role.published.role == StateRole::Leader,
         }
+    }
+
+    /// Term and vote as last handed to the log writer.
+    pub(crate) fn hard_state(&self) -> HardState {
+        self.log_writes.last_hard_state
     }
 
     pub(crate) fn status(&self) -> ReplicaStatus {
