@@ -59,7 +59,7 @@ fn unknown_fields_of_the_file_are_named() {
 
 #[test]
 fn wrong_values_name_the_flag_or_field_and_the_value() {
-    let cases: [(&[&str], &str, &[&str]); 16] = [
+    let cases: [(&[&str], &str, &[&str]); 17] = [
         (&["--addr", "nonsense"], "", &["--addr", "nonsense"]),
         (&["--addr", "127.0.0.1:99999"], "", &["--addr", "99999"]),
         (&["--addr", "::1:80"], "", &["--addr", "brackets"]),

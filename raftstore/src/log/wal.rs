@@ -22,7 +22,7 @@
 
 use crate::error::LogError;
 use crate::log::folder::LOST_FILES_ADVICE;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::path::{Path, PathBuf};
 
 const BLOCK_BYTES: usize = 32 << 10;

@@ -50,7 +50,7 @@ fn applied(round: &Round) -> ShardMessage {
 }
 
 /// Store 2 sends these members to `to`.
-fn members_message(desc: &GroupDesc, to: u64) -> ShardMessage {
+fn members_arrive(desc: &GroupDesc, to: u64) -> ShardMessage {
     let record = GroupRecord::new(desc.clone(), ReplicaId(2));
     let envelopes = vec![members_message(&record, ReplicaId(to))];
     ShardMessage::Deliver { from: StoreId(2), envelopes }
@@ -131,9 +131,9 @@ fn a_removed_replica_answers_everybody_and_gives_its_turn_away() {
     assert_eq!(stepped.answered(), [], "both wait for the group's turn");
 
     let gone = Err(Error::NoGroup { group });
-    stepped.round(vec![members_message(&desc(2, 5, &[(2, 2, ReplicaRole::Voter)]), 1)]);
+    stepped.round(vec![members_arrive(&desc(2, 5, &[(2, 2, ReplicaRole::Voter)]), 1)]);
     assert_eq!(stepped.answered(), [("queued", gone.clone()), ("piggybacked", gone)]);
-    stepped.round(vec![members_message(&desc(1, 5, &[(2, 2, ReplicaRole::Voter)]), 1)]);
+    stepped.round(vec![members_arrive(&desc(1, 5, &[(2, 2, ReplicaRole::Voter)]), 1)]);
     assert_eq!(stepped.answered(), [("in flight", Err(Error::Unknown { group: GroupId(1) }))]);
     assert!(
         !stepped.shard.proposal_scheduler.must_queue(),
@@ -148,9 +148,9 @@ fn a_removed_replica_answers_everybody_and_gives_its_turn_away() {
 fn late_notes_of_a_removed_replica_are_ignored() {
     let mut stepped = Stepped::new();
     stepped.lead(1);
-    stepped.work(vec![members_message(&desc(1, 5, &[(2, 2, ReplicaRole::Voter)]), 1)]);
+    stepped.work(vec![members_arrive(&desc(1, 5, &[(2, 2, ReplicaRole::Voter)]), 1)]);
     let members = [(2, 2, ReplicaRole::Voter), (3, 1, ReplicaRole::Learner)];
-    stepped.work(vec![members_message(&desc(1, 6, &members), 3)]);
+    stepped.work(vec![members_arrive(&desc(1, 6, &members), 3)]);
     let (group, replica) = (GroupId(1), ReplicaId(1));
     let late = Applied { group, replica, index: 70, bytes: 0, destroyed: false, failure: None };
     let durable = DurableApplied { group, replica, index: 70, log_needed: u64::MAX };
@@ -213,11 +213,11 @@ fn messages_to_a_replica_that_is_not_here_begin_nothing() {
     }
     for role in [Voter, Incoming, Outgoing] {
         let members = [(1, 1, role), (2, 2, Voter), (3, 3, Voter)];
-        nothing(&mut stepped, members_message(&desc(1, 5, &members), 1));
+        nothing(&mut stepped, members_arrive(&desc(1, 5, &members), 1));
     }
     // Only a learner is created, under an id that has never voted.
     let members = [(1, 1, Voter), (2, 2, Voter), (3, 3, Voter), (4, 1, Joining)];
-    stepped.round(vec![members_message(&desc(1, 6, &members), 4)]);
+    stepped.round(vec![members_arrive(&desc(1, 6, &members), 4)]);
     assert_eq!(stepped.shard.describe()[0].replica, ReplicaId(4));
 }
 
@@ -249,15 +249,15 @@ fn a_damaged_replica_complains_until_it_is_removed_or_gives_way() {
         assert_eq!(told_in(&mut stepped, 2 * ticks), [2, 3, 2, 3]);
 
         // Neither older members nor newer ones that still include it change anything.
-        stepped.work(vec![members_message(&desc(1, 1, &[(2, 2, Voter)]), 1)]);
-        stepped.work(vec![members_message(&desc(1, 3, &voters), 1)]);
+        stepped.work(vec![members_arrive(&desc(1, 1, &[(2, 2, Voter)]), 1)]);
+        stepped.work(vec![members_arrive(&desc(1, 3, &voters), 1)]);
         assert_eq!(told_in(&mut stepped, ticks), [2, 3]);
 
-        stepped.work(vec![members_message(&news, 4)]);
+        stepped.work(vec![members_arrive(&news, 4)]);
         assert!(stepped.shard.describe().is_empty(), "it is gone, durably");
         assert_eq!(stepped.shard.tombstones(), [(GroupId(1), ReplicaId(1))]);
         assert_eq!(told_in(&mut stepped, ticks), [0; 0]);
-        stepped.work(vec![members_message(&news, 4)]);
+        stepped.work(vec![members_arrive(&news, 4)]);
         let status = &stepped.shard.describe()[0];
         assert_eq!((status.replica, status.damage.as_ref()), (ReplicaId(4), None));
         assert_eq!(stepped.shard.tombstones(), []);
@@ -274,13 +274,13 @@ fn a_sound_replica_gives_way_too() {
     let reply = stepped.reply("created");
     stepped.work(vec![ShardMessage::Requests(vec![Request::CreateGroup { record, reply }])]);
     let mut news = desc(1, 1, &[&members[..], &[(4, 1, Joining)]].concat());
-    stepped.work(vec![members_message(&news, 4)]);
+    stepped.work(vec![members_arrive(&news, 4)]);
     assert_eq!(stepped.shard.describe()[0].replica, ReplicaId(1), "nobody said that it goes");
     news.membership.pending =
         Some(Box::new(PendingChange { remove: vec![ReplicaId(1)], ..PendingChange::default() }));
-    stepped.work(vec![members_message(&news, 4)]);
+    stepped.work(vec![members_arrive(&news, 4)]);
     assert!(stepped.shard.describe().is_empty());
-    stepped.work(vec![members_message(&news, 4)]);
+    stepped.work(vec![members_arrive(&news, 4)]);
     assert_eq!(stepped.shard.describe()[0].replica, ReplicaId(4));
 }
 

@@ -17,7 +17,6 @@ use crate::error::LogError;
 use crate::log::folder::{LOST_FILES_ADVICE, io};
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Extension of the files that the log appends to.
