@@ -274,7 +274,8 @@ impl Cluster {
 pub async fn replica_contents(address: &str) -> BTreeMap<u64, Vec<Record>> {
     let mut client = KvClient::connect(format!("http://{address}")).await.expect("a store");
     let routes = client.routes(RoutesRequest {}).await.expect("routes").into_inner();
-    let own = routes.stores.iter().find(|store| store.address == address).expect("it knows itself");
+    let own = routes.stores.iter().find(|store| store.address == address && store.state == "up");
+    let own = own.expect("it knows itself");
     let mut contents = BTreeMap::new();
     for region in &routes.regions {
         if region.replicas.iter().any(|replica| replica.store == own.store) {
