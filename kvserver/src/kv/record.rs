@@ -22,10 +22,12 @@ pub struct Record {
 
 impl Record {
     /// Appends a record's bytes to `out`.
+    #[inline]
     pub fn put(out: &mut BytesMut, revision: u64, value: &[u8]) {
-        out.put_u8(PLAIN);
-        out.put_u64_le(revision);
-        out.put_slice(value);
+        let mut header = [PLAIN; RECORD_OVERHEAD];
+        header[1..].copy_from_slice(&revision.to_le_bytes());
+        out.extend_from_slice(&header);
+        out.extend_from_slice(value);
     }
 
     /// Reads a record back; an unknown layout is damage or a newer version, never skipped.
