@@ -165,6 +165,9 @@ fn recover(
         failed += usize::from(outcome.is_err());
         let (Ok(line) | Err(line)) = outcome;
         writeln!(out, "{line}")?;
+        if let Some(why) = &one.quarantine {
+            writeln!(out, "note: replica {replica} was quarantined: {why}")?;
+        }
     }
     if args.dry_run {
         writeln!(out, "dry run: nothing was changed")?;

@@ -103,7 +103,7 @@ struct ObservedStore {
     disconnected_from: BTreeSet<u64>,
     hosted: BTreeSet<u64>,
     /// Groups whose replica there takes no part.
-    quarantined: Vec<u64>,
+    quarantined: BTreeSet<u64>,
     /// The store has the leaders up to this value of [`Observed::leader_version`].
     leaders_sent: u64,
 }
@@ -206,7 +206,7 @@ impl Observed {
         seen.start = heartbeat.start.map(Start::from).unwrap_or_default();
         seen.log_end = heartbeat.log_end;
         seen.disconnected_from = heartbeat.unreachable.iter().copied().collect();
-        seen.quarantined.clone_from(&heartbeat.quarantined);
+        seen.quarantined = heartbeat.quarantined.iter().copied().collect();
         if !heartbeat.partial {
             seen.hosted.clear();
             seen.leaders_sent = 0;

@@ -366,3 +366,35 @@ fn a_silent_store_is_replaced_in_time_and_failed_orders_let_others_go_first() {
     world.run(67..68);
     assert!(world.observed.repairs_for(StoreId(1), &world.map, at(680)).is_empty(), "it is back");
 }
+
+#[test]
+fn a_copy_waits_for_quarantined_replicas_and_not_for_stores_that_were_replaced() {
+    let mut world = World::new(3, 2);
+    world.map.apply(Command::AddStore { nonce: "replaced".into(), address: "h4:1".into() });
+    let ask = |world: &mut World, tenths| {
+        world.observed.admit_copy(StoreId(1), Start::default(), "old", &world.map, at(tenths))
+    };
+    assert!(ask(&mut world, 0).is_err());
+    world.run(0..1);
+    assert_eq!(ask(&mut world, 9), Ok(()));
+    let beat = HeartbeatRequest { quarantined: vec![2], ..heartbeat(3, 3, 9, &[]) };
+    world.observed.record_heartbeat(&beat, at(10));
+    assert!(ask(&mut world, 11).unwrap_err().contains("of group 2"));
+}
+
+#[test]
+fn a_wiped_store_is_replaced_once_its_successor_is_ready_even_after_a_restart_of_that() {
+    let mut world = World::new(3, 1);
+    (world.map.level, world.alive, world.obey) = (1, [1, 2].into(), false);
+    world.run(0..20);
+    world.map.apply(Command::AddStore { nonce: "n4".into(), address: "h3:1".into() });
+    world.alive.insert(4);
+    for (number, seconds, orders) in [(1, 20..21, 0), (2, 21..27, 1)] {
+        let starts =
+            crate::starts::Starts { last: Start { number, token: 0 }, ..Default::default() };
+        world.map.stores.get_mut(&StoreId(4)).unwrap().starts = Some(starts);
+        let now = at(seconds.end * 10);
+        world.run(seconds);
+        assert_eq!(world.observed.repairs_for(StoreId(1), &world.map, now).len(), orders);
+    }
+}

@@ -152,6 +152,16 @@ impl Region {
         self.replicas.iter().any(|r| r.store == store)
     }
 
+    /// How many more voters may fail if only those on stores that `work` count; `None`: they are no
+    /// quorum. In a joint configuration the weaker half decides.
+    pub fn spare_voters(&self, works: impl Fn(StoreId) -> bool) -> Option<usize> {
+        let of = |votes: fn(ReplicaRole) -> bool| {
+            let voters = || self.replicas.iter().filter(|r| votes(r.role));
+            voters().filter(|r| works(r.store)).count().checked_sub(voters().count() / 2 + 1)
+        };
+        of(ReplicaRole::votes).min(of(ReplicaRole::votes_in_old_config))
+    }
+
     /// Its members are those that it was created with.
     #[must_use]
     pub fn is_as_created(&self) -> bool {

@@ -572,3 +572,29 @@ async fn a_connection_that_falls_silent_is_replaced() {
     drop(silent);
     member.node.stop().await;
 }
+
+/// Placement and the stores that it knows may have been restored together, from before that one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_nobody_knows_waits_until_another_names_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::start(dir.path()).await;
+    for n in 1..=3 {
+        member.register(RegisterRequest { level: 1, ..new_store(n) }).await.unwrap();
+    }
+    let cluster = member.routes().await.cluster;
+    let later = RegisterRequest { cluster: cluster.clone(), store: 4, level: 1, ..new_store(4) };
+    let error = member.register(later.clone()).await.unwrap_err();
+    assert!(matches!(&error, PlacementError::Outdated(why) if why.contains("backup")), "{error}");
+    let address = store_address(1);
+    let beat = HeartbeatRequest {
+        cluster,
+        store: 1,
+        address,
+        level: 1,
+        store_max: 4,
+        ..Default::default()
+    };
+    member.client.heartbeat(beat).await.unwrap();
+    assert_eq!(member.register(later).await.unwrap().1, 4);
+    member.node.stop().await;
+}

@@ -3,7 +3,7 @@
 
 use flotilla_client::{Client, Consistency};
 use flotilla_tests::cluster::{Cluster, Options};
-use flotilla_tests::playground::http_get;
+use flotilla_tests::playground::{http_get, kv};
 use flotilla_tests::process::{Process, command, copy_folder, free_ports, run_within};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -220,12 +220,15 @@ async fn a_quarantined_replica_is_named_and_can_be_recovered() {
     let stores = client.routes().await.expect("routes").stores;
     let lost = stores.iter().filter(|store| store.address != address);
     let lost: Vec<String> = lost.map(|store| store.store.to_string()).collect();
+    let needed = kv(&cluster.placement_address(), &["store", "remove", &lost[0]]);
+    assert!(needed.code == 3 && needed.err.contains("no majority without"), "{needed:?}");
     cluster.store_indexes().for_each(|store| cluster.kill_store(store));
     let mut recover = command("kvserver");
     recover.args(["recover", "--all", "--lost-stores", &lost.join(","), "--dir"]);
     recover.arg(cluster.store_dir(2));
     let output = run_within(recover, WAIT_MAX);
     assert!(output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("older copy"), "{output:?}");
     cluster.start_store(2);
     assert_eq!(get(&client, "k").await.as_deref(), Some("1"));
 }

@@ -6,8 +6,9 @@
 
 use super::{Liveness, Observed, since};
 use crate::starts::Start;
-use crate::state::{ClusterMap, Region};
+use crate::state::ClusterMap;
 use flotilla_raftstore::{Nanos, StoreId};
+use std::collections::BTreeSet;
 
 /// An older copy that keeps asking to start.
 #[derive(Debug)]
@@ -67,22 +68,26 @@ impl Observed {
         asked: Nanos,
         now: Nanos,
     ) -> Option<String> {
-        let is_newest = |store: &&StoreId| {
-            let starts = map.stores.get(store).and_then(|record| record.starts);
-            **store != copy
+        let is_newest = |store: StoreId| {
+            let starts = map.stores.get(&store).and_then(|record| record.starts);
+            store != copy
                 && starts.is_none_or(|starts| starts.stand_in.is_none())
-                && self.liveness(**store, now) == Liveness::Up
+                && self.liveness(store, now) == Liveness::Up
                 && self.stores[&store.0].last_heartbeat > asked
         };
-        let most =
-            |stores: Vec<StoreId>| stores.iter().filter(is_newest).count() * 2 > stores.len();
-        if !most(map.stores.iter().filter(|(_, r)| !r.lost).map(|(store, _)| *store).collect()) {
+        // Stores that were replaced stay in the map, and do not count.
+        let replicas = map.regions.values().flat_map(|region| &region.replicas);
+        let mut stores: BTreeSet<StoreId> = replicas.map(|replica| replica.store).collect();
+        if stores.is_empty() {
+            stores.extend(map.stores.keys());
+        }
+        stores.retain(|store| map.stores.get(store).is_some_and(|record| !record.lost));
+        if stores.iter().filter(|store| is_newest(**store)).count() * 2 <= stores.len() {
             return Some("most stores".to_owned());
         }
-        let voters = |region: &Region| {
-            region.replicas.iter().filter(|r| r.role.votes()).map(|r| r.store).collect()
-        };
-        let stuck = map.regions.values().find(|region| region.is_on(copy) && !most(voters(region)));
+        let stuck = map.regions.values().filter(|region| region.is_on(copy)).find(|region| {
+            region.spare_voters(|s| is_newest(s) && self.works(s, region, map, now)).is_none()
+        });
         stuck.map(|region| format!("most stores of group {}", region.group))
     }
 }

@@ -9,13 +9,15 @@ use crate::pb::{self, repair::Change};
 use crate::plan::repair::{Progress, RegionView, Step, StoreState, StoreView, plan_repair};
 use crate::state::{ClusterMap, Epoch, StoreRecord};
 use flotilla_raftstore::{Nanos, StoreId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Pending orders, and what the last plan said.
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
     orders: BTreeMap<u64, Order>,
     progress: BTreeMap<StoreId, Progress>,
+    /// Stores whose address a new store took, until they are heard again.
+    wiped: BTreeSet<StoreId>,
 }
 
 #[derive(Debug)]
@@ -39,8 +41,8 @@ impl Repairs {
                 "group {group} has no majority: bring stores back, or see `kv admin group recover --help`"
             ),
             Some(Progress::Halted(group)) => format!(
-                "nothing is replaced, since stores with a new --dir leave group {group} without a majority: \
-                 look for the old folders, and start the stores on them"
+                "nothing is replaced, since group {group} has no majority and other stores run at its addresses: if a \
+                 --dir was wrong, delete nothing, look for the folder of store {store}, and start that"
             ),
         }
     }
@@ -53,6 +55,7 @@ impl Observed {
         if map.level == 0 {
             return Vec::new();
         }
+        self.repairs.wiped.remove(&store);
         self.plan_repairs(map, now);
         let leads = |region| self.leader(region, now).is_some_and(|(leader, _)| leader == store);
         let orders = self.repairs.orders.iter();
@@ -74,6 +77,7 @@ impl Observed {
             let order = self.repairs.orders.get(&region.region);
             RegionView {
                 region,
+                spare_voters: region.spare_voters(|store| self.works(store, region, map, now)),
                 takes_orders: order.is_none() && self.leader(region.region, now).is_some(),
                 ordered: order.filter(|order| order.deadline > now).map(|order| order.step),
             }
@@ -96,26 +100,35 @@ impl Observed {
         }
     }
 
-    fn repair_views(&self, map: &ClusterMap, now: Nanos) -> BTreeMap<StoreId, StoreView> {
-        let unreachable = self.unreachable(now);
-        let up = map.stores.iter().filter(|(store, _)| self.liveness(**store, now) == Liveness::Up);
-        let running_at: BTreeMap<&str, &StoreRecord> = up.map(|(_, r)| (&*r.address, r)).collect();
+    /// For each store that is down, the one that runs at its address.
+    fn successors(&self, map: &ClusterMap, now: Nanos) -> BTreeMap<StoreId, StoreId> {
+        let with = |liveness| {
+            map.stores.iter().filter(move |(id, _)| self.liveness(**id, now) == liveness)
+        };
+        let at: BTreeMap<_, _> = with(Liveness::Up).map(|(id, r)| (&r.address, *id)).collect();
+        with(Liveness::Down).filter_map(|(id, r)| Some((*id, *at.get(&r.address)?))).collect()
+    }
+
+    fn repair_views(&mut self, map: &ClusterMap, now: Nanos) -> BTreeMap<StoreId, StoreView> {
+        let (unreachable, successors) = (self.unreachable(now), self.successors(map, now));
+        // An old store at the address has only moved, as all do when addresses are given anew.
+        let is_new = |store| map.stores[store].starts.is_some_and(|starts| starts.last.number == 1);
+        let wiped = successors.iter().filter(|(_, new)| is_new(new));
+        self.repairs.wiped.extend(wiped.map(|(old, _)| old));
+        // If it was placement that heard nobody, the others get this time to report, too.
+        let settled =
+            |store: &StoreId| since(self.stores[&store.0].up_since, now) > self.timing.down_after;
         let view = |(store, record): (&StoreId, &StoreRecord)| {
-            let (seen, liveness) = (self.stores.get(&store.0), self.liveness(*store, now));
-            let successor = running_at.get(&*record.address).filter(|_| liveness == Liveness::Down);
-            // An old store at this address has only moved, as all do when addresses are given anew.
-            let wiped = successor.and_then(|new| new.starts).is_some_and(|s| s.last.number == 1);
+            let (seen, successor) = (self.stores.get(&store.0), successors.get(store));
+            // Not before the new store is ready, or others would get all its replicas.
+            let wiped = self.repairs.wiped.contains(store) && successor.is_none_or(settled);
             let silence = since(seen.map_or(self.started, |seen| seen.last_heartbeat), now);
-            // If it was placement that heard nobody, the others get this time to report, too.
-            let ready = seen.is_some_and(|seen| {
-                since(seen.up_since, now) > self.timing.down_after && !seen.slow && !seen.full
-            });
-            let state = match liveness {
-                _ if record.lost || wiped => StoreState::Gone,
-                Liveness::Down if silence > self.timing.replace_after => StoreState::Gone,
-                Liveness::Down | Liveness::Unknown => StoreState::Silent,
-                Liveness::Up if ready && !unreachable.contains_key(store) => StoreState::Ready,
-                Liveness::Up => StoreState::Running,
+            let fit = seen.is_some_and(|s| !s.slow && !s.full) && !unreachable.contains_key(store);
+            let state = match self.liveness(*store, now) {
+                _ if record.lost => StoreState::Gone,
+                Liveness::Down if wiped || silence > self.timing.replace_after => StoreState::Gone,
+                Liveness::Up if fit && settled(store) => StoreState::Ready,
+                _ => StoreState::Waiting,
             };
             (*store, StoreView { state, displaced: successor.is_some() && !record.lost })
         };

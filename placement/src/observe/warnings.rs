@@ -3,7 +3,7 @@
 
 use super::{Liveness, Observed, since};
 use crate::pb::StoreInfo;
-use crate::state::{ClusterMap, StoreRecord};
+use crate::state::{ClusterMap, Region, StoreRecord};
 use flotilla_raftstore::{Nanos, StoreId};
 use std::collections::BTreeMap;
 
@@ -23,10 +23,24 @@ impl Observed {
                 missing: missing.remove(store).unwrap_or_default(),
                 repair: self.repairs.describe(*store),
                 waiting: self.why_copy_waits(*store, now).unwrap_or_default().to_owned(),
-                quarantined: running.map(|seen| seen.quarantined.clone()).unwrap_or_default(),
+                quarantined: running.iter().flat_map(|seen| &seen.quarantined).copied().collect(),
             }
         };
         map.stores.iter().map(info).collect()
+    }
+
+    /// Whether `store` runs, and its replica of `region` is neither quarantined nor missing.
+    pub(super) fn works(
+        &self,
+        store: StoreId,
+        region: &Region,
+        map: &ClusterMap,
+        now: Nanos,
+    ) -> bool {
+        let incomplete = map.stores.get(&store).is_some_and(|record| record.incomplete);
+        self.liveness(store, now) == Liveness::Up
+            && !self.stores[&store.0].quarantined.contains(&region.group.0)
+            && (!incomplete || self.hosts(store, region.region))
     }
 
     /// Records why `store` is not reachable at its address; `None`: it is.

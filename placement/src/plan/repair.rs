@@ -28,10 +28,9 @@ pub struct StoreView {
 pub enum StoreState {
     /// It runs, and may get replicas.
     Ready,
-    /// It runs, and gets none: it has just started, or is slow, full or not reached.
-    Running,
-    /// It may come back.
-    Silent,
+    /// It keeps its replicas and gets none: it has just started, is slow, full or not reached, or
+    /// is silent and may come back.
+    Waiting,
     /// Its replicas are to be replaced.
     Gone,
 }
@@ -41,6 +40,8 @@ pub enum StoreState {
 pub struct RegionView<'a> {
     /// Its members.
     pub region: &'a Region,
+    /// See [`Region::spare_voters`].
+    pub spare_voters: Option<usize>,
     /// It has a leader that can take an order now.
     pub takes_orders: bool,
     /// An order that its members do not show yet.
@@ -86,13 +87,14 @@ pub fn plan_repair(
     stores: &BTreeMap<StoreId, StoreView>,
     regions: &[RegionView<'_>],
 ) -> RepairPlan {
-    let is_gone = |r: &&ReplicaDesc| state(stores, r) == StoreState::Gone;
+    let is_gone =
+        |r: &&ReplicaDesc| stores.get(&r.store).is_some_and(|s| s.state == StoreState::Gone);
     let is_displaced = |r: &ReplicaDesc| stores.get(&r.store).is_some_and(|s| s.displaced);
-    let halting = regions.iter().map(|view| view.region).find(|region| {
-        region.replicas.iter().any(is_displaced) && spare_voters(stores, region).is_none()
-    });
+    let halting = regions
+        .iter()
+        .find(|view| view.spare_voters.is_none() && view.region.replicas.iter().any(is_displaced));
     let mut plan = RepairPlan::default();
-    if let Some(region) = halting {
+    if let Some(RegionView { region, .. }) = halting {
         let replicas = regions.iter().flat_map(|view| &view.region.replicas);
         let waiting = replicas.filter(|r| is_gone(r) || is_displaced(r));
         plan.progress = waiting.map(|r| (r.store, Progress::Halted(region.group))).collect();
@@ -102,11 +104,11 @@ pub fn plan_repair(
     let mut targets = Targets::new(stores, regions);
     let mut damaged: Vec<_> =
         regions.iter().filter(|view| view.region.replicas.iter().any(|r| is_gone(&r))).collect();
-    damaged.sort_by_cached_key(|view| spare_voters(stores, view.region));
+    damaged.sort_by_key(|view| view.spare_voters);
     for view in damaged {
         let region = view.region;
         let gone: Vec<_> = region.replicas.iter().filter(is_gone).collect();
-        let step = match spare_voters(stores, region) {
+        let step = match view.spare_voters {
             None => Err(Progress::NoQuorum(region.group)),
             Some(_) if view.ordered.is_some() || !view.takes_orders => Ok(None),
             Some(_) => next_step(region, &gone, &mut targets),
@@ -138,18 +140,6 @@ fn next_step(
         return Ok(Some(Step::Remove(learner)));
     }
     Ok(targets.take(region)?.map(|store| Step::Replace(gone[0].replica, store)))
-}
-
-fn state(stores: &BTreeMap<StoreId, StoreView>, replica: &ReplicaDesc) -> StoreState {
-    stores.get(&replica.store).map_or(StoreState::Silent, |store| store.state)
-}
-
-/// How many more voters may fail; `None`: there is no quorum.
-fn spare_voters(stores: &BTreeMap<StoreId, StoreView>, region: &Region) -> Option<usize> {
-    let voters = || region.replicas.iter().filter(|r| r.role.votes());
-    let runs =
-        |r: &&ReplicaDesc| matches!(state(stores, r), StoreState::Ready | StoreState::Running);
-    voters().filter(runs).count().checked_sub(voters().count() / 2 + 1)
 }
 
 /// The ready stores.

@@ -1,6 +1,6 @@
 //! Which replicas are replaced, where, and in which order.
 
-use super::StoreState::{Gone, Ready, Running, Silent};
+use super::StoreState::{Gone, Ready, Waiting};
 use super::*;
 use crate::state::Epoch;
 
@@ -22,7 +22,13 @@ fn joining(mut region: Region) -> Region {
 fn plan(states: &[StoreState], displaced: &[u64], regions: &[Region]) -> RepairPlan {
     let store =
         |(id, &state)| (StoreId(id), StoreView { state, displaced: displaced.contains(&id) });
-    let view = |region| RegionView { region, takes_orders: true, ordered: None };
+    let works = |store: StoreId| states[store.0 as usize - 1] != Gone;
+    let view = |region| RegionView {
+        region,
+        spare_voters: Region::spare_voters(region, works),
+        takes_orders: true,
+        ordered: None,
+    };
     let regions: Vec<_> = regions.iter().map(view).collect();
     plan_repair(&(1..).zip(states).map(store).collect(), &regions)
 }
@@ -34,11 +40,11 @@ fn replace(replica: u64, store: u64) -> Step {
 #[test]
 fn only_stores_that_are_gone_are_replaced_and_only_by_ready_ones() {
     let regions = [region(1, &[1, 2, 3])];
-    assert_eq!(plan(&[Silent, Ready, Ready, Ready], &[], &regions), RepairPlan::default());
-    let waits = plan(&[Gone, Ready, Ready, Running, Silent], &[], &regions);
+    assert_eq!(plan(&[Waiting, Ready, Ready, Ready], &[], &regions), RepairPlan::default());
+    let waits = plan(&[Gone, Ready, Ready, Waiting], &[], &regions);
     assert!(waits.steps.is_empty());
     assert_eq!(waits.progress[&StoreId(1)], Progress::NoTarget(GroupId(1)));
-    assert_eq!(plan(&[Gone, Running, Ready, Ready], &[], &regions).steps, [(1, replace(1, 4))]);
+    assert_eq!(plan(&[Gone, Waiting, Ready, Ready], &[], &regions).steps, [(1, replace(1, 4))]);
 }
 
 #[test]

@@ -128,6 +128,7 @@ impl MemberState {
         self.check_cluster(&request.cluster, &who)?;
         self.check_level(&who, request.level, request.cluster_level).await?;
         let store = StoreId(request.store);
+        self.check_not_from_later(store).map_err(Status::unavailable)?;
         self.check_start(store, &request).await?;
         let freshness = self.observed.lock().freshness(&request);
         match freshness {

@@ -47,6 +47,9 @@ impl MemberState {
         if let Some(start) = request.start {
             self.refuse_if_running(StoreId(request.store), start.into()).await?;
         }
+        if !request.vouched {
+            self.check_not_from_later(StoreId(request.store)).map_err(Status::out_of_range)?;
+        }
         let store = match request.store {
             0 => self.add_store(&request.nonce, address.to_string()).await?,
             id => self.ensure_store(StoreId(id), &request.nonce, address.to_string()).await?,
@@ -115,6 +118,23 @@ impl MemberState {
             tracing::error!(%store, reason = outdated, "an older copy of a store's folder was started");
         }
         Ok((Some(starts.stand_in.unwrap_or(starts.last)), outdated))
+    }
+
+    /// Refuses a store that neither this placement nor the stores that it has heard know. If those
+    /// were restored from a backup, it has a history that they have given up, and would overwrite
+    /// theirs. Below feature level 1 heartbeats do not tell which stores there are.
+    pub(crate) fn check_not_from_later(&self, store: StoreId) -> Result<(), String> {
+        if !self
+            .replicated
+            .read(|map| map.level > 0 && !map.regions.is_empty() && map.is_free(store))
+        {
+            return Ok(());
+        }
+        Err(format!(
+            "neither placement nor the stores that it hears know store {store}: if they were restored from a backup \
+             that is older than this store, start it with an empty --dir; if placement alone was, start that with an \
+             empty --dir and --recover-from the stores"
+        ))
     }
 
     /// Refuses the heartbeat of a process that is not the one that runs as this store.

@@ -7,7 +7,7 @@
 use crate::error::{Fatal, LogError};
 use crate::log::{GroupLog, GroupWrite, LogStore};
 use crate::members::{
-    ChangeRefusal, GroupDesc, GroupRecord, RecoverRequest, codec, recovered_members,
+    ChangeRefusal, GroupDesc, GroupRecord, Quarantine, RecoverRequest, codec, recovered_members,
 };
 use crate::types::{EntryKind, GroupId, HardState, LogEntry, LogPosition, ReplicaId};
 
@@ -23,6 +23,8 @@ pub struct GroupWithoutQuorum {
     pub last: LogPosition,
     /// Why it cannot be recovered.
     pub damage: Option<String>,
+    /// Why it is quarantined. It can be recovered all the same, and may lack what it acknowledged.
+    pub quarantine: Option<String>,
     hard_state: HardState,
 }
 
@@ -81,6 +83,7 @@ pub fn groups_without_quorum(
                 replica,
                 last,
                 damage,
+                quarantine: Quarantine::marked_by(group.hard_state).map(|(mark, _)| mark.reason),
                 hard_state: group.hard_state,
             });
         }
@@ -109,7 +112,7 @@ pub fn force_leader(
     target: &GroupWithoutQuorum,
     request: &RecoverRequest,
 ) -> Result<GroupDesc, OfflineError> {
-    let GroupWithoutQuorum { desc, replica, last, damage, hard_state } = target;
+    let GroupWithoutQuorum { desc, replica, last, damage, hard_state, .. } = target;
     let group = desc.group;
     if let Some(damage) = damage.clone() {
         return Err(OfflineError::Damaged { group, damage });

@@ -30,9 +30,11 @@ pub async fn status(client: &Client, out: &mut Output) -> Result<(), Failure> {
 
 /// Warnings that need an operator's action.
 fn warnings(stores: &[pb::Store]) -> Vec<String> {
-    let gone = stores.iter().filter(|store| !store.repair.is_empty());
+    let gone = stores.iter().filter(|s| ["down", "lost"].contains(&&*s.state) && s.replicas > 0);
     let gone = gone.map(|pb::Store { store, state, replicas, repair, .. }| {
-        format!("warning  store {store} is {state} and has {replicas} replicas; {repair}")
+        let advice = format!("start it on its --dir; if that is lost: `kv store remove {store}`");
+        let next = if repair.is_empty() { &advice } else { repair };
+        format!("warning  store {store} is {state} and has {replicas} replicas; {next}")
     });
     let unreachable = stores.iter().filter(|store| !store.unreachable.is_empty());
     let unreachable = unreachable.map(|store| {
@@ -184,6 +186,12 @@ mod tests {
             replicas,
             ..pb::Store::default()
         }
+    }
+
+    #[test]
+    fn a_store_that_is_down_is_named_while_it_has_replicas() {
+        let lines = warnings(&[store(1, "a:1", "down", 0), store(2, "b:1", "down", 8)]);
+        assert!(lines.len() == 1 && lines[0].contains("kv store remove 2"), "{lines:?}");
     }
 
     #[test]

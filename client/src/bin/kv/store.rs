@@ -47,12 +47,19 @@ pub async fn execute(
 }
 
 fn group_that_needs(routes: &pb::RoutesResponse, store: u64) -> Option<u64> {
-    let stays =
-        |id: &u64| *id != store && routes.stores.iter().any(|s| s.store == *id && s.state == "up");
+    /// The roles that vote in each half of a joint configuration.
+    const HALVES: [&[&str]; 2] = [&["voter", "incoming"], &["voter", "outgoing", "demoting"]];
     let needs = |region: &&pb::Region| {
-        let voters = region.replicas.iter().filter(|r| !["learner", "joining"].contains(&&*r.role));
-        let voters: Vec<u64> = voters.map(|voter| voter.store).collect();
-        voters.contains(&store) && voters.iter().copied().filter(stays).count() * 2 <= voters.len()
+        let others = routes.stores.iter().filter(|s| s.store != store && s.state == "up");
+        let working = others.filter(|s| {
+            !s.quarantined.contains(&region.group) && !s.missing.contains(&region.group)
+        });
+        HALVES.iter().any(|roles| {
+            let voters = region.replicas.iter().filter(|r| roles.contains(&&*r.role));
+            let voters: Vec<u64> = voters.map(|voter| voter.store).collect();
+            let left = working.clone().filter(|s| voters.contains(&s.store)).count();
+            voters.contains(&store) && left * 2 <= voters.len()
+        })
     };
     routes.regions.iter().find(needs).map(|region| region.group)
 }
