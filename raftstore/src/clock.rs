@@ -92,8 +92,7 @@ impl Elapsed {
         // A source that goes back counts as no elapsed time; the other one decides.
         let one = moment.now.0.saturating_sub(last.now.0);
         let two = moment.hardware.0.saturating_sub(last.hardware.0);
-        let alone = crate::mutant::active("one_clock_trusted");
-        let (most, least) = if alone { (one, one) } else { (one.max(two), one.min(two)) };
+        let (most, least) = (one.max(two), one.min(two));
         Time {
             now: moment.now,
             ahead: Nanos(self.time.ahead.0 + most),

@@ -1,8 +1,9 @@
 //! Mutation tests of the simulator: realistic bugs that a sweep must find.
 //!
-//! They are in the product code behind the Cargo feature `mutants`
-//! ([`flotilla_raftstore::mutant`]), so that one build serves all. A simulator that misses a
-//! planted bug would also miss a real one like it.
+//! A bug that can be made at a seam is planted in the simulator (`sim/planted.rs`, or the simulated
+//! part that it concerns). Every other one is a statement in the product code
+//! ([`flotilla_raftstore::mutant`]). All are behind the Cargo feature `mutants`, so that one build
+//! serves all. A simulator that misses a planted bug would also miss a real one like it.
 
 use crate::sim::run::{Report, run};
 use crate::sim::scenarios::SCENARIOS;

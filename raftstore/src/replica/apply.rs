@@ -160,11 +160,7 @@ impl Replica {
     /// index.
     fn commit_position(&self) -> LogPosition {
         let log = &self.raw.raft.raft_log;
-        let index = if crate::mutant::active("commit_beyond_persisted") {
-            log.committed
-        } else {
-            log.committed.min(log.persisted)
-        };
+        let index = log.committed.min(log.persisted);
         let term = log.term(index).expect("a committed index has a term");
         LogPosition { index, term }
     }

@@ -276,7 +276,7 @@ impl Replica {
     pub(crate) fn is_fresh(&self, bound: Nanos, time: Time) -> bool {
         let within = |as_of: Nanos| time.ahead.0.saturating_sub(as_of.0) <= bound.0;
         let young = self.reads.as_of.is_some_and(within);
-        !self.snapshots.installing() && (young || crate::mutant::active("bound_ignored"))
+        !self.snapshots.installing() && young
     }
 
     /// Answers every read that can be served now.

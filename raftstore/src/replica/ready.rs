@@ -143,9 +143,6 @@ impl Replica {
         } else {
             self.send(messages, time, |store, envelope| round.send(store, envelope));
         }
-        if crate::mutant::active("vote_before_persist") {
-            round.send_all(std::mem::take(&mut held));
-        }
         match install {
             Some(write) => {
                 assert!(entries.is_empty(), "a snapshot is stepped alone");
@@ -173,7 +170,6 @@ impl Replica {
         held: Vec<(StoreId, Envelope)>,
         round: &mut Round,
     ) {
-        let vote_changed = vote_changed && !crate::mutant::active("vote_not_written");
         let writes = vote_changed || !entries.is_empty();
         if !writes && self.log_writes.all_persisted() {
             round.send_all(held);
@@ -184,9 +180,6 @@ impl Replica {
             return;
         }
         let ready = if writes { number } else { 0 };
-        if crate::mutant::active("ack_before_sync") {
-            self.raw.on_persist_ready(number);
-        }
         let write = GroupWrite {
             group: self.group(),
             hard_state: vote_changed.then_some(self.log_writes.last_hard_state),
@@ -218,9 +211,7 @@ impl Replica {
         let unpersisted = &mut self.log_writes.unpersisted;
         while unpersisted.pop_front_if(|n| *n <= number).is_some() {}
         if number > 0 {
-            let too_far = crate::mutant::active("persisted_too_far");
-            let latest = unpersisted.back().filter(|_| too_far);
-            self.raw.on_persist_ready(latest.copied().unwrap_or(number));
+            self.raw.on_persist_ready(number);
             self.snapshots.persisted(number);
         }
     }

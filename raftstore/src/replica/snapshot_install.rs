@@ -394,17 +394,14 @@ impl Replica {
         if desc.membership.version > self.record.desc.membership.version {
             self.adopt(desc, round);
         }
-        let late = u64::from(crate::mutant::active("install_truncates_wrong"));
-        let cut = LogPosition { index: position.index - late, ..position };
-        self.raw.mut_store().reset_to_snapshot(cut);
+        self.raw.mut_store().reset_to_snapshot(position);
         self.apply.skip_to_snapshot(position.index);
-        let install = Some(Install::Begin(cut, id));
         tracing::info!(group = self.group().0, index = position.index, "snapshot is installed");
         GroupWrite {
             group: self.group(),
             record: Some(self.record.clone()),
             hard_state: Some(self.log_writes.commit_snapshot(position.index)),
-            install: install.filter(|_| !crate::mutant::active("install_not_recorded")),
+            install: Some(Install::Begin(position, id)),
             ..GroupWrite::default()
         }
     }

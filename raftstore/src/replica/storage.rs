@@ -318,10 +318,7 @@ impl Storage for ReplicaStorage {
                 return Ok(limit(found, bytes_max));
             }
             // Cached entries may not be on disk yet.
-            let high = match self.cache.first_index() {
-                Some(cached) if !crate::mutant::active("fetch_beyond_durable") => high.min(cached),
-                _ => high,
-            };
+            let high = self.cache.first_index().map_or(high, |cached| high.min(cached));
             let fetch = EntryFetch { low, high, bytes_max, context };
             // One read for each follower: a commit may depend on the entry that one of them lacks.
             self.pending_fetches.borrow_mut().push(fetch);

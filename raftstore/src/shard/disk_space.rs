@@ -183,7 +183,7 @@ impl Shard {
 
     /// Why a leader here cannot accept a command that needs disk space.
     pub(super) fn disk_space_error(&self, group: GroupId) -> Option<Error> {
-        if self.disk_space.short.is_empty() || crate::mutant::active("short_store_accepts") {
+        if self.disk_space.short.is_empty() {
             return None;
         }
         let Some(Slot::Live(live)) = self.slots.get(&group) else { return None };

@@ -50,8 +50,7 @@ impl Shard {
                 live.replica().withdraw_offer(id);
             }),
             ShardMessage::StateDamaged { group, replica, reason } => {
-                let ignored = crate::mutant::active("damage_ignored");
-                if self.replica_with_id(group, replica).is_some() && !ignored {
+                if self.replica_with_id(group, replica).is_some() {
                     self.quarantine(group, reason, round);
                 }
             }

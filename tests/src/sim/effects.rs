@@ -4,6 +4,7 @@ use super::clock::{MICROS, MILLIS, SECONDS};
 use super::codec::NO_TICKET;
 use super::disk::{DurableLog, NO_SPACE};
 use super::net::Delivery;
+use super::planted;
 use super::world::{Event, Work, World};
 use crate::sim::invariants::wire;
 use flotilla_raftstore::message::{DurableApplied, FetchTask, ShardMessage};
@@ -85,6 +86,7 @@ impl World {
     /// Puts a message into a shard's inbox.
     pub(super) fn send_to_shard(&mut self, node: usize, shard: usize, message: ShardMessage) {
         let Some(process) = &mut self.nodes[node].process else { return };
+        let Some(message) = planted::in_message(message, process) else { return };
         process.shards[shard].inbox.push(message);
         self.wake(node, shard);
     }
@@ -114,7 +116,7 @@ impl World {
         slot.scheduled = false;
         let inbox = std::mem::take(&mut slot.inbox);
         let messages = inbox.len() as u64;
-        let round = slot.shard.round(inbox, moment)?;
+        let round = planted::in_round(slot.shard.round(inbox, moment)?, slot);
         let (log, apply) = (round.log.len() as u64, round.apply.len() as u64);
         process.log.queue.extend(round.log);
         process.apply.queue.extend(round.apply);

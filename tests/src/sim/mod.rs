@@ -13,7 +13,7 @@
 //!    `damage.rs` corrupts single states, `older.rs` restores old copies of store folders, and
 //!    `lost.rs` loses quorums for good and recovers the groups; `changes.rs` changes the
 //!    membership; `clients.rs` and `requests.rs` are the workload. `scenarios/` are fault scripts
-//!    that have a name.
+//!    that have a name. `planted.rs` plants bugs in what goes into a shard or comes out of it.
 //! 6. `run.rs` takes one seed from start to verdict; `sweep.rs` runs many, `counts.rs` sums up what
 //!    happened, `ledger.rs` keeps the sums of many runs.
 //!
@@ -38,6 +38,7 @@ mod lost;
 pub mod net;
 pub mod node;
 pub mod older;
+mod planted;
 mod requests;
 mod room;
 pub mod run;

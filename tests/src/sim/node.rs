@@ -7,6 +7,7 @@ use super::codec;
 use super::disk::{CrashedLog, SimLog};
 use super::engine::SimEngine;
 use super::older::StoreFolder;
+use super::planted;
 use super::snapshots::{Fetch, SimSnapshots};
 use super::table::SimBase;
 use super::watched::RecordingStateMachine;
@@ -245,7 +246,7 @@ impl Node {
                 log: Arc::clone(&log),
             };
             let own = |g: &&RecoveredGroup| g.log.group.0 % config.shards as u64 == shard as u64;
-            let groups = recovered.iter().filter(own).cloned().collect();
+            let groups = recovered.iter().filter(own).cloned().map(planted::in_recovered).collect();
             let shard = Shard::new(parts, groups).map_err(|e| e.to_string())?;
             shards.push(ShardSlot { shard, inbox: Vec::new(), scheduled: false, stalled_until: 0 });
         }

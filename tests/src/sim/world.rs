@@ -402,7 +402,7 @@ impl World {
 
     /// What a node's clocks show.
     pub(super) fn moment(&self, node: usize) -> Moment {
-        self.clocks[node].read(self.now)
+        super::planted::in_moment(self.clocks[node].read(self.now))
     }
 
     /// Ends a node's pause.
