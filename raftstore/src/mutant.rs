@@ -4,6 +4,24 @@
 //! compiles away. With it, one thread plants at most one bug for everything that it runs: the
 //! simulator runs a whole cluster on one thread, so clusters on other threads stay clean. The list
 //! of all of them, with what each gets wrong, is in `tests/src/mutants.rs`.
+//!
+//! A bug that can be made at a seam is planted in the simulator. Every other one is a `planted!`
+//! statement of its own: a reader can skip these, and deleting them leaves the correct program.
+
+/// Makes a mistake if the bug `$name` is planted. `planted!("name", let commit = u64::MAX);` shadows
+/// a variable with a wrong value; `planted!("name", return false);` runs any other code.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! planted {
+    ($name:literal, let $variable:ident = $wrong:expr) => {
+        let $variable = if $crate::mutant::active($name) { $wrong } else { $variable };
+    };
+    ($name:literal, $mistake:expr) => {
+        if $crate::mutant::active($name) {
+            $mistake;
+        }
+    };
+}
 
 /// Whether the bug `name` is planted on this thread.
 #[cfg(not(feature = "mutants"))]

@@ -10,7 +10,7 @@ use super::region::RegionMeta;
 use super::update::{self, Effect};
 use bytes::{Bytes, BytesMut};
 use flotilla_client::pb;
-use flotilla_raftstore::{Fatal, GroupApply, mutant};
+use flotilla_raftstore::{Fatal, GroupApply, planted};
 use prost::Message;
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
@@ -182,9 +182,9 @@ impl ApplyContext<'_> {
     fn write(&mut self, bytes: &Bytes) -> Result<(), Failure> {
         let malformed = |error: Malformed| Refusal::Malformed(error.at as u64);
         let Command { region, epoch, batch } = Command::decode(bytes).map_err(malformed)?;
-        let unchecked = mutant::active("epoch_unchecked_at_apply");
-        let meant = (region, epoch.version);
-        if meant != (self.meta.region, self.meta.epoch.version) && !unchecked {
+        let meant = (region, epoch.version) == (self.meta.region, self.meta.epoch.version);
+        planted!("epoch_unchecked_at_apply", let meant = true);
+        if !meant {
             return Err(Refusal::EpochNotMatch.into());
         }
         for (number, write) in command::writes(&batch).enumerate() {
@@ -203,8 +203,9 @@ impl ApplyContext<'_> {
     }
 
     fn check_key(&self, number: usize, key: &[u8]) -> Result<(), Refusal> {
-        let unchecked = mutant::active("range_unchecked_at_apply");
-        if key.is_empty() || !(self.meta.contains(key) || unchecked) {
+        let in_range = self.meta.contains(key);
+        planted!("range_unchecked_at_apply", let in_range = true);
+        if key.is_empty() || !in_range {
             return Err(Refusal::KeyNotInRegion(number as u64));
         }
         Ok(())

@@ -12,7 +12,7 @@ use super::region::{Epoch, RegionMeta};
 use super::{apply, hash, keys, snapshot};
 use bytes::Bytes;
 use flotilla_raftstore::{
-    AppliedState, Fatal, GroupApply, GroupId, LogPosition, StateMachine, mutant,
+    AppliedState, Fatal, GroupApply, GroupId, LogPosition, StateMachine, planted,
 };
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
@@ -311,11 +311,11 @@ impl StateMachine for KvStateMachine {
             changes.push(done.changes);
             states.push((group, done.meta, done.state));
         }
-        if mutant::active("applied_apart_from_data") {
+        planted!("applied_apart_from_data", {
             let states = changes.iter_mut().map(apply::split_state).collect::<Vec<_>>();
             self.engine.write(&changes)?;
             changes = states;
-        }
+        });
         self.engine.write(&changes)?;
         for (group, meta, state) in states {
             if let Some(meta) = meta {
@@ -375,8 +375,8 @@ impl StateMachine for KvStateMachine {
         if let Some(before) = self.stored(group)? {
             self.delete_records(&before)?;
         }
-        let early = mutant::active("install_state_first");
-        self.write_regions(&[(&meta, if early { state } else { empty })])?;
+        planted!("install_state_first", let empty = state);
+        self.write_regions(&[(&meta, empty)])?;
         self.delete_records(&meta)?;
         reader.copy_records(&*self.engine)?;
         self.write_regions(&[(&meta, state)])?;

@@ -94,9 +94,9 @@ fn merge(into: &mut GroupWrite, later: GroupWrite) {
     // A shard creates a new replica only after the state of the old one is destroyed.
     assert!(!into.is_tombstone(), "a write to group {} behind its tombstone", into.group);
     if let Some(first) = later.append.first() {
-        if !crate::mutant::active("merge_keeps_overwritten") {
-            into.append.retain(|e| e.index < first.index);
-        }
+        let overwritten = first.index;
+        crate::planted!("merge_keeps_overwritten", let overwritten = u64::MAX);
+        into.append.retain(|e| e.index < overwritten);
         into.append.extend(later.append);
     }
     into.record = later.record.or(into.record.take());

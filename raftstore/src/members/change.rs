@@ -132,8 +132,9 @@ pub(crate) fn begin(
         replace_role(&mut next, ReplicaRole::Joining, ReplicaRole::Learner);
         return Ok(ChangeOutcome::Next(apply_pending(next, live.me)));
     }
-    let planted = crate::mutant::active("second_change_while_pending");
-    if let Some(pending) = desc.membership.pending.as_ref().filter(|_| !planted) {
+    let under_way = desc.membership.pending.as_ref();
+    crate::planted!("second_change_while_pending", let under_way = None);
+    if let Some(pending) = under_way {
         return Err(ChangeRefusal::Pending { operation: pending.operation });
     }
     let mut pending =

@@ -108,12 +108,13 @@ impl GroupDesc {
     /// Whether `replica` may campaign after this wait.
     pub(crate) fn may_campaign(&self, replica: ReplicaId, wait: Wait) -> bool {
         if self.never_leads(replica) {
-            return self.is_last_resort(replica, wait)
-                || crate::mutant::active("priority_zero_campaigns");
+            crate::planted!("priority_zero_campaigns", return true);
+            return self.is_last_resort(replica, wait);
         }
         let own = self.priority(replica);
         let turn = 1 + self.ranks_above(own);
-        let patient = wait.timeouts >= turn && !crate::mutant::active("target_never_decays");
+        let patient = wait.timeouts >= turn;
+        crate::planted!("target_never_decays", let patient = false);
         own == Priority::OFF || turn == 1 || patient
     }
 
@@ -122,8 +123,8 @@ impl GroupDesc {
     /// to two times the shortest.
     pub(crate) fn is_last_resort(&self, replica: ReplicaId, wait: Wait) -> bool {
         let turns = self.ranks_above(Priority::NEVER).max(1);
-        let ignored = crate::mutant::active("last_resort_missing");
-        self.never_leads(replica) && wait.in_vain > 2 * turns && !ignored
+        crate::planted!("last_resort_missing", return false);
+        self.never_leads(replica) && wait.in_vain > 2 * turns
     }
 
     /// The number of different priorities among the voters that are larger than `own`.

@@ -207,7 +207,7 @@ impl Replica {
 
     /// Whether it must not lead, because it has priority 0 and other voters do not.
     pub(super) fn never_leads(&self) -> bool {
+        crate::planted!("priority_zero_campaigns", return false);
         self.record.desc.never_leads(self.me.replica)
-            && !crate::mutant::active("priority_zero_campaigns")
     }
 }

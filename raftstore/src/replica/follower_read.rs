@@ -68,9 +68,8 @@ impl FollowerReads {
     /// which does not go back while the machine runs, and the nonce separates one boot of the
     /// machine from another.
     fn next_number(&mut self, now: Nanos) -> u64 {
-        if !crate::mutant::active("question_number_reused") {
-            self.number = now.0.max(self.number + 1);
-        }
+        self.number = now.0.max(self.number + 1);
+        crate::planted!("question_number_reused", self.number = 0);
         self.number ^ self.nonce
     }
 

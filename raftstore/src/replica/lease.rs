@@ -83,17 +83,14 @@ pub(super) struct Lease {
 impl Lease {
     /// `term`: the term that was persisted. If there is one, this replica may have made a promise.
     pub(super) fn new(config: &Config, term: u64) -> Self {
-        let until = config.promise().0;
-        let forgets = crate::mutant::active("restarted_voter_votes");
-        let duration = if crate::mutant::active("lease_outlasts_promise") {
-            3 * config.promise().0
-        } else {
-            config.lease().0
-        };
+        let promise = (term > 0).then_some(Promise { term, until: config.promise().0 });
+        crate::planted!("restarted_voter_votes", let promise = None);
+        let duration = config.lease().0;
+        crate::planted!("lease_outlasts_promise", let duration = 3 * config.promise().0);
         Lease {
             promise_ms: config.promise().0 / 1_000_000,
             duration,
-            promise: (term > 0 && !forgets).then_some(Promise { term, until }),
+            promise,
             received: None,
             term: 0,
             returned: Vec::new(),
@@ -131,8 +128,7 @@ impl Lease {
         if sent > time.ahead.0 {
             return; // This process never sent it.
         }
-        let late = crate::mutant::active("lease_from_receipt");
-        let sent = if late { time.ahead.0 } else { sent };
+        crate::planted!("lease_from_receipt", let sent = time.ahead.0);
         match self.returned.iter_mut().find(|(peer, _)| *peer == from) {
             Some((_, newest)) => *newest = sent.max(*newest),
             None => self.returned.push((from, sent)),
@@ -264,10 +260,8 @@ impl Replica {
     fn may_lease(&self) -> bool {
         let raft = &self.raw.raft;
         let transferring = self.lease.transfer_term == raft.term || raft.lead_transferee.is_some();
-        self.is_leader()
-            && raft.commit_to_current_term()
-            && !self.members.removed
-            && (!transferring || crate::mutant::active("lease_kept_in_transfer"))
+        crate::planted!("lease_kept_in_transfer", let transferring = false);
+        self.is_leader() && raft.commit_to_current_term() && !self.members.removed && !transferring
     }
 
     /// The end of the lease according to the newest stamp that a quorum has returned.

@@ -135,9 +135,7 @@ impl Replica {
         if self.raw.raft.lead_transferee.is_some() {
             return Err(Error::Busy { group, what: "leadership is being handed over" });
         }
-        if crate::mutant::active("second_change_while_pending") {
-            self.raw.raft.pending_conf_index = 0;
-        }
+        crate::planted!("second_change_while_pending", self.raw.raft.pending_conf_index = 0);
         if self.is_change_blocked() {
             let what = "an earlier membership change may not be applied here yet";
             return Err(Error::Busy { group, what });
@@ -207,8 +205,9 @@ impl Replica {
         let superseded = index < known.position.index;
         let callers = if superseded { Vec::new() } else { callers };
         self.members.callers.push_back((index, callers));
-        let again = crate::mutant::active("members_applied_twice");
-        if index <= known.position.index && !again {
+        let adopted = index <= known.position.index;
+        crate::planted!("members_applied_twice", let adopted = false);
+        if adopted {
             if index == known.position.index {
                 self.on_recovery_applied(round);
             }
@@ -268,8 +267,8 @@ impl Replica {
         let Some(me) = self.record.desc.replica(self.me.replica) else {
             // Otherwise the removed leader would be a quorum by itself, and would go on answering
             // reads.
-            self.members.removed =
-                !(self.is_leader() && crate::mutant::active("removed_leader_serves"));
+            self.members.removed = true;
+            crate::planted!("removed_leader_serves", self.members.removed = !self.is_leader());
             return;
         };
         self.me = me;
@@ -434,7 +433,8 @@ impl Replica {
         };
         let mut joining =
             self.record.desc.replicas.iter().filter(|r| r.role == ReplicaRole::Joining);
-        crate::mutant::active("promote_at_once") || joining.all(caught_up)
+        crate::planted!("promote_at_once", return true);
+        joining.all(caught_up)
     }
 
     /// Leaves the joint configuration. A leader that will not be a voter afterwards first tries to

@@ -78,9 +78,9 @@ impl ProposalQueue {
         let Some(pending) = self.pending.remove(&entry.index) else {
             return ResolvedProposal::default();
         };
-        let by_index = crate::mutant::active("outcome_by_index_only");
-        let same_kind = pending.kind == entry.kind;
-        if same_kind && (pending.term == entry.term || by_index) {
+        let same = pending.kind == entry.kind && pending.term == entry.term;
+        crate::planted!("outcome_by_index_only", let same = pending.kind == entry.kind);
+        if same {
             self.unapplied.push_back((entry.index, pending.bytes));
             return ResolvedProposal { callers: pending.callers, proposed: pending.proposed };
         }
@@ -109,11 +109,8 @@ impl ProposalQueue {
         if self.pending.values().any(over) {
             for (_, pending) in self.pending.extract_if(.., |_, p| over(p)) {
                 self.bytes -= pending.bytes;
-                let error = if crate::mutant::active("refused_on_step_down") {
-                    Error::NotLeader { group, leader: None }
-                } else {
-                    Error::Unknown { group }
-                };
+                let error = Error::Unknown { group };
+                crate::planted!("refused_on_step_down", let error = Error::NotLeader { group, leader: None });
                 fail(pending.callers, &error);
             }
         }
@@ -208,8 +205,7 @@ impl Replica {
             rest = tail;
         }
         if let Some(index) = last.filter(|_| scheduled) {
-            let older = crate::mutant::active("read_rides_on_older_entry");
-            let index = if older { self.raw.raft.raft_log.committed } else { index };
+            crate::planted!("read_rides_on_older_entry", let index = self.raw.raft.raft_log.committed);
             self.reads.confirm_with_entry(index, time.ahead, self.read_deadline(time.now));
         }
     }

@@ -100,7 +100,7 @@ pub(super) struct Reads {
     as_of: Option<Nanos>,
     /// Responses to members that are to be sent: member, request number, read index. Index 0 =
     /// none.
-    responses: Vec<(ReplicaId, u64, LogPosition)>,
+    responses: Vec<(ReplicaId, u64, u64)>,
     pub(super) follower_reads: FollowerReads,
     pub(super) counts: ReadCounts,
 }
@@ -146,9 +146,8 @@ impl Reads {
 
     fn refuse(&mut self, readers: Readers, error: &Error) {
         readers.callers.into_iter().for_each(|reply| reply.send(Err(error.clone())));
-        let none = LogPosition::default();
         let members = readers.members.into_iter();
-        self.responses.extend(members.map(|(member, number)| (member, number, none)));
+        self.responses.extend(members.map(|(member, number)| (member, number, 0)));
     }
 
     /// Fails reads that were not confirmed or applied in time. Callers may repeat them.
@@ -182,17 +181,11 @@ impl Reads {
     }
 
     /// These reads are confirmed: everything that was acknowledged before `asked` is at or below
-    /// `position`.
-    fn on_confirmed(
-        &mut self,
-        readers: Readers,
-        position: LogPosition,
-        asked: Nanos,
-        expires: Nanos,
-    ) {
+    /// `index`.
+    fn on_confirmed(&mut self, readers: Readers, index: u64, asked: Nanos, expires: Nanos) {
         let members = readers.members.into_iter();
-        self.responses.extend(members.map(|(member, number)| (member, number, position)));
-        self.confirm(readers.callers, position, asked, expires);
+        self.responses.extend(members.map(|(member, number)| (member, number, index)));
+        self.confirm(readers.callers, LogPosition { index, term: 0 }, asked, expires);
     }
 
     pub(super) fn confirm(
@@ -210,24 +203,20 @@ impl Reads {
         if self.awaiting_apply.is_empty() && self.piggybacked.is_empty() {
             return; // The usual case.
         }
-        let blind = crate::mutant::active("read_before_apply");
         let mut done: Vec<Reply> = Vec::new();
-        while self.awaiting_apply.front().is_some_and(|c| c.position.index <= applied || blind) {
-            let confirmed = self.awaiting_apply.pop_front().expect("just seen");
+        let due = self.awaiting_apply.iter().take_while(|c| c.position.index <= applied).count();
+        crate::planted!("read_before_apply", let due = self.awaiting_apply.len());
+        for confirmed in self.awaiting_apply.drain(..due) {
             self.as_of = self.as_of.max(Some(confirmed.asked));
             done.extend(confirmed.callers);
         }
-        let confirmed_count = self.piggybacked.iter().take_while(|r| r.index <= applied).count();
-        for PiggybackedReads { index, readers, asked, .. } in
-            self.piggybacked.drain(..confirmed_count)
-        {
+        while let Some(reads) = self.piggybacked.pop_front_if(|reads| reads.index <= applied) {
+            let PiggybackedReads { index, readers, asked, .. } = reads;
             self.counts.confirmed += readers.len() as u64;
             self.as_of = self.as_of.max(Some(asked));
             done.extend(readers.callers);
-            // The term is looked up when the response is sent.
-            let position = LogPosition { index, term: 0 };
             let members = readers.members.into_iter();
-            self.responses.extend(members.map(|(member, number)| (member, number, position)));
+            self.responses.extend(members.map(|(member, number)| (member, number, index)));
         }
         if !done.is_empty() {
             Reply::send_all(done.into_iter().map(|reply| (reply, Ok(Answer::ReadReady))));
@@ -252,19 +241,15 @@ impl Replica {
 
     /// Another member asks for a read index.
     pub(super) fn on_read_index_request(&mut self, member: ReplicaId, number: u64, by_lease: bool) {
-        let log = &self.raw.raft.raft_log;
-        if crate::mutant::active("index_told_unconfirmed") && self.is_leader() {
-            let position = LogPosition { index: log.committed, term: 0 };
-            return self.reads.responses.push((member, number, position));
+        if !self.is_leader() || self.reads.waiting() >= WAITING_MAX {
+            return self.reads.responses.push((member, number, 0));
         }
-        let refused = !self.is_leader() || self.reads.waiting() >= WAITING_MAX;
-        if refused {
-            self.reads.responses.push((member, number, LogPosition::default()));
-        } else if by_lease {
-            self.reads.lease_reads.members.push((member, number));
-        } else {
-            self.reads.queued.members.push((member, number));
-        }
+        crate::planted!(
+            "index_told_unconfirmed",
+            return self.reads.responses.push((member, number, self.raw.raft.raft_log.committed))
+        );
+        let readers = if by_lease { &mut self.reads.lease_reads } else { &mut self.reads.queued };
+        readers.members.push((member, number));
     }
 
     /// Whether a lease read that arrives now can be served at once.
@@ -294,8 +279,7 @@ impl Replica {
         let batch = self.reads.confirming.remove(at).expect("position is inside");
         self.reads.counts.confirmed += batch.readers.len() as u64;
         round.seen.reads_confirmed.push(Nanos(round.now.0.saturating_sub(batch.began.0)));
-        let position = LogPosition { index, term: 0 };
-        self.reads.on_confirmed(batch.readers, position, batch.asked, batch.expires);
+        self.reads.on_confirmed(batch.readers, index, batch.asked, batch.expires);
     }
 
     /// Serves queued lease reads by the lease. The others get one context, or are refused at once
@@ -309,27 +293,15 @@ impl Replica {
         if self.reads.queued.is_empty() || self.has_queued_writes() {
             return;
         }
-        let unsettled = !self.raw.raft.commit_to_current_term();
-        if self.is_leader() && unsettled && crate::mutant::active("serve_before_term_commit") {
-            let index = self.raw.raft.raft_log.committed;
-            let queued = std::mem::take(&mut self.reads.queued);
-            return self.reads.on_confirmed(
-                queued,
-                LogPosition { index, term: 0 },
-                time.ahead,
-                self.read_deadline(time.now),
-            );
-        }
-        let refusal = if !self.is_leader() {
-            Some(self.not_leader())
-        } else if unsettled {
-            Some(Error::Busy { group: self.group(), what: "the new leader has not committed yet" })
-        } else {
-            None
-        };
-        if let Some(error) = refusal {
-            let queued = std::mem::take(&mut self.reads.queued);
+        if !self.is_leader() {
+            let (queued, error) = (std::mem::take(&mut self.reads.queued), self.not_leader());
             return self.reads.refuse(queued, &error);
+        }
+        if !self.raw.raft.commit_to_current_term() {
+            let queued = std::mem::take(&mut self.reads.queued);
+            crate::planted!("serve_before_term_commit", return self.confirm_now(queued, time));
+            let what = "the new leader has not committed yet";
+            return self.reads.refuse(queued, &Error::Busy { group: self.group(), what });
         }
         if self.reads.confirming.len() >= CONTEXTS_MAX {
             return;
@@ -352,20 +324,23 @@ impl Replica {
         let lease_reads = std::mem::take(&mut self.reads.lease_reads);
         if self.has_lease(time) {
             self.reads.counts.leased += lease_reads.len() as u64;
-            let index = self.raw.raft.raft_log.committed;
-            let expires = self.read_deadline(time.now);
-            self.reads.on_confirmed(
-                lease_reads,
-                LogPosition { index, term: 0 },
-                time.ahead,
-                expires,
-            );
+            self.confirm_now(lease_reads, time);
         } else {
             if self.is_leader() {
                 self.reads.counts.degraded += lease_reads.len() as u64;
             }
             self.reads.queued.append(lease_reads);
         }
+    }
+
+    /// These reads need no quorum: their index is the commit index.
+    fn confirm_now(&mut self, readers: Readers, time: Time) {
+        self.reads.on_confirmed(
+            readers,
+            self.raw.raft.raft_log.committed,
+            time.ahead,
+            self.read_deadline(time.now),
+        );
     }
 
     /// Reads that arrived while this replica was a follower; it leads now.
@@ -385,9 +360,8 @@ impl Replica {
     }
 
     fn next_context(&mut self) -> Bytes {
-        if !crate::mutant::active("reuse_read_context") {
-            self.reads.counter += 1;
-        }
+        self.reads.counter += 1;
+        crate::planted!("reuse_read_context", self.reads.counter = 0);
         let mut context = BytesMut::with_capacity(24);
         context.put_u64(self.me.replica.0);
         context.put_u64(self.raw.raft.term);
@@ -410,11 +384,11 @@ impl Replica {
     pub(crate) fn flush_to_round(&mut self, round: &mut Round) {
         round.reads.add(&std::mem::take(&mut self.reads.counts));
         round.seen.events.append(&mut self.events);
-        for (member, number, position) in std::mem::take(&mut self.reads.responses) {
+        for (member, number, index) in std::mem::take(&mut self.reads.responses) {
             let Some(store) = self.store_of(member) else { continue };
             // The term lets the other member check whether it has that very entry.
-            let term = self.raw.raft.raft_log.term(position.index).unwrap_or(0);
-            let position = LogPosition { term, ..position };
+            let term = self.raw.raft.raft_log.term(index).unwrap_or(0);
+            let position = LogPosition { index, term };
             round.send(store, self.envelope(member, Payload::ReadIndex { number, position }));
         }
     }

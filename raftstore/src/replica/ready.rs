@@ -134,8 +134,8 @@ impl Replica {
         self.raw.advance_append_async(ready);
 
         // The only voter of a group becomes leader before its own vote is durable.
-        let vote_unpersisted = !self.log_writes.is_persisted(self.log_writes.last_vote_ready)
-            && !crate::mutant::active("sole_voter_sends_early");
+        let vote_unpersisted = !self.log_writes.is_persisted(self.log_writes.last_vote_ready);
+        crate::planted!("sole_voter_sends_early", let vote_unpersisted = false);
         let mut held = Vec::with_capacity(persisted_messages.len());
         self.send(persisted_messages, time, |store, envelope| held.push((store, envelope)));
         if vote_changed || vote_unpersisted {

@@ -90,10 +90,8 @@ impl Replica {
     fn force_leader(&mut self, mut next: GroupDesc, reply: Reply, round: &mut Round) {
         let (group, replica) = (self.group().0, self.me.replica.0);
         let raft = &mut self.raw.raft;
-        let last = match crate::mutant::active("recovery_drops_tail") {
-            true => raft.raft_log.committed,
-            false => raft.raft_log.last_index(),
-        };
+        let last = raft.raft_log.last_index();
+        crate::planted!("recovery_drops_tail", let last = raft.raft_log.committed);
         let (index, term) = (last + 1, raft.term + 1);
         tracing::warn!(group, replica, index, term, "goes on without a lost majority");
         next.membership.position = LogPosition { index, term };
@@ -143,10 +141,10 @@ impl Replica {
     /// them committed. Even entries that are already on disk could be overwritten by another leader
     /// after a crash that undoes the recovery.
     pub(super) fn is_recovery_unpersisted(&self) -> bool {
+        crate::planted!("recovery_applied_early", return false);
         let unwritten = |recovery: &ForcedRecovery| {
             recovery.ready.is_none_or(|number| !self.log_writes.is_persisted(number))
         };
         self.members.forced_recovery.as_deref().is_some_and(unwritten)
-            && !crate::mutant::active("recovery_applied_early")
     }
 }

@@ -79,10 +79,7 @@ impl ReplicaStorage {
             ..Default::default()
         };
         let mut members = conf_state(desc);
-        if crate::mutant::active("learner_in_quorum") {
-            let learners = std::mem::take(&mut members.learners);
-            members.voters.extend(learners);
-        }
+        crate::planted!("learner_in_quorum", members.voters.append(&mut members.learners));
         ReplicaStorage {
             group: desc.group,
             log,

@@ -73,7 +73,8 @@ impl LeaderTransfers {
     }
 
     pub(super) fn close(&mut self, error: Error) {
-        self.finish(&Err(error));
+        self.answer(&Err(error));
+        self.pending = None;
     }
 
     /// Starts the backoff until the next automatic transfer. It grows if transfers follow each
@@ -87,24 +88,20 @@ impl LeaderTransfers {
         self.backoff = (2 * self.backoff).min(BACKOFF_TIMEOUTS_MAX * election);
     }
 
-    fn finish(&mut self, outcome: &Outcome) {
-        if let Some(transfer) = self.pending.take() {
-            transfer.callers.into_iter().for_each(|reply| reply.send(outcome.clone()));
-        }
+    fn answer(&mut self, outcome: &Outcome) {
+        let callers = self.pending.iter_mut().flat_map(|transfer| transfer.callers.drain(..));
+        callers.for_each(|reply| reply.send(outcome.clone()));
     }
 }
 
 impl Replica {
     /// Handles an operator's order to transfer leadership to `to`.
     pub(crate) fn transfer_leader(&mut self, to: ReplicaId, reply: Reply) {
-        match self.check_transfer(to) {
-            Ok(()) if crate::mutant::active("transfer_accepted_at_once") => {
-                self.start_transfer(to, Vec::new());
-                reply.send(Ok(Answer::Accepted));
-            }
-            Ok(()) => self.start_transfer(to, vec![reply]),
-            Err(error) => reply.send(Err(error)),
+        if let Err(error) = self.check_transfer(to) {
+            return reply.send(Err(error));
         }
+        self.start_transfer(to, vec![reply]);
+        crate::planted!("transfer_accepted_at_once", self.transfers.answer(&Ok(Answer::Accepted)));
     }
 
     fn check_transfer(&self, to: ReplicaId) -> Result<(), Error> {
@@ -207,7 +204,8 @@ impl Replica {
         self.transfers.failures += u64::from(outcome.is_err());
         let event = if outcome.is_ok() { Event::TransferDone } else { Event::TransferFailed };
         self.events.push(event);
-        self.transfers.finish(&outcome);
+        self.transfers.answer(&outcome);
+        self.transfers.pending = None;
     }
 
     fn transfer_failure(&self, to: ReplicaId) -> TransferRefusal {
@@ -282,9 +280,7 @@ impl Replica {
     /// The member that should lead instead of this one, if there is one.
     pub(super) fn preferred_leader(&self) -> Option<ReplicaId> {
         let own = self.rank(self.me.replica);
-        if own.is_none() && crate::mutant::active("last_resort_leads_on") {
-            return None;
-        }
+        crate::planted!("last_resort_leads_on", own?);
         // A leader that must not lead accepts a slow successor, too.
         let good_disk = |other: &ReplicaDesc| match own {
             Some(_) => self.has_good_disk(other),

@@ -114,11 +114,8 @@ impl Replica {
     ///
     /// Never beyond our own commit index: the leader of an old term may hold other entries there.
     fn advance_matched(&mut self) {
-        let commit = if crate::mutant::active("matched_beyond_commit") {
-            u64::MAX
-        } else {
-            self.raw.raft.raft_log.committed
-        };
+        let commit = self.raw.raft.raft_log.committed;
+        crate::planted!("matched_beyond_commit", let commit = u64::MAX);
         let progress = self.raw.raft.mut_prs();
         for (peer, index) in self.durable.peers.iter() {
             if let Some(progress) = progress.get_mut(peer.0) {
@@ -135,11 +132,8 @@ impl Replica {
                 self.durable.peers.get(r.replica).copied().unwrap_or(0)
             }
         });
-        let index = if crate::mutant::active("truncate_past_durable") {
-            self.apply.applied()
-        } else {
-            everywhere.min().unwrap_or(0).min(self.durable.own)
-        };
+        let index = everywhere.min().unwrap_or(0).min(self.durable.own);
+        crate::planted!("truncate_past_durable", let index = self.apply.applied());
         let truncated = self.raw.store().terms().truncated();
         let (allowed, urgent) = self.forced_truncation();
         // A member that is receiving a snapshot needs the entries behind it, unless the store has
@@ -193,11 +187,8 @@ impl Replica {
         if self.raw.store().cache_bytes() <= SMALL.min(bytes_max) {
             return;
         }
-        let index = if crate::mutant::active("cache_truncated_early") {
-            u64::MAX
-        } else {
-            self.persisted().min(self.apply.applied())
-        };
+        let index = self.persisted().min(self.apply.applied());
+        crate::planted!("cache_truncated_early", let index = u64::MAX);
         let needed_by_none = if self.is_leader() {
             self.raw.raft.prs().iter().map(|(_, p)| p.matched).min().unwrap_or(0)
         } else {

@@ -73,9 +73,10 @@ impl RemovedReplica {
 
     /// Whether `replica` may be created here.
     fn admits(&self, replica: ReplicaId) -> bool {
-        let forgotten = crate::mutant::active("tombstone_forgotten");
-        let early = crate::mutant::active("begins_before_destroyed");
-        (self.stage == RemovalStage::Done || early) && (replica > self.record.replica || forgotten)
+        let (destroyed, newer) = (self.stage == RemovalStage::Done, replica > self.record.replica);
+        crate::planted!("begins_before_destroyed", let destroyed = true);
+        crate::planted!("tombstone_forgotten", let newer = true);
+        destroyed && newer
     }
 }
 

@@ -41,7 +41,7 @@ use super::{
     delete_range_by_scan, ingest_by_writing,
 };
 use bytes::Bytes;
-use flotilla_raftstore::{Fatal, GroupId, mutant};
+use flotilla_raftstore::{Fatal, GroupId, planted};
 use metrics::Metrics;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::cell::Cell;
@@ -366,9 +366,12 @@ impl Memtable {
     }
 
     fn sync(&self, level_max: ThrottleLevel) -> Result<(), Fatal> {
-        if mutant::active("sync_without_checkpoint") && !self.half_full() {
-            return Ok(());
-        }
+        planted!(
+            "sync_without_checkpoint",
+            if !self.half_full() {
+                return Ok(());
+            }
+        );
         self.checkpoint(&mut self.lock_checkpoints(), level_max)
     }
 

@@ -9,7 +9,7 @@ use super::records::{Offset, Records};
 use super::{GroupMemtable, Stripe};
 use crate::kv::engine::{Column, PageBuilder, Pair, View};
 use bytes::Bytes;
-use flotilla_raftstore::{Fatal, GroupId, mutant};
+use flotilla_raftstore::{Fatal, GroupId, planted};
 use parking_lot::RwLockReadGuard;
 use std::sync::Arc;
 
@@ -40,11 +40,9 @@ impl GroupMemtable {
 impl View for MemtableView<'_> {
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
         let found = self.layers(column).find_map(|records| records.get(key));
+        planted!("delete_hides_nothing", let found = found.filter(Option::is_some));
         match found {
             None => self.base.get(self.group, column, key),
-            Some(None) if mutant::active("delete_hides_nothing") => {
-                self.base.get(self.group, column, key)
-            }
             Some(value) => Ok(value.map(Bytes::copy_from_slice)),
         }
     }
