@@ -445,10 +445,7 @@ impl Replica {
         let future_voter = |r: &ReplicaDesc| r.role.votes() && self.is_live(r.replica);
         let may_wait = self.members.ticks - since < patience;
         if !self.me.role.votes() && may_wait && self.record.desc.replicas.iter().any(future_voter) {
-            if let Some(best) = self.successor() {
-                self.start_transfer(best, Vec::new());
-            }
-            return;
+            return self.hand_over();
         }
         let next = leave_joint(&self.record.desc);
         self.propose_members(&next, Vec::new());

@@ -38,6 +38,7 @@ mod snapshot_offer;
 mod status;
 mod step;
 mod storage;
+mod successor;
 mod transfer;
 mod truncation;
 mod vote_rejection;

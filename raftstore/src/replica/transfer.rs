@@ -16,11 +16,11 @@
 //! not last they become rarer, so that two members do not pass leadership back and forth.
 //!
 //! A leader whose store has a slow disk ([`crate::disk::slow`]) or is short of disk space
-//! ([`crate::disk`]) *evicts* itself: it transfers leadership to a member whose store has neither
-//! problem, whatever the priorities are. Nobody transfers leadership to a store with such a disk,
-//! except from a disk that is short of space to one that is only slow.
+//! ([`crate::disk`]) *evicts* itself, whatever the priorities are. `successor.rs` chooses the
+//! target of every automatic transfer.
 
 use super::Replica;
+use super::successor::{self, Disk, Motive, Score};
 use crate::completion::{Answer, Outcome, Reply};
 use crate::effects::Event;
 use crate::error::{Error, TransferRefusal};
@@ -229,10 +229,7 @@ impl Replica {
             return;
         }
         if self.transfers.store_stopping || self.leads_while_being_replaced() {
-            if let Some(next) = self.successor() {
-                self.start_transfer(next, Vec::new());
-            }
-            return;
+            return self.hand_over();
         }
         let preferred = self.preferred_leader().filter(|_| !self.is_switching_members());
         let (now, before) = (self.members.ticks, self.transfers.preferred_since.take());
@@ -265,60 +262,34 @@ impl Replica {
         self.record.desc.priority(replica).rank()
     }
 
-    /// Other members that could lead now.
-    fn eligible_leaders(&self) -> impl Iterator<Item = ReplicaDesc> + '_ {
-        let eligible = |r: &ReplicaDesc| {
-            r.replica != self.me.replica
-                && r.role.votes()
-                && !self.record.desc.is_being_replaced(r.replica)
-                && self.rank(r.replica).is_some()
-                && self.can_take_over(r.replica)
-        };
-        self.record.desc.replicas.iter().copied().filter(eligible)
+    /// The best of the other members that could lead now.
+    fn successor(&self, motive: Motive) -> Option<ReplicaId> {
+        let desc = &self.record.desc;
+        let others = desc.replicas.iter().filter(|r| r.replica != self.me.replica);
+        let voters = others.filter(|r| r.role.votes() && !desc.is_being_replaced(r.replica));
+        let candidates = voters.filter(|r| self.can_take_over(r.replica)).filter_map(|r| {
+            let disk = match self.shortage_at(r.store) {
+                Some(_) => Disk::Short,
+                None if self.disks.is_slow(r.store) => Disk::Slow,
+                None => Disk::Good,
+            };
+            Some((r.replica, Score { disk, rank: self.rank(r.replica)? }))
+        });
+        successor::choose(motive, candidates, self.group().0.wrapping_add(self.transfers.failures))
+    }
+
+    /// This leader is leaving: transfers leadership to any member that can take it.
+    pub(super) fn hand_over(&mut self) {
+        if let Some(to) = self.successor(Motive::Leaving) {
+            self.start_transfer(to, Vec::new());
+        }
     }
 
     /// The member that should lead instead of this one, if there is one.
     pub(super) fn preferred_leader(&self) -> Option<ReplicaId> {
         let own = self.rank(self.me.replica);
         crate::planted!("last_resort_leads_on", own?);
-        // A leader that must not lead accepts a slow successor, too.
-        let good_disk = |other: &ReplicaDesc| match own {
-            Some(_) => self.has_good_disk(other),
-            None => self.disk_has_space(other),
-        };
-        let eligible = self.eligible_leaders().filter(good_disk).map(|other| other.replica);
-        let best = eligible.max_by_key(|id| (self.rank(*id), std::cmp::Reverse(*id)))?;
-        (self.rank(best) > own).then_some(best)
-    }
-
-    fn disk_has_space(&self, other: &ReplicaDesc) -> bool {
-        self.shortage_at(other.store).is_none()
-    }
-
-    /// Neither short of disk space nor slow.
-    fn has_good_disk(&self, other: &ReplicaDesc) -> bool {
-        self.disk_has_space(other) && !self.disks.is_slow(other.store)
-    }
-
-    /// The member that should lead once this store has stopped; if possible, one whose store has a
-    /// good disk.
-    pub(super) fn successor(&self) -> Option<ReplicaId> {
-        let good_disk = self.best_eligible(|other| self.has_good_disk(other));
-        good_disk
-            .or_else(|| self.best_eligible(|other| self.disk_has_space(other)))
-            .or_else(|| self.best_eligible(|_| true))
-    }
-
-    /// One of the eligible members with the highest priority. Members of equal priority share the
-    /// groups evenly.
-    fn best_eligible(&self, wanted: impl Fn(&ReplicaDesc) -> bool) -> Option<ReplicaId> {
-        let eligible: Vec<ReplicaId> =
-            self.eligible_leaders().filter(wanted).map(|r| r.replica).collect();
-        let rank = eligible.iter().filter_map(|id| self.rank(*id)).max()?;
-        let equal: Vec<ReplicaId> =
-            eligible.into_iter().filter(|id| self.rank(*id) == Some(rank)).collect();
-        let turn = self.group().0 + self.transfers.failures;
-        Some(equal[(turn % equal.len() as u64) as usize])
+        self.successor(own.map_or(Motive::LastResort, Motive::Outranked))
     }
 
     /// The member to which this leader should transfer leadership because the disk here is slow or
@@ -331,12 +302,8 @@ impl Replica {
             && self.raw.raft.lead_transferee.is_none()
             && !self.is_switching_members()
             && self.transfer_backoff_over();
-        if !free {
-            return None;
-        }
-        let good_disk = self.best_eligible(|other| self.has_good_disk(other));
-        // A slow disk is better than a full one.
-        good_disk.or_else(|| self.best_eligible(|other| short && self.disk_has_space(other)))
+        let motive = if short { Motive::ShortDisk } else { Motive::SlowDisk };
+        if free { self.successor(motive) } else { None }
     }
 
     /// Whether enough time has passed for another automatic transfer.
