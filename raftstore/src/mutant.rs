@@ -8,8 +8,8 @@
 //! A bug that can be made at a seam is planted in the simulator. Every other one is a `planted!`
 //! statement of its own: a reader can skip these, and deleting them leaves the correct program.
 
-/// Makes a mistake if the bug `$name` is planted. `planted!("name", let commit = u64::MAX);` shadows
-/// a variable with a wrong value; `planted!("name", return false);` runs any other code.
+/// Makes a mistake if the bug `$name` is planted. `planted!("name", let commit = u64::MAX);`
+/// shadows a variable with a wrong value; `planted!("name", return false);` runs any other code.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! planted {

@@ -4,15 +4,15 @@
 //! the entries are read again (from the cache or the log) when there is room.
 
 use super::Replica;
+use super::core::Core;
 use super::propose::ResolvedProposal;
-use super::storage::{EntryFetch, from_raft};
+use super::storage::from_raft;
 use crate::apply::ApplyEntry;
 use crate::commands::unpack;
 use crate::effects::Round;
 use crate::error::LogError;
-use crate::message::{ApplyTask, Committed, Fetched};
+use crate::message::{ApplyTask, Committed};
 use crate::types::{EntryKind, LogEntry, LogPosition, Nanos};
-use raft::StateRole;
 use raft::eraftpb::Entry;
 
 /// Bytes read back at once for parked entries.
@@ -27,18 +27,12 @@ pub(super) struct ApplyScheduler {
     committed_index: u64,
     /// The last applied index.
     applied_index: u64,
-    /// Reads of old entries for followers that the reader thread is working on.
-    pub(super) fetches: Vec<EntryFetch>,
 }
 
 impl ApplyScheduler {
     pub(super) fn new(applied: u64) -> Self {
-        ApplyScheduler {
-            scheduled_index: applied,
-            committed_index: applied,
-            applied_index: applied,
-            fetches: Vec::new(),
-        }
+        let (scheduled_index, committed_index) = (applied, applied);
+        ApplyScheduler { scheduled_index, committed_index, applied_index: applied }
     }
 
     pub(super) fn applied(&self) -> u64 {
@@ -65,9 +59,10 @@ impl ApplyScheduler {
         (self.scheduled_index, self.committed_index) = (index, index);
     }
 
-    /// The state machine has loaded it.
-    pub(super) fn on_snapshot_loaded(&mut self, index: u64) {
+    /// The state machine has reached `index`, by entries or by a snapshot.
+    pub(super) fn on_applied(&mut self, core: &mut Core, index: u64) {
         self.applied_index = index;
+        core.raw.advance_apply_to(index);
     }
 }
 
@@ -80,32 +75,34 @@ impl Replica {
         round: &mut Round,
     ) {
         let Some(last) = entries.last().map(|e| e.index) else { return };
-        let nothing_parked = self.apply.scheduled_index == self.apply.committed_index;
+        let nothing_parked = self.apply.parked() == 0;
         self.apply.committed_index = last;
-        let held = self.snapshots.installing() || self.is_recovery_unpersisted();
-        if nothing_parked && !apply_full && !held {
+        if nothing_parked && !apply_full && !self.is_apply_held() {
             self.schedule(entries.into_iter().map(from_raft), round);
         }
     }
 
     /// Whether committed entries wait for room in the apply queue.
     pub(crate) fn has_parked(&self) -> bool {
-        let held = self.snapshots.installing() || self.is_recovery_unpersisted();
-        self.apply.scheduled_index < self.apply.committed_index && !held
+        self.apply.parked() > 0 && !self.is_apply_held()
+    }
+
+    fn is_apply_held(&self) -> bool {
+        self.installs.installing() || self.recovery.is_unpersisted(&self.log_writes)
     }
 
     /// Schedules one portion of the parked entries.
     pub(crate) fn unpark(&mut self, round: &mut Round) -> Result<(), LogError> {
-        if self.has_parked() && !self.members.removed {
+        if self.has_parked() && !self.core.removed {
             let (low, high) = (self.apply.scheduled_index + 1, self.apply.committed_index + 1);
-            let entries = self.raw.store().read(low, high, PARKED_BYTES)?;
+            let entries = self.core.raw.store().read(low, high, PARKED_BYTES)?;
             self.schedule(entries.into_iter(), round);
         }
         Ok(())
     }
 
     fn schedule(&mut self, entries: impl ExactSizeIterator<Item = LogEntry>, round: &mut Round) {
-        let group = self.group();
+        let group = self.core.group();
         let mut bytes = 0;
         let (mut notice, mut proposed) = (None, None);
         let mut committed = Vec::with_capacity(entries.len());
@@ -113,17 +110,16 @@ impl Replica {
             assert_eq!(entry.index, self.apply.scheduled_index + 1, "apply order has a hole");
             self.apply.scheduled_index = entry.index;
             bytes += entry.data.len() + 64;
-            let raft = &self.raw.raft;
-            if raft.state == StateRole::Leader && entry.term == raft.term {
-                notice = self.role.announce_leader(raft.term).or(notice);
+            if self.core.is_leader() && entry.term == self.core.raw.raft.term {
+                notice = self.role.announce_leader(entry.term).or(notice);
             }
             committed.push(self.committed_entry(entry, &mut proposed, round));
-            if self.members.removed {
+            if self.core.removed {
                 break;
             }
         }
-        let commit = self.commit_position();
-        let (shard, replica, entries) = (round.shard, self.me.replica, committed);
+        let commit = commit_position(&self.core);
+        let (shard, replica, entries) = (round.shard, self.core.me.replica, committed);
         let task = ApplyTask { shard, group, replica, entries, commit, bytes, proposed, notice };
         round.apply.push(task);
     }
@@ -136,7 +132,7 @@ impl Replica {
         first: &mut Option<Nanos>,
         round: &mut Round,
     ) -> Committed {
-        let group = self.group();
+        let group = self.core.group();
         let ResolvedProposal { callers, proposed } = self.proposals.resolve(&entry, group);
         if let Some(Nanos(at)) = proposed {
             round.seen.replicated.push(Nanos(round.now.0.saturating_sub(at)));
@@ -155,38 +151,30 @@ impl Replica {
         Committed { entry: ApplyEntry { position, commands, members: None }, callers }
     }
 
-    /// The commit index that the state machine may store. It is never beyond what this replica's
-    /// own log has persisted: after a crash the log could otherwise end before its stored commit
-    /// index.
-    fn commit_position(&self) -> LogPosition {
-        let log = &self.raw.raft.raft_log;
-        let index = log.committed.min(log.persisted);
-        let term = log.term(index).expect("a committed index has a term");
-        LogPosition { index, term }
-    }
-
     /// Everything up to `index` is applied and its callers are answered.
     pub(crate) fn on_applied(&mut self, index: u64) {
-        if index > self.apply.applied_index {
-            self.apply.applied_index = index;
-            self.raw.advance_apply_to(index);
+        if index > self.apply.applied() {
+            self.apply.on_applied(&mut self.core, index);
             self.proposals.applied(index);
         }
         self.serve_reads();
         self.members.applied(index);
     }
 
-    /// The reader thread has read old entries for a follower.
-    pub(crate) fn on_fetched(&mut self, fetched: Fetched) {
-        let waiting = &mut self.apply.fetches;
-        let Some(at) = waiting.iter().position(|wanted| wanted.low == fetched.low) else { return };
-        let wanted = waiting.swap_remove(at);
-        // An error means that they were truncated meanwhile: raft-rs asks again after the
-        // follower's next heartbeat response.
-        if let Ok(entries) = fetched.entries {
-            self.raw.mut_store().put_fetched(entries);
-            self.raw.on_entries_fetched(wanted.context);
-            self.raw.mut_store().drop_fetched();
+    /// Answers every read that can be served now.
+    pub(super) fn serve_reads(&mut self) {
+        if !self.installs.installing() {
+            self.reads.serve(self.apply.applied());
         }
     }
+}
+
+/// The commit index that the state machine may store. It is never beyond what this replica's
+/// own log has persisted: after a crash the log could otherwise end before its stored commit
+/// index.
+fn commit_position(core: &Core) -> LogPosition {
+    let log = core.log();
+    let index = log.committed.min(log.persisted);
+    let term = log.term(index).expect("a committed index has a term");
+    LogPosition { index, term }
 }

@@ -20,15 +20,14 @@
 //!
 //! [`ReadMode::Stale`]: crate::ReadMode::Stale
 
-use super::Replica;
-use super::read::CONTEXTS_MAX;
+use super::core::Core;
+use super::read::{CONTEXTS_MAX, ConfirmedReads, deadline};
 use crate::clock::Time;
 use crate::completion::Reply;
 use crate::effects::Round;
 use crate::error::Error;
 use crate::transport::Payload;
 use crate::types::{GroupId, LogPosition, Nanos};
-use raft::StateRole;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::VecDeque;
@@ -73,10 +72,6 @@ impl FollowerReads {
         self.number ^ self.nonce
     }
 
-    pub(super) fn tick(&mut self) {
-        self.ticks += 1;
-    }
-
     pub(super) fn queue(&mut self, reply: Reply, bound: Option<Nanos>) {
         self.queued.push(Caller { reply, bound });
     }
@@ -95,11 +90,57 @@ impl FollowerReads {
     }
 
     /// Fails reads that the leader did not answer in time.
-    pub(super) fn expire(&mut self, now: Nanos, group: GroupId) {
+    pub(super) fn tick(&mut self, now: Nanos, group: GroupId) {
+        self.ticks += 1;
         let over = self.in_flight.iter().take_while(|q| q.expires <= now).count();
         let callers = self.in_flight.drain(..over).flat_map(|request| request.callers);
         let what = "the leader did not tell the read's index in time";
         fail(callers, &Error::Busy { group, what }, group);
+    }
+
+    /// Takes the queued reads, each with whether a lease is enough for it.
+    pub(super) fn take_queued(&mut self) -> impl Iterator<Item = (Reply, bool)> {
+        std::mem::take(&mut self.queued).into_iter().map(|c| (c.reply, c.bound.is_some()))
+    }
+
+    /// Sends this round's request, and repeats those that have no response yet.
+    pub(super) fn send_requests(&mut self, core: &Core, time: Time, round: &mut Round) {
+        let group = core.group();
+        let Some(leader) = core.leader() else {
+            return self.fail_all(&Error::NotLeader { group, leader: None }, group);
+        };
+        let mut sent = self.in_flight.len();
+        if self.ticks >= core.config.heartbeat_ticks {
+            (self.ticks, sent) = (0, 0);
+        }
+        if !self.queued.is_empty() && self.in_flight.len() < CONTEXTS_MAX {
+            let (number, callers) = (self.next_number(time.now), std::mem::take(&mut self.queued));
+            let (asked, expires) = (time.ahead, deadline(core, time.now));
+            self.in_flight.push_back(ReadIndexRequest { number, asked, expires, callers });
+        }
+        for request in self.in_flight.range(sent..) {
+            let by_lease = request.callers.iter().all(|caller| caller.bound.is_some());
+            let payload = Payload::AskIndex { number: request.number, by_lease };
+            round.send(leader.store, core.envelope(leader.replica, payload));
+        }
+    }
+
+    /// The reads that the leader's response confirms.
+    pub(super) fn on_response(
+        &mut self,
+        core: &Core,
+        number: u64,
+        position: LogPosition,
+    ) -> Option<ConfirmedReads> {
+        let at = self.in_flight.iter().position(|request| request.number == number)?;
+        let ReadIndexRequest { asked, expires, callers, .. } = self.in_flight.remove(at)?;
+        if position.index == 0 {
+            let error = core.busy("the leader could not confirm the read");
+            fail(callers.into_iter(), &error, core.group());
+            return None;
+        }
+        let callers = callers.into_iter().map(|caller| caller.reply).collect();
+        Some(ConfirmedReads { position, asked, expires, callers })
     }
 }
 
@@ -110,76 +151,5 @@ fn fail(callers: impl Iterator<Item = Caller>, error: &Error, group: GroupId) {
             None => error.clone(),
         };
         reply.send(Err(error));
-    }
-}
-
-impl Replica {
-    /// Sends this round's request, and repeats those that have no response yet.
-    pub(super) fn request_read_index(&mut self, time: Time, round: &mut Round) {
-        self.commit_read_index();
-        if self.reads.follower_reads.waiting() == 0 {
-            return;
-        }
-        if self.is_leader() {
-            let queued = std::mem::take(&mut self.reads.follower_reads.queued);
-            let (bounded, exact): (Vec<Caller>, Vec<Caller>) =
-                queued.into_iter().partition(|caller| caller.bound.is_some());
-            for (callers, by_lease) in [(bounded, true), (exact, false)] {
-                self.read_as_leader(callers.into_iter().map(|c| c.reply).collect(), by_lease);
-            }
-            return;
-        }
-        let Some(leader) = self.leader() else {
-            let error = Error::NotLeader { group: self.group(), leader: None };
-            return self.reads.follower_reads.fail_all(&error, self.record.desc.group);
-        };
-        let expires = self.read_deadline(time.now);
-        let follower_reads = &mut self.reads.follower_reads;
-        let again = follower_reads.ticks >= self.config.heartbeat_ticks;
-        let mut sent: Vec<(u64, bool)> = Vec::new();
-        let by_lease = |q: &ReadIndexRequest| q.callers.iter().all(|caller| caller.bound.is_some());
-        if again {
-            follower_reads.ticks = 0;
-            sent.extend(follower_reads.in_flight.iter().map(|q| (q.number, by_lease(q))));
-        }
-        if !follower_reads.queued.is_empty() && follower_reads.in_flight.len() < CONTEXTS_MAX {
-            let callers = std::mem::take(&mut follower_reads.queued);
-            let (number, asked) = (follower_reads.next_number(time.now), time.ahead);
-            let request = ReadIndexRequest { number, asked, expires, callers };
-            sent.push((number, by_lease(&request)));
-            follower_reads.in_flight.push_back(request);
-        }
-        for (number, by_lease) in sent {
-            let payload = Payload::AskIndex { number, by_lease };
-            round.send(leader.store, self.envelope(leader.replica, payload));
-        }
-    }
-
-    /// Handles the leader's response.
-    pub(super) fn on_read_index_response(&mut self, number: u64, position: LogPosition) {
-        let follower_reads = &mut self.reads.follower_reads;
-        let Some(at) = follower_reads.in_flight.iter().position(|q| q.number == number) else {
-            return;
-        };
-        let request = follower_reads.in_flight.remove(at).expect("position is inside");
-        let callers = request.callers.into_iter();
-        if position.index == 0 {
-            let group = self.group();
-            let what = "the leader could not confirm the read";
-            return fail(callers, &Error::Busy { group, what }, group);
-        }
-        let replies: Vec<Reply> = callers.map(|caller| caller.reply).collect();
-        self.reads.counts.asked += replies.len() as u64;
-        self.reads.confirm(replies, position, request.asked, request.expires);
-    }
-
-    /// The leader has confirmed that the entry at the last read index is committed. If this log
-    /// holds that very entry (same index and term), it can be applied.
-    fn commit_read_index(&mut self) {
-        let Some(LogPosition { index, term }) = self.last_awaited_position() else { return };
-        let raft = &mut self.raw.raft;
-        if raft.state == StateRole::Follower && term > 0 && index > raft.raft_log.committed {
-            raft.raft_log.maybe_commit(index, term);
-        }
     }
 }

@@ -13,8 +13,8 @@
 //!
 //! raft-rs has a similar rule (`check_quorum`), but it counts ticks and forgets them in a restart.
 //! It also has a gap: a late rejection of a pre-vote raises a follower's term, and a follower that
-//! knows no leader in its term votes at once. So promises are checked here, before a message
-//! reaches raft-rs.
+//! knows no leader in its term votes at once. So promises are checked in `vote.rs`, before a
+//! message reaches raft-rs.
 //!
 //! - A replica that restarts may have made a promise before, so it withholds its vote for the
 //!   length of one.
@@ -26,15 +26,15 @@
 //! - Time is counted by two clocks ([`crate::clock`]): the lease by the one that may run ahead, the
 //!   promise by the one that may lag.
 
-use super::Replica;
+use super::core::Core;
 use crate::clock::Time;
 use crate::config::Config;
 use crate::types::Nanos;
 use raft::StateRole;
+use raft::eraftpb::MessageType::{
+    MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse,
+};
 use raft::eraftpb::{Message, MessageType};
-
-/// The context of a vote request that the leader itself has caused by a leader transfer.
-const FORCED: &[u8] = raft::CAMPAIGN_TRANSFER;
 
 /// The time stamp on a message, from which the lease is computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -76,8 +76,6 @@ pub(super) struct Lease {
     until: u64,
     /// `returned` has changed since `until` was computed.
     changed: bool,
-    /// The last term in which this leader began a leader transfer.
-    transfer_term: u64,
 }
 
 impl Lease {
@@ -96,19 +94,7 @@ impl Lease {
             returned: Vec::new(),
             until: 0,
             changed: false,
-            transfer_term: 0,
         }
-    }
-
-    /// The stamp for a message that the leader sends.
-    pub(super) fn stamp(&self, time: Time) -> Stamp {
-        Stamp { sent: time.ahead.0, promise_ms: self.promise_ms }
-    }
-
-    /// The stamp that a follower returns with a response of `term` to `leader`.
-    fn stamp_to_return(&self, leader: u64, term: u64) -> Option<Stamp> {
-        let received = self.received.filter(|t| t.leader == leader && t.term == term)?;
-        Some(Stamp { sent: received.sent, promise_ms: 0 })
     }
 
     /// A follower has accepted a message of its leader.
@@ -149,66 +135,36 @@ impl Lease {
         (self.until, self.changed) = (0, true);
     }
 
-    /// This leader begins to transfer its leadership.
-    pub(super) fn on_leader_transfer(&mut self, term: u64) {
-        self.transfer_term = term;
-    }
-}
-
-impl Replica {
-    /// Why `message` must not reach raft-rs, if it would break a promise.
-    pub(super) fn promise_violation(&self, message: &Message, time: Time) -> Option<&'static str> {
-        let later = message.term > self.raw.raft.term;
-        if !later || !self.vote_withheld(time) {
-            return None;
-        }
-        match message.get_msg_type() {
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                (message.context != FORCED).then_some("asks for a vote that is promised to nobody")
-            }
-            MessageType::MsgAppend
-            | MessageType::MsgHeartbeat
-            | MessageType::MsgSnapshot
-            | MessageType::MsgTimeoutNow => None,
-            _ => Some("would raise the term while the vote is promised to nobody"),
-        }
-    }
-
     /// Whether a promise is in force: the replica gives no vote, and campaigns only when its leader
     /// asks it to.
-    pub(super) fn vote_withheld(&self, time: Time) -> bool {
-        let raft = &self.raw.raft;
+    pub(super) fn vote_withheld(&self, core: &Core, time: Time) -> bool {
+        let raft = &core.raw.raft;
         let bound = |p: Promise| p.term == raft.term && time.behind.0 < p.until;
-        raft.state != StateRole::Leader && self.lease.promise.is_some_and(bound)
+        raft.state != StateRole::Leader && self.promise.is_some_and(bound)
     }
 
     /// raft-rs has processed a message: a follower makes its promise, a leader counts the returned
     /// stamp.
+    #[inline]
     pub(super) fn note_stamp(
         &mut self,
+        core: &Core,
         kind: MessageType,
         from: u64,
         term: u64,
         stamp: Option<Stamp>,
         time: Time,
     ) {
-        let raft = &self.raw.raft;
+        let raft = &core.raw.raft;
         if raft.term != term {
             return;
         }
-        match (kind, raft.state) {
-            (MessageType::MsgAppend | MessageType::MsgHeartbeat, StateRole::Follower)
-                if raft.leader_id == from =>
-            {
-                self.lease.on_leader_message(from, term, stamp, time);
+        match (kind, raft.state, stamp) {
+            (MsgAppend | MsgHeartbeat, StateRole::Follower, _) if raft.leader_id == from => {
+                self.on_leader_message(from, term, stamp, time);
             }
-            (
-                MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse,
-                StateRole::Leader,
-            ) => {
-                if let Some(stamp) = stamp {
-                    self.lease.on_stamp_returned(from, term, stamp.sent, time);
-                }
+            (MsgAppendResponse | MsgHeartbeatResponse, StateRole::Leader, Some(stamp)) => {
+                self.on_stamp_returned(from, term, stamp.sent, time);
             }
             _ => {}
         }
@@ -217,9 +173,12 @@ impl Replica {
     /// The stamp for an outgoing message.
     pub(super) fn stamp_for(&self, message: &Message, time: Time) -> Option<Stamp> {
         match message.get_msg_type() {
-            MessageType::MsgAppend | MessageType::MsgHeartbeat => Some(self.lease.stamp(time)),
-            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
-                self.lease.stamp_to_return(message.to, message.term)
+            MsgAppend | MsgHeartbeat => {
+                Some(Stamp { sent: time.ahead.0, promise_ms: self.promise_ms })
+            }
+            MsgAppendResponse | MsgHeartbeatResponse => {
+                let answered = |t: &ReceivedStamp| (t.leader, t.term) == (message.to, message.term);
+                Some(Stamp { sent: self.received.filter(answered)?.sent, promise_ms: 0 })
             }
             _ => None,
         }
@@ -227,60 +186,55 @@ impl Replica {
 
     /// Whether this replica leads, nobody else can lead, and its commit index covers everything
     /// that was acknowledged before `time`.
-    pub(crate) fn has_lease(&mut self, time: Time) -> bool {
-        if !self.may_lease() {
+    pub(super) fn is_valid(&mut self, core: &Core, time: Time) -> bool {
+        if !may_lease(core) {
             return false;
         }
-        self.lease.enter_term(self.raw.raft.term);
-        if time.ahead.0 < self.lease.until {
+        self.enter_term(core.raw.raft.term);
+        if time.ahead.0 < self.until {
             return true;
         }
-        let alone = self.raw.raft.prs().is_singleton();
-        if alone || std::mem::take(&mut self.lease.changed) {
-            self.lease.until = self.lease_end(time);
+        let alone = core.raw.raft.prs().is_singleton();
+        if alone || std::mem::take(&mut self.changed) {
+            self.until = self.end(core, time);
         }
-        time.ahead.0 < self.lease.until
-    }
-
-    /// The term in which [`Self::has_lease`] would be true, without updating anything.
-    pub(crate) fn leased_term(&self, time: Time) -> Option<u64> {
-        self.lease_left(time).map(|_| self.raw.raft.term)
+        time.ahead.0 < self.until
     }
 
     /// How long the lease will last, if this leader has one.
-    pub(crate) fn lease_left(&self, time: Time) -> Option<Nanos> {
-        if !self.may_lease() {
+    pub(super) fn left(&self, core: &Core, time: Time) -> Option<Nanos> {
+        if !may_lease(core) {
             return None;
         }
-        let counted = self.lease.term == self.raw.raft.term || self.raw.raft.prs().is_singleton();
-        let end = if counted { self.lease.until.max(self.lease_end(time)) } else { 0 };
+        let counted = self.term == core.raw.raft.term || core.raw.raft.prs().is_singleton();
+        let end = if counted { self.until.max(self.end(core, time)) } else { 0 };
         (time.ahead.0 < end).then(|| Nanos(end - time.ahead.0))
     }
 
-    fn may_lease(&self) -> bool {
-        let raft = &self.raw.raft;
-        let transferring = self.lease.transfer_term == raft.term || raft.lead_transferee.is_some();
-        crate::planted!("lease_kept_in_transfer", let transferring = false);
-        self.is_leader() && raft.commit_to_current_term() && !self.members.removed && !transferring
-    }
-
     /// The end of the lease according to the newest stamp that a quorum has returned.
-    fn lease_end(&self, time: Time) -> u64 {
-        let prs = self.raw.raft.prs();
-        let mut quorum = std::iter::once(self.me.replica.0).collect();
+    fn end(&self, core: &Core, time: Time) -> u64 {
+        let prs = core.raw.raft.prs();
+        let mut quorum = std::iter::once(core.me.replica.0).collect();
         if prs.has_quorum(&quorum) {
-            return time.ahead.0 + self.lease.duration;
+            return time.ahead.0 + self.duration;
         }
-        let mut returned = self.lease.returned.clone();
+        let mut returned = self.returned.clone();
         returned.sort_unstable_by_key(|(_, sent)| std::cmp::Reverse(*sent));
         for (peer, sent) in returned {
             quorum.insert(peer);
             if prs.has_quorum(&quorum) {
-                return sent + self.lease.duration;
+                return sent + self.duration;
             }
         }
         0
     }
+}
+
+fn may_lease(core: &Core) -> bool {
+    let raft = &core.raw.raft;
+    let transferring = core.transfer_term == raft.term || raft.lead_transferee.is_some();
+    crate::planted!("lease_kept_in_transfer", let transferring = false);
+    core.is_leader() && raft.commit_to_current_term() && !core.removed && !transferring
 }
 
 impl Config {

@@ -5,9 +5,9 @@
 //! all joining members have caught up, and leaves a joint configuration. It decides by the
 //! replicated description only, so a new leader continues where the last one stopped.
 
-use super::by_member::ByMember;
-use super::recover::ForcedRecovery;
-use super::storage::{CHANGE, LEAVE, conf_state};
+use super::core::Core;
+use super::storage::conf_state;
+use super::transfer::LeaderTransfers;
 use super::{Replica, StepError};
 use crate::completion::{Answer, Reply};
 use crate::effects::{Event, Round};
@@ -18,81 +18,39 @@ use crate::members::{
     ReplicaDesc, ReplicaRole, begin, codec, leave_joint, may_switch, switch,
 };
 use crate::transport::{Envelope, Payload};
-use crate::types::{EntryKind, LogEntry, LogPosition, ReplicaId, StoreId};
-use bytes::Bytes;
+use crate::types::{LogEntry, LogPosition, ReplicaId, StoreId};
+use raft::StateRole;
 use raft::eraftpb::{
-    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry,
-    EntryType,
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
 };
-use raft::{ProgressState, StateRole};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Limit for `unknown_peers`.
-const UNKNOWN_PEERS_MAX: usize = 64;
 /// For how many election timeouts a leader that is being removed tries to transfer leadership
 /// first.
 const TRANSFER_TIMEOUTS: u64 = 3;
 
-/// What a replica knows about the other members, and about changes in progress.
+/// Changes in progress.
 #[derive(Default)]
 pub(super) struct MembershipState {
-    pub(super) ticks: u64,
-    /// A tick has passed since the group was last examined.
-    due: bool,
-    /// The tick at which each member was last heard.
-    last_heard: ByMember<u64>,
-    /// Senders that this replica's log does not know as members yet, and their stores.
-    unknown_peers: BTreeMap<ReplicaId, StoreId>,
     /// Removed senders that were informed of their removal since the last tick.
     notified_removed: BTreeSet<ReplicaId>,
     /// Callers whose membership entry is being applied, by its index.
     callers: VecDeque<(u64, Vec<Reply>)>,
-    /// The leader's commit index at the last tick.
-    commit_at_last_tick: Option<u64>,
     /// The tick at which this leader first saw the present joint configuration.
     joint_since: Option<u64>,
     /// It was logged that the group has diverged by two recoveries.
     divergence_logged: bool,
-    /// A recovery without the majority is in progress.
-    pub(super) forced_recovery: Option<Box<ForcedRecovery>>,
-    /// This replica has applied its own removal.
-    pub(super) removed: bool,
 }
 
 impl MembershipState {
     pub(super) fn tick(&mut self) {
-        self.ticks += 1;
-        self.due = true;
         self.notified_removed.clear();
-    }
-
-    /// A message arrived from `replica` on `store`.
-    pub(super) fn note_heard(&mut self, replica: ReplicaId, store: StoreId, is_member: bool) {
-        if is_member {
-            *self.last_heard.entry(replica) = self.ticks;
-        } else if self.unknown_peers.len() < UNKNOWN_PEERS_MAX {
-            self.unknown_peers.insert(replica, store);
-        }
-    }
-
-    /// Corrects `last_heard` after a time without ticks, by the ticks since each member's *store*
-    /// was heard. A member that was silent before stays silent, because its store may be alive
-    /// while the replica is not.
-    pub(super) fn correct_last_heard(&mut self, others: &[(ReplicaId, u64)]) {
-        for (member, silence) in others {
-            let Some(before) = self.last_heard.get(*member).copied() else { continue };
-            match self.ticks.checked_sub(*silence) {
-                Some(at) => *self.last_heard.entry(*member) = at.min(before),
-                None => self.last_heard.retain(|one| one != *member),
-            }
-        }
     }
 
     /// Answers the callers whose entries are applied.
     pub(super) fn applied(&mut self, index: u64) {
-        while self.callers.front().is_some_and(|(at, _)| *at <= index) {
-            let (_, callers) = self.callers.pop_front().expect("just seen");
+        while let Some((_, callers)) = self.callers.pop_front_if(|(at, _)| *at <= index) {
             callers.into_iter().for_each(|reply| reply.send(Ok(Answer::Accepted)));
         }
     }
@@ -105,6 +63,84 @@ impl MembershipState {
         let callers = self.callers.drain(..).flat_map(|(_, callers)| callers);
         callers.for_each(|reply| reply.send(Err(error.clone())));
     }
+
+    /// Once a tick, on a leader. Returns the members to propose next, if a step is due.
+    pub(super) fn drive(
+        &mut self,
+        core: &mut Core,
+        transfers: &mut LeaderTransfers,
+        round: &mut Round,
+    ) -> Option<GroupDesc> {
+        invite_learners(core, round);
+        let desc = &core.record.desc;
+        let nothing = desc.membership.pending.is_none() && !desc.is_joint();
+        if nothing || core.is_change_blocked() || core.raw.raft.lead_transferee.is_some() {
+            return None;
+        }
+        if desc.is_joint() {
+            return self.leave_joint(core, transfers);
+        }
+        let is_live = |replica| core.is_live(replica);
+        let live = Live { me: core.me.replica, is_live: &is_live };
+        let due = have_joining_caught_up(core) && may_switch(desc, &live);
+        due.then(|| switch(desc, core.me.replica))
+    }
+
+    /// Leaves the joint configuration. A leader that will not be a voter afterwards first tries to
+    /// transfer leadership to a member that will be, for a limited time.
+    fn leave_joint(
+        &mut self,
+        core: &mut Core,
+        transfers: &mut LeaderTransfers,
+    ) -> Option<GroupDesc> {
+        let since = *self.joint_since.get_or_insert(core.ticks);
+        let patience = TRANSFER_TIMEOUTS * core.election_ticks();
+        let future_voter = |r: &ReplicaDesc| r.role.votes() && core.is_live(r.replica);
+        let may_wait = core.ticks - since < patience;
+        if !core.me.role.votes() && may_wait && core.record.desc.replicas.iter().any(future_voter) {
+            transfers.hand_over(core);
+            return None;
+        }
+        Some(leave_joint(&core.record.desc))
+    }
+
+    /// Another store has sent the members. They may no longer include this replica.
+    pub(super) fn on_members_message(
+        &mut self,
+        core: &mut Core,
+        desc: GroupDesc,
+    ) -> Result<(), StepError> {
+        let (new, known) = (&desc.membership, &core.record.desc.membership);
+        if desc.group != core.group() || new.version < known.version {
+            return Ok(());
+        }
+        let same = new.version == known.version && new.position != known.position;
+        if same || core.record.desc.diverged_from(&desc) {
+            // Two replicas were each made the only voter, by two recoveries. Neither may remove the
+            // other's replicas; the operator must decide.
+            if !std::mem::replace(&mut self.divergence_logged, true) {
+                let group = desc.group.0;
+                tracing::error!(group, "two recoveries of one group: stop one of them for good");
+            }
+            return Ok(());
+        }
+        if desc.has_left(core.me.replica) || desc.is_being_replaced(core.me.replica) {
+            let record = GroupRecord { removed: true, ..GroupRecord::new(desc, core.me.replica) };
+            return Err(StepError::Removed(Box::new(record)));
+        }
+        // These members were applied somewhere, so their entry is committed. The leader that knew
+        // this may be gone.
+        let LogPosition { index, term } = desc.membership.position;
+        core.raw.raft.raft_log.maybe_commit(index, term);
+        // From now on this replica also sends to the new members. If they have removed it they
+        // answer that, and perhaps nobody else is left who could.
+        for member in &desc.replicas {
+            if core.record.desc.replica(member.replica).is_none() {
+                core.note_heard(member.replica, member.store, false);
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Replica {
@@ -113,76 +149,18 @@ impl Replica {
         let operation = request.operation;
         if operation.is_reserved() {
             let refusal = ChangeRefusal::OperationReserved { operation };
-            return reply.send(Err(Error::Refused { group: self.group(), refusal }));
+            return reply.send(Err(Error::Refused { group: self.core.group(), refusal }));
         }
-        match self.check_change(request) {
+        match check_change(&mut self.core, request) {
             Ok(ChangeOutcome::AlreadyAccepted) => reply.send(Ok(Answer::Accepted)),
             Ok(ChangeOutcome::Next(next)) => {
                 let rebuilds = |change: &&Change| matches!(change, Change::Rebuild { .. });
                 let rebuilds = request.changes.iter().filter(rebuilds);
-                self.events.extend(rebuilds.map(|_| Event::RebuildBegun));
-                self.propose_members(&next, vec![reply]);
+                self.core.events.extend(rebuilds.map(|_| Event::RebuildBegun));
+                self.proposals.propose_members(&mut self.core, &next, vec![reply]);
             }
             Err(error) => reply.send(Err(error)),
         }
-    }
-
-    fn check_change(&mut self, request: &ChangeRequest) -> Result<ChangeOutcome, Error> {
-        let group = self.group();
-        if !self.is_leader() {
-            return Err(self.not_leader());
-        }
-        if self.raw.raft.lead_transferee.is_some() {
-            return Err(Error::Busy { group, what: "leadership is being handed over" });
-        }
-        crate::planted!("second_change_while_pending", self.raw.raft.pending_conf_index = 0);
-        if self.is_change_blocked() {
-            let what = "an earlier membership change may not be applied here yet";
-            return Err(Error::Busy { group, what });
-        }
-        let is_live = |replica| self.is_live(replica);
-        let live = Live { me: self.me.replica, is_live: &is_live };
-        begin(&self.record.desc, request, &live)
-            .map_err(|refusal| Error::Refused { group, refusal })
-    }
-
-    /// Whether no membership change may be proposed yet. This leader may not have applied the
-    /// latest one; or no entry of its own term is committed, and then a change could conflict with
-    /// one that another leader has proposed.
-    fn is_change_blocked(&self) -> bool {
-        self.raw.raft.has_pending_conf() || !self.raw.raft.commit_to_current_term()
-    }
-
-    /// A membership change is in progress, or may be.
-    pub(super) fn is_changing_members(&self) -> bool {
-        self.record.desc.membership.pending.is_some() || self.is_switching_members()
-    }
-
-    /// The configuration is changing right now, or may be. This does not include the time in which
-    /// joining members catch up, which has no limit.
-    pub(super) fn is_switching_members(&self) -> bool {
-        self.record.desc.is_joint() || self.is_change_blocked()
-    }
-
-    pub(super) fn is_live(&self, replica: ReplicaId) -> bool {
-        let recent = |at: &u64| self.members.ticks - at <= self.config.election_ticks as u64;
-        replica == self.me.replica || self.members.last_heard.get(replica).is_some_and(recent)
-    }
-
-    /// Ticks since `replica` was last heard.
-    pub(super) fn ticks_silent(&self, replica: ReplicaId) -> Option<u64> {
-        self.members.last_heard.get(replica).map(|at| self.members.ticks - at)
-    }
-
-    fn propose_members(&mut self, next: &GroupDesc, callers: Vec<Reply>) {
-        let data = if self.record.desc.is_joint() { LEAVE } else { CHANGE };
-        let entry = Entry {
-            entry_type: EntryType::EntryConfChangeV2,
-            data: Bytes::from_static(data),
-            context: codec::encode(next),
-            ..Entry::default()
-        };
-        self.propose_entry(entry, EntryKind::Membership, callers);
     }
 
     /// Applies a committed membership entry to raft-rs and to the record, unless that happened
@@ -193,13 +171,13 @@ impl Replica {
         callers: Vec<Reply>,
         round: &mut Round,
     ) -> Arc<GroupDesc> {
-        let (group, index) = (self.group(), entry.index);
+        let (group, index) = (self.core.group(), entry.index);
         // A leader of this cluster encoded it, and its checksum was verified after every transfer
         // and read.
         let mut next = codec::decode(&entry.data)
             .unwrap_or_else(|e| panic!("group {group}: committed entry {index}: {e}"));
         next.membership.position = LogPosition { index, term: entry.term };
-        let known = &self.record.desc.membership;
+        let known = &self.core.record.desc.membership;
         // A recovery has superseded this entry. Its callers get the error that the outcome is
         // unknown.
         let superseded = index < known.position.index;
@@ -209,101 +187,85 @@ impl Replica {
         crate::planted!("members_applied_twice", let adopted = false);
         if adopted {
             if index == known.position.index {
-                self.on_recovery_applied(round);
+                self.recovery.on_applied(&self.core, round);
             }
             return Arc::new(next);
         }
         let version = known.version + 1;
         assert_eq!(next.membership.version, version, "group {group}: I13 at entry {index}");
-        for step in conf_changes(&self.record.desc, &next) {
-            let applied = self.raw.apply_conf_change(&step);
-            applied.unwrap_or_else(|e| panic!("group {group}: I13 at entry {index}: {e}"));
-        }
-        let held = self.raw.raft.prs().conf().to_conf_state();
-        let before = &self.record.desc;
-        assert_eq!(
-            sorted(held),
-            conf_state(&next),
-            "group {group}: I13 at entry {index}: {before:?} becomes {next:?}"
-        );
-        self.events.push(Event::MembersChanged);
+        let steps = conf_changes(&self.core.record.desc, &next);
+        reconfigure(&mut self.core, &steps, &next);
+        self.core.events.push(Event::MembersChanged);
         self.adopt_and_record(next, round);
-        Arc::clone(&self.record.desc)
+        Arc::clone(&self.core.record.desc)
     }
 
     /// An applied entry makes `next` the members: adopts them and writes the record.
     fn adopt_and_record(&mut self, next: GroupDesc, round: &mut Round) {
         self.adopt(next, round);
-        if self.members.removed {
+        let core = &mut self.core;
+        if core.removed {
             return;
         }
-        let (group, record) = (self.group(), Some(self.record.clone()));
-        round.write(self.me.replica, 0, GroupWrite { group, record, ..GroupWrite::default() });
+        let (group, record) = (core.group(), Some(core.record.clone()));
+        round.write(core.me.replica, 0, GroupWrite { group, record, ..GroupWrite::default() });
         let campaigns =
-            matches!(self.raw.raft.state, StateRole::Candidate | StateRole::PreCandidate);
-        if (self.is_leader() && self.me.role.learns()) || (campaigns && self.never_leads()) {
-            let term = self.raw.raft.term;
-            self.raw.raft.become_follower(term, 0);
+            matches!(core.raw.raft.state, StateRole::Candidate | StateRole::PreCandidate);
+        if (core.is_leader() && core.me.role.learns()) || (campaigns && core.never_leads()) {
+            core.raw.raft.become_follower(core.raw.raft.term, raft::INVALID_ID);
         }
     }
 
     /// Makes `next` the members. The caller still has to write the record.
     pub(super) fn adopt(&mut self, next: GroupDesc, round: &mut Round) {
-        let before = std::mem::replace(&mut self.record.desc, Arc::new(next));
-        let desc = &self.record.desc;
-        let replica_max = desc.replica_max();
-        self.members.unknown_peers.retain(|replica, _| *replica > replica_max);
-        self.members.last_heard.retain(|replica| desc.replica(replica).is_some());
-        self.durable.retain(|replica| desc.replica(replica).is_some());
-        self.acked_since_heartbeat.retain(|replica| desc.replica(ReplicaId(*replica)).is_some());
+        let core = &mut self.core;
+        let before = std::mem::replace(&mut core.record.desc, Arc::new(next));
+        core.forget_former_peers();
+        let is_member = |replica| core.record.desc.replica(replica).is_some();
+        self.truncation.retain(is_member);
+        self.outbox.retain(is_member);
         self.members.joint_since = None;
         self.lease.on_voters_changed();
-        if self.is_leader() {
-            let left = |r: &&ReplicaDesc| self.record.desc.replica(r.replica).is_none();
+        if core.is_leader() {
+            let left = |r: &&ReplicaDesc| core.record.desc.replica(r.replica).is_none();
             for gone in before.replicas.iter().filter(left) {
-                round.send(gone.store, self.members_message(gone.replica));
+                round.send(gone.store, members_message(&core.record, gone.replica));
             }
         }
-        let Some(me) = self.record.desc.replica(self.me.replica) else {
+        let Some(me) = core.record.desc.replica(core.me.replica) else {
             // Otherwise the removed leader would be a quorum by itself, and would go on answering
             // reads.
-            self.members.removed = true;
-            crate::planted!("removed_leader_serves", self.members.removed = !self.is_leader());
+            core.removed = true;
+            crate::planted!("removed_leader_serves", core.removed = !core.is_leader());
             return;
         };
-        self.me = me;
+        core.me = me;
         round.views.push(self.group_view());
     }
 
     /// A member reports that it is damaged. It is rebuilt if the others are a quorum without it.
-    pub(crate) fn rebuild_damaged(&mut self, replica: ReplicaId) {
-        if !self.config.rebuild_damaged || self.record.desc.replica(replica).is_none() {
+    pub(super) fn rebuild_damaged(&mut self, replica: ReplicaId) {
+        if !self.core.config.rebuild_damaged || self.core.record.desc.replica(replica).is_none() {
             return;
         }
         // If all ids are used up, the saturated one is refused as already used.
-        let new = ReplicaId(self.record.desc.replica_max().0.saturating_add(1));
+        let new = ReplicaId(self.core.record.desc.replica_max().0.saturating_add(1));
         let request = ChangeRequest {
             operation: OperationId::of_rebuild(replica),
             changes: vec![Change::Rebuild { replica, new }],
             force: false,
         };
-        match self.check_change(&request) {
+        match check_change(&mut self.core, &request) {
             Ok(ChangeOutcome::AlreadyAccepted) => {}
             Ok(ChangeOutcome::Next(next)) => {
-                let (group, id) = (self.group().0, replica.0);
+                let (group, id) = (self.core.group().0, replica.0);
                 tracing::warn!(group, replica = id, new = new.0, "rebuilds a damaged replica");
-                self.events.push(Event::RebuildBegun);
-                self.propose_members(&next, Vec::new());
+                self.core.events.push(Event::RebuildBegun);
+                self.proposals.propose_members(&mut self.core, &next, Vec::new());
             }
             // The damaged replica reports again later.
             Err(error) => tracing::debug!(replica = replica.0, %error, "not rebuilt yet"),
         }
-    }
-
-    /// The message that tells `to` the members. `to` may have been removed, or may not have joined
-    /// yet.
-    pub(super) fn members_message(&self, to: ReplicaId) -> Envelope {
-        members_message(&self.record, to)
     }
 
     /// Informs a removed sender of its removal, at most once a tick; always while hibernating, when
@@ -311,148 +273,46 @@ impl Replica {
     pub(crate) fn notify_removed(&mut self, from: ReplicaId, store: StoreId, round: &mut Round) {
         // The members that a forced recovery makes are not final before they are durable and
         // applied.
-        if self.members.forced_recovery.is_none()
-            && (self.members.notified_removed.insert(from) || self.asleep())
+        if !self.recovery.in_progress()
+            && (self.members.notified_removed.insert(from) || self.hibernation.asleep())
         {
-            round.send(store, self.members_message(from));
+            round.send(store, members_message(&self.core.record, from));
         }
-    }
-
-    /// Another store has sent the members. They may no longer include this replica.
-    pub(super) fn on_members_message(&mut self, desc: GroupDesc) -> Result<(), StepError> {
-        let (new, known) = (&desc.membership, &self.record.desc.membership);
-        if desc.group != self.group() || new.version < known.version {
-            return Ok(());
-        }
-        let same = new.version == known.version && new.position != known.position;
-        if same || self.record.desc.diverged_from(&desc) {
-            // Two replicas were each made the only voter, by two recoveries. Neither may remove the
-            // other's replicas; the operator must decide.
-            if !std::mem::replace(&mut self.members.divergence_logged, true) {
-                let group = desc.group.0;
-                tracing::error!(group, "two recoveries of one group: stop one of them for good");
-            }
-            return Ok(());
-        }
-        if desc.has_left(self.me.replica) || desc.is_being_replaced(self.me.replica) {
-            let record = GroupRecord { removed: true, ..GroupRecord::new(desc, self.me.replica) };
-            return Err(StepError::Removed(Box::new(record)));
-        }
-        // These members were applied somewhere, so their entry is committed. The leader that knew
-        // this may be gone.
-        let LogPosition { index, term } = desc.membership.position;
-        self.raw.raft.raft_log.maybe_commit(index, term);
-        // From now on this replica also sends to the new members. If they have removed it they
-        // answer that, and perhaps nobody else is left who could.
-        for member in &desc.replicas {
-            if self.record.desc.replica(member.replica).is_none() {
-                self.members.note_heard(member.replica, member.store, false);
-            }
-        }
-        Ok(())
-    }
-
-    /// The record of the tombstone, once this replica has applied its own removal.
-    pub(crate) fn removal(&self) -> Option<GroupRecord> {
-        self.members.removed.then(|| GroupRecord { removed: true, ..self.record.clone() })
-    }
-
-    /// Everybody to whom this replica sends, with their stores: the other members, and peers that
-    /// its log does not know yet.
-    pub(crate) fn recipients(&self) -> impl Iterator<Item = (ReplicaId, StoreId)> {
-        let members = self.record.desc.replicas.iter().map(|r| (r.replica, r.store));
-        let unknown_peers =
-            self.members.unknown_peers.iter().map(|(replica, store)| (*replica, *store));
-        members.chain(unknown_peers).filter(|(replica, _)| *replica != self.me.replica)
-    }
-
-    /// The store to which messages for `replica` are sent.
-    pub(super) fn store_of(&self, replica: ReplicaId) -> Option<StoreId> {
-        let member = self.record.desc.replica(replica).map(|r| r.store);
-        member.or_else(|| self.members.unknown_peers.get(&replica).copied())
-    }
-
-    /// The commit index at the last tick, or the present one if no tick has passed as leader.
-    pub(super) fn commit_at_last_tick(&self) -> u64 {
-        self.members.commit_at_last_tick.unwrap_or(self.raw.raft.raft_log.committed)
-    }
-
-    /// Once a tick. Every replica ends a leader transfer whose outcome is known; a leader also
-    /// drives membership changes, transfers and hibernation.
-    pub(crate) fn drive_group(&mut self, round: &mut Round) {
-        if !std::mem::take(&mut self.members.due) {
-            return;
-        }
-        self.finish_transfer();
-        if !self.is_leader() {
-            self.members.commit_at_last_tick = None;
-            return;
-        }
-        self.drive_members(round);
-        self.drive_transfer();
-        self.drive_hibernation(round);
-        self.members.commit_at_last_tick = Some(self.raw.raft.raft_log.committed);
-    }
-
-    fn drive_members(&mut self, round: &mut Round) {
-        self.invite_learners(round);
-        let desc = &self.record.desc;
-        let nothing = desc.membership.pending.is_none() && !desc.is_joint();
-        if nothing || self.is_change_blocked() || self.raw.raft.lead_transferee.is_some() {
-            return;
-        }
-        if desc.is_joint() {
-            return self.leave_joint();
-        }
-        let is_live = |replica| self.is_live(replica);
-        let live = Live { me: self.me.replica, is_live: &is_live };
-        if self.have_joining_caught_up(self.commit_at_last_tick()) && may_switch(desc, &live) {
-            let next = switch(desc, self.me.replica);
-            self.propose_members(&next, Vec::new());
-        }
-    }
-
-    /// A learner that was never heard may not exist yet. This message makes its store create it.
-    fn invite_learners(&self, round: &mut Round) {
-        for member in self.record.desc.replicas.iter().filter(|r| r.role.learns()) {
-            let progress = self.raw.raft.prs().get(member.replica.0);
-            if progress.is_some_and(|p| p.matched == 0) && !self.is_live(member.replica) {
-                round.send(member.store, self.members_message(member.replica));
-            }
-        }
-    }
-
-    /// Whether all joining members are alive and have every entry up to `commit`.
-    fn have_joining_caught_up(&self, commit: u64) -> bool {
-        let caught_up = |member: &ReplicaDesc| {
-            let progress = self.raw.raft.prs().get(member.replica.0);
-            // After a snapshot its progress is only known once it has acknowledged the next entry.
-            let has =
-                progress.is_some_and(|p| p.state != ProgressState::Snapshot && p.matched >= commit);
-            has && self.is_live(member.replica)
-        };
-        let mut joining =
-            self.record.desc.replicas.iter().filter(|r| r.role == ReplicaRole::Joining);
-        crate::planted!("promote_at_once", return true);
-        joining.all(caught_up)
-    }
-
-    /// Leaves the joint configuration. A leader that will not be a voter afterwards first tries to
-    /// transfer leadership to a member that will be, for a limited time.
-    fn leave_joint(&mut self) {
-        let since = *self.members.joint_since.get_or_insert(self.members.ticks);
-        let patience = TRANSFER_TIMEOUTS * self.config.election_ticks as u64;
-        let future_voter = |r: &ReplicaDesc| r.role.votes() && self.is_live(r.replica);
-        let may_wait = self.members.ticks - since < patience;
-        if !self.me.role.votes() && may_wait && self.record.desc.replicas.iter().any(future_voter) {
-            return self.hand_over();
-        }
-        let next = leave_joint(&self.record.desc);
-        self.propose_members(&next, Vec::new());
     }
 }
 
-/// The message with the members in `record`, for `to`.
+fn check_change(core: &mut Core, request: &ChangeRequest) -> Result<ChangeOutcome, Error> {
+    let group = core.group();
+    core.check_may_propose()?;
+    crate::planted!("second_change_while_pending", core.raw.raft.pending_conf_index = 0);
+    if core.is_change_blocked() {
+        let what = "an earlier membership change may not be applied here yet";
+        return Err(Error::Busy { group, what });
+    }
+    let is_live = |replica| core.is_live(replica);
+    let live = Live { me: core.me.replica, is_live: &is_live };
+    begin(&core.record.desc, request, &live).map_err(|refusal| Error::Refused { group, refusal })
+}
+
+/// A learner that was never heard may not exist yet. This message makes its store create it.
+fn invite_learners(core: &Core, round: &mut Round) {
+    for member in core.record.desc.replicas.iter().filter(|r| r.role.learns()) {
+        let progress = core.progress(member.replica);
+        if progress.is_some_and(|p| p.matched == 0) && !core.is_live(member.replica) {
+            round.send(member.store, members_message(&core.record, member.replica));
+        }
+    }
+}
+
+/// Whether all joining members are alive and have caught up.
+fn have_joining_caught_up(core: &Core) -> bool {
+    let caught_up = |r: &ReplicaDesc| core.has_caught_up(r.replica) && core.is_live(r.replica);
+    let mut joining = core.record.desc.replicas.iter().filter(|r| r.role == ReplicaRole::Joining);
+    crate::planted!("promote_at_once", return true);
+    joining.all(caught_up)
+}
+
+/// The message with the members in `record`. `to` may have been removed, or not have joined yet.
 pub(crate) fn members_message(record: &GroupRecord, to: ReplicaId) -> Envelope {
     let payload = Payload::Members(codec::encode(&record.desc));
     Envelope { group: record.desc.group, from: record.replica, to, payload }
@@ -515,14 +375,18 @@ fn single(replica: ReplicaId, kind: ConfChangeType) -> ConfChangeSingle {
     single
 }
 
-pub(super) fn sorted(mut state: ConfState) -> ConfState {
-    for ids in [
-        &mut state.voters,
-        &mut state.voters_outgoing,
-        &mut state.learners,
-        &mut state.learners_next,
-    ] {
+/// Takes raft-rs through `steps`, which must end at the members of `next`.
+pub(super) fn reconfigure(core: &mut Core, steps: &[ConfChangeV2], next: &GroupDesc) {
+    let (group, index, before) = (core.group(), next.membership.position.index, &core.record.desc);
+    for step in steps {
+        let applied = core.raw.apply_conf_change(step);
+        applied.unwrap_or_else(|e| panic!("group {group}: I13 at entry {index}: {e}"));
+    }
+    let mut held = core.raw.raft.prs().conf().to_conf_state();
+    let ConfState { voters, voters_outgoing, learners, learners_next, .. } = &mut held;
+    for ids in [voters, voters_outgoing, learners, learners_next] {
         ids.sort_unstable();
     }
-    state
+    let wanted = conf_state(next);
+    assert_eq!(held, wanted, "group {group}: I13 at entry {index}: {before:?} becomes {next:?}");
 }

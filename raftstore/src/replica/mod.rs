@@ -1,38 +1,45 @@
 //! One member of one group: raft-rs, and everything that is decided around it. No threads, no
 //! channels, no I/O.
 //!
-//! In a round, a replica passes through these steps:
-//! 1. `step.rs` checks messages from other replicas and gives them to raft-rs.
-//! 2. `propose.rs` packs the round's commands into one entry. `read.rs` confirms the round's reads
-//!    with one ReadIndex context, or serves them by the lease of `lease.rs`; a follower asks its
-//!    leader for a read index (`follower_read.rs`).
-//! 3. `ready.rs` handles the `Ready` of raft-rs. No other file does.
-//! 4. `apply.rs` schedules committed entries for apply, or parks them while the apply queue is
-//!    full.
-//! 5. `membership.rs` applies membership changes and, on the leader, drives them forward;
-//!    `recover.rs` recovers a group that has lost its quorum.
-//! 6. `election.rs` campaigns when there is no leader. `transfer.rs` transfers leadership: by
-//!    order, to a preferred member, or away from a store with a bad disk. `role.rs` tells the
-//!    others of a new role, term or leader.
-//! 7. `truncation.rs` tracks how far every member's state machine is durable, and truncates the
-//!    log.
-//! 8. `hibernate.rs` lets an idle group hibernate.
-//! 9. `snapshot_offer.rs` has snapshots made for members that need one; `snapshot_install.rs`
-//!    fetches and installs those of other replicas.
+//! A [`Replica`] is a core (`core.rs`: raft-rs and the members) and parts. Each part owns its
+//! state, and takes the core as an argument:
+//!
+//! | part | what it decides |
+//! |---|---|
+//! | `propose.rs` | which commands become an entry, and what their callers hear |
+//! | `read.rs`, `follower_read.rs`, `lease.rs` | when a read may be served |
+//! | `election.rs`, `vote.rs` | when to campaign; who gets this replica's vote |
+//! | `transfer.rs`, `successor.rs` | when leadership is handed over; to whom |
+//! | `outbox.rs`, `role.rs` | which messages leave; who hears of a new role |
+//! | `truncation.rs` | where the log is cut |
+//! | `snapshot_offer.rs`, `snapshot_install.rs` | when a snapshot is made; when one is fetched |
+//! | `hibernate.rs` | when an idle group needs no more ticks |
+//!
+//! `Replica` has methods where parts work together, and `shard/round.rs` calls them in order:
+//! 1. `step.rs` checks messages from other replicas and gives them to raft-rs. Ticks are here.
+//! 2. `ready.rs` takes messages, log writes and committed entries out of raft-rs.
+//! 3. `apply.rs` schedules those entries for apply.  
+//! 4. `membership.rs` and `recover.rs` replace the members, `snapshot.rs` the state.
+//! 5. `status.rs` reports on all parts.
+//!
+//! A put goes through `propose.rs`, `ready.rs` and `apply.rs`.
 
 mod apply;
 mod by_member;
 pub(crate) mod codec;
+mod core;
 mod election;
 mod follower_read;
 mod hibernate;
 mod lease;
 mod membership;
+mod outbox;
 mod propose;
 mod read;
 mod ready;
 mod recover;
 mod role;
+mod snapshot;
 mod snapshot_install;
 mod snapshot_offer;
 mod status;
@@ -41,83 +48,65 @@ mod storage;
 mod successor;
 mod transfer;
 mod truncation;
-mod vote_rejection;
+mod vote;
 
+use self::core::Core;
 use crate::clock::Time;
 use crate::config::Config;
+use crate::disk::Shortages;
 use crate::disk::slow::SlowStores;
-use crate::disk::{Shortage, Shortages};
-use crate::effects::Event;
+use crate::effects::Round;
 use crate::error::Error;
 use crate::log::terms::Terms;
 use crate::log::{GroupLog, LogStore};
-use crate::members::{GroupRecord, ReplicaDesc};
-use crate::transport::{Envelope, Payload};
-use crate::types::{GroupId, HardState, ReplicaId, StoreId};
+use crate::types::{HardState, ReplicaId, StoreId};
 use apply::ApplyScheduler;
 use election::ElectionTimer;
 use hibernate::HibernateState;
 use lease::Lease;
 use membership::MembershipState;
+use outbox::Outbox;
 use propose::ProposalQueue;
-use raft::{RawNode, StateRole};
+use raft::RawNode;
 use read::Reads;
 use ready::LogWrites;
+use recover::ForcedRecovery;
 use role::KnownRole;
-use snapshot_install::Snapshots;
+use snapshot_install::Installs;
 use snapshot_offer::Offers;
 use std::sync::Arc;
 use storage::ReplicaStorage;
 use transfer::LeaderTransfers;
-use truncation::DurableProgress;
+use truncation::Truncation;
 
 pub(crate) use membership::members_message;
 pub(crate) use snapshot_install::UnfinishedInstall;
+pub(crate) use status::NotifyInterest;
 pub(crate) use step::StepError;
-pub(crate) use vote_rejection::VoteRejection;
+pub(crate) use vote::VoteRejection;
 
-/// Which results its shard must report to a replica at once; others can wait until the replica has
-/// something else to do. It is computed whenever the shard has processed the replica.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct NotifyInterest {
-    /// Log writes that became durable. False only for a follower of a known leader: on any other
-    /// replica the own disk may complete a quorum.
-    pub(crate) awaits_persisted: bool,
-    /// Applied entries: reads, or the callers of a membership change, wait for them.
-    pub(crate) awaits_applied: bool,
-    /// A leader has an entry that is not committed yet. This is for the shard's
-    /// `ProposalScheduler`.
-    pub(crate) has_uncommitted_entry: bool,
-}
-
-/// One member of one group.
+/// One member of one group. For what concerns a single part, its shard calls that part.
 pub(crate) struct Replica {
-    record: GroupRecord,
-    me: ReplicaDesc,
-    config: Arc<Config>,
-    raw: RawNode<ReplicaStorage>,
-    timer: ElectionTimer,
-    proposals: ProposalQueue,
-    reads: Reads,
-    lease: Lease,
+    pub(crate) core: Core,
+    pub(crate) proposals: ProposalQueue,
+    pub(crate) reads: Reads,
+    pub(crate) log_writes: LogWrites,
+    pub(crate) outbox: Outbox,
+    pub(crate) truncation: Truncation,
+    pub(crate) transfers: LeaderTransfers,
+    pub(crate) offers: Offers,
+    pub(crate) installs: Installs,
+    pub(crate) hibernation: HibernateState,
+    pub(crate) role: KnownRole,
     apply: ApplyScheduler,
-    durable: DurableProgress,
-    /// Peers that have acknowledged an append since the last heartbeat was due, and so need no
-    /// heartbeat.
-    acked_since_heartbeat: Vec<u64>,
+    timer: ElectionTimer,
+    lease: Lease,
     members: MembershipState,
-    transfers: LeaderTransfers,
-    offers: Offers,
-    snapshots: Snapshots,
-    hibernation: HibernateState,
+    recovery: ForcedRecovery,
+    /// A tick has passed since [`Self::drive_group`] last ran.
+    ticked: bool,
     /// The last index of the log at the last tick.
     last_index_at_tick: u64,
-    disks: Arc<SlowStores>,
-    /// For metrics; moved into the next round.
-    events: Vec<Event>,
-    disk_shortages: Shortages,
-    log_writes: LogWrites,
-    role: KnownRole,
 }
 
 /// What every replica of a shard shares.
@@ -156,182 +145,174 @@ impl Replica {
         // Only a leader needs these buffers, of 2 KiB for each member.
         raw.raft.maybe_free_inflight_buffers();
         let seed = parts.seed ^ group.0.rotate_left(17) ^ me.replica.0.rotate_left(41);
-        let mut replica = Replica {
-            record: log.record.clone(),
-            me,
-            config: Arc::clone(parts.config),
-            raw,
-            timer: ElectionTimer::new(parts.config.election_ticks, seed),
+        let mut core = Core::new(parts, raw, log.record.clone(), me);
+        core.request_initial_snapshot();
+        Ok(Replica {
+            core,
             proposals: ProposalQueue::default(),
             reads: Reads::new(seed),
-            lease: Lease::new(parts.config, hard_state.term),
-            apply: ApplyScheduler::new(applied),
-            durable: DurableProgress::new(applied),
-            acked_since_heartbeat: Vec::new(),
-            members: MembershipState::default(),
+            log_writes: LogWrites::new(hard_state),
+            outbox: Outbox::default(),
+            truncation: Truncation::new(applied),
             transfers: LeaderTransfers::default(),
             offers: Offers::new(seed),
-            snapshots: Snapshots::default(),
+            installs: Installs::default(),
             hibernation: HibernateState::default(),
-            last_index_at_tick: 0,
-            disks: Arc::clone(parts.disks),
-            events: Vec::new(),
-            disk_shortages: Shortages::default(),
-            log_writes: LogWrites::new(hard_state),
             role: KnownRole::new(hard_state.term),
-        };
-        replica.request_initial_snapshot();
-        Ok(replica)
-    }
-
-    pub(crate) fn group(&self) -> GroupId {
-        self.record.desc.group
-    }
-
-    pub(crate) fn id(&self) -> ReplicaId {
-        self.me.replica
-    }
-
-    /// Whether a snapshot is replacing its state.
-    pub(crate) fn installing(&self) -> bool {
-        self.snapshots.installing()
-    }
-
-    pub(crate) fn record(&self) -> &GroupRecord {
-        &self.record
+            apply: ApplyScheduler::new(applied),
+            timer: ElectionTimer::new(parts.config.election_ticks, seed),
+            lease: Lease::new(parts.config, hard_state.term),
+            members: MembershipState::default(),
+            recovery: ForcedRecovery::default(),
+            ticked: false,
+            last_index_at_tick: 0,
+        })
     }
 
     /// Takes over the list of stores that are short of disk space.
     pub(crate) fn set_disk_shortages(&mut self, shortages: Shortages) {
-        let before = std::mem::replace(&mut self.disk_shortages, shortages);
-        let own = &self.me.store;
-        if before.contains_key(own) && !self.disk_shortages.contains_key(own) {
-            self.snapshots.end_backoff();
+        let before = std::mem::replace(&mut self.core.disk_shortages, shortages);
+        let own = &self.core.me.store;
+        if before.contains_key(own) && !self.core.disk_shortages.contains_key(own) {
+            self.installs.end_backoff(&self.core);
         }
-    }
-
-    /// How short of disk space `store` is, if it is.
-    fn shortage_at(&self, store: StoreId) -> Option<Shortage> {
-        self.disk_shortages.get(&store).copied()
-    }
-
-    /// Whether `store` gets no entries, because it is severely short of disk space and the others
-    /// are enough for a quorum.
-    fn withholds_entries_from(&self, store: StoreId) -> bool {
-        self.shortage_at(store).is_some_and(Shortage::is_severe) && self.has_quorum_with_space()
-    }
-
-    /// Whether live voters on stores with enough disk space are a quorum.
-    fn has_quorum_with_space(&self) -> bool {
-        let has_space =
-            |r: &ReplicaDesc| self.shortage_at(r.store).is_none() && self.is_live(r.replica);
-        self.record.desc.has_quorum(has_space)
-    }
-
-    /// Whether `store` accepts none of the entries that it has missed.
-    fn refuses_catch_up(&self, store: StoreId) -> bool {
-        self.withholds_entries_from(store)
-            || self.shortage_at(store).is_some_and(Shortage::is_critical)
-    }
-
-    /// The group's creation is being written to the log. No message may leave before it is durable.
-    pub(crate) fn expect_creation(&mut self) {
-        self.log_writes.begin(0);
-    }
-
-    pub(crate) fn is_leader(&self) -> bool {
-        self.raw.raft.state == StateRole::Leader
-    }
-
-    pub(crate) fn notify_interest(&self) -> NotifyInterest {
-        let raft = &self.raw.raft;
-        let follows = raft.state == StateRole::Follower && raft.leader_id != raft::INVALID_ID;
-        NotifyInterest {
-            awaits_persisted: !follows
-                || self.snapshots.writing()
-                || self.snapshots.awaits_install()
-                || self.reads.await_applied(),
-            awaits_applied: self.reads.await_applied()
-                || self.members.await_applied()
-                || self.snapshots.awaits_install(),
-            has_uncommitted_entry: self.has_uncommitted_entry(),
-        }
-    }
-
-    /// The leader, as far as it is known.
-    pub(crate) fn leader(&self) -> Option<ReplicaDesc> {
-        self.record.desc.replica(self.leader_id())
-    }
-
-    /// 0 = nobody. raft-rs never forgets the leader of a replica that cannot campaign, such as a
-    /// learner, so the election timer decides.
-    fn leader_id(&self) -> ReplicaId {
-        let missed = !self.is_leader() && self.timer.is_leader_missing(&self.raw);
-        ReplicaId(if missed { raft::INVALID_ID } else { self.raw.raft.leader_id })
-    }
-
-    fn not_leader(&self) -> Error {
-        let leader = self.leader().filter(|l| l.replica != self.me.replica);
-        Error::NotLeader { group: self.group(), leader }
-    }
-
-    /// The message `payload` from this replica.
-    fn envelope(&self, to: ReplicaId, payload: Payload) -> Envelope {
-        Envelope { group: self.group(), from: self.me.replica, to, payload }
-    }
-
-    fn persisted(&self) -> u64 {
-        self.raw.raft.raft_log.persisted
     }
 
     /// Handles one tick, at most one in a round however long the thread was blocked. Missed ticks
     /// are never made up: otherwise a follower would campaign against a living leader after a
     /// pause.
     pub(crate) fn tick(&mut self, time: Time) {
-        if self.is_leader() {
-            self.raw.tick();
+        if self.core.is_leader() {
+            self.core.raw.tick();
         } else {
-            self.tick_election(time);
+            let withheld = self.lease.vote_withheld(&self.core, time);
+            let able = self.may_campaign();
+            self.timer.tick(&mut self.core, able, withheld);
         }
-        self.proposals.expire(time.now, self.group());
-        self.reads.expire(time.now, self.group());
-        self.reads.follower_reads.tick();
-        self.durable.tick();
+        self.core.ticks += 1;
+        self.ticked = true;
+        self.proposals.expire(time.now, self.core.group());
+        self.reads.tick(time.now, self.core.group());
+        self.truncation.tick();
         self.members.tick();
         self.offers.tick();
-        self.snapshots.tick();
         self.shrink_buffers();
     }
 
-    /// Whether this many committed entries may be read on the shard's own thread.
-    fn may_read_inline(&self, entries: u64) -> bool {
-        const FEW: u64 = 16;
-        const ENTRIES_MAX: u64 = 1_024;
-        const BYTES_MAX: u64 = 16 << 20;
-        let average = || {
-            let storage = self.raw.store();
-            let held = storage.terms().last_index() - storage.terms().truncated().index;
-            storage.log_bytes() / held.max(1)
-        };
-        entries <= FEW || (entries <= ENTRIES_MAX && entries * average() <= BYTES_MAX)
+    /// Once a tick. Every replica ends a leader transfer whose outcome is known; a leader also
+    /// drives membership changes, transfers and hibernation.
+    pub(crate) fn drive_group(&mut self, round: &mut Round) {
+        if !std::mem::take(&mut self.ticked) {
+            return;
+        }
+        let core = &mut self.core;
+        self.transfers.finish(core);
+        if !core.is_leader() {
+            core.commit_at_last_tick = None;
+            return;
+        }
+        if let Some(next) = self.members.drive(core, &mut self.transfers, round) {
+            self.proposals.propose_members(core, &next, Vec::new());
+        }
+        self.transfers.drive(core);
+        let may_sleep = core.config.hibernate_ticks > 0
+            && self.truncation.has_sent(core.log().last_index())
+            && self.is_quiescent()
+            && self.transfers.is_settled(&self.core);
+        if self.hibernation.drive(&self.core, may_sleep, round) {
+            self.installs.discard_found(&mut self.core);
+        }
+        self.core.commit_at_last_tick = Some(self.core.log().committed);
     }
 
-    /// No message reaches `store`: the leader stops streaming entries to its replica.
-    pub(crate) fn unreachable(&mut self, store: StoreId) {
-        if let Some(peer) = self.record.desc.on_store(store)
-            && self.is_leader()
-        {
-            self.raw.report_unreachable(peer.replica.0);
+    /// Confirms this round's reads. Those that need a quorum stay queued while commands wait to
+    /// be proposed, because the commands' entry will confirm them.
+    pub(crate) fn confirm_queued_reads(&mut self, time: Time, round: &mut Round) {
+        self.reads.confirm_by_leader(&mut self.core, time, round);
+        self.reads.confirm_by_lease(&self.core, &mut self.lease, time);
+        self.serve_reads();
+        if !self.proposals.has_queued() {
+            self.reads.confirm_by_quorum(&mut self.core, time);
+        }
+    }
+
+    /// Moves everything that was collected for this round into it.
+    pub(crate) fn flush_to_round(&mut self, round: &mut Round) {
+        round.seen.events.append(&mut self.core.events);
+        self.reads.flush(&self.core, round);
+    }
+
+    /// Frees the entries that nobody needs any more, in the log and in the cache.
+    pub(crate) fn report_and_truncate(&mut self, cache_bytes_max: usize, round: &mut Round) {
+        if self.truncation.report(&mut self.core, round) {
+            self.truncation.truncate(&mut self.core, &self.offers, &self.installs, round);
+        }
+        truncation::trim_cache(&mut self.core, self.apply.applied(), cache_bytes_max);
+    }
+
+    /// Whether the replica is able to campaign. When raft-rs campaigns it reads all entries from
+    /// applied + 1 up to the commit index at once, and it panics when the only voter campaigns
+    /// while entries are not persisted.
+    fn may_campaign(&self) -> bool {
+        let log = self.core.log();
+        let lag = log.committed - log.applied;
+        let sole = self.core.raw.raft.prs().is_singleton();
+        let votes = self.core.me.role.votes() || self.core.me.role.votes_in_old_config();
+        let able = votes
+            && self.core.may_read_inline(lag)
+            && !self.installs.installing()
+            && !self.recovery.in_progress()
+            && (!sole || self.log_writes.all_persisted());
+        able && !self.transfers.store_stopping()
+    }
+
+    /// Nothing of this replica is in progress.
+    fn is_quiescent(&self) -> bool {
+        self.log_writes.all_persisted()
+            && self.apply.is_caught_up()
+            && self.proposals.waiting() == 0
+            && self.reads.waiting() == 0
+            && self.core.raw.store().offer().is_none()
+            && self.offers.idle()
+            && self.installs.idle()
+            && !self.transfers.busy()
+    }
+
+    /// Once a tick. Without a new entry since the last tick, buffers for entries in flight are not
+    /// needed; those of raft-rs alone take 2 KiB for each member.
+    fn shrink_buffers(&mut self) {
+        let last = self.core.log().last_index();
+        if std::mem::replace(&mut self.last_index_at_tick, last) != last {
+            return;
+        }
+        self.core.raw.raft.maybe_free_inflight_buffers();
+        self.core.raw.raft.raft_log.unstable.entries.shrink_to_fit();
+        self.core.raw.mut_store().shrink();
+        self.log_writes.shrink();
+    }
+
+    /// Ticks start again. `silence`: ticks since a follower's leader was heard. `others`: the same
+    /// for the store of each other member.
+    pub(crate) fn wake(&mut self, silence: usize, others: &[(ReplicaId, u64)]) {
+        self.hibernation.reset();
+        self.core.correct_last_heard(others);
+        if self.core.is_leader() {
+            // Restarts the interval of the quorum check: the other members were not asked while the
+            // group hibernated.
+            self.core.raw.raft.election_elapsed = 0;
+            self.core.raw.ping();
+        } else {
+            self.timer.wake(&mut self.core, silence);
         }
     }
 
     /// Ends the replica. Every waiting caller gets an answer.
     pub(crate) fn close(&mut self, error: &Error) {
-        self.proposals.close(self.group(), error);
-        self.members.close(&Error::Unknown { group: self.group() });
+        self.proposals.close(self.core.group(), error);
+        self.members.close(&Error::Unknown { group: self.core.group() });
         self.offers.close(error);
-        self.reads.fail_all(error, self.group());
-        self.transfers.close(Error::Unknown { group: self.group() });
+        self.reads.fail_all(error, self.core.group());
+        self.transfers.close(Error::Unknown { group: self.core.group() });
     }
 }
 

@@ -10,13 +10,13 @@
 //! The bytes of commands count against `group_proposal_bytes_max` from their proposal until they
 //! are applied, so that a group without progress leaves memory for the others.
 
-use super::Replica;
-use crate::clock::Time;
+use super::core::Core;
+use super::storage::{CHANGE, LEAVE, members_entry};
 use crate::commands::{COMMAND_OVERHEAD, pack};
 use crate::completion::Reply;
 use crate::effects::Event;
 use crate::error::Error;
-use crate::members::ChangeRefusal;
+use crate::members::{ChangeRefusal, GroupDesc};
 use crate::types::{EntryKind, GroupId, LogEntry, Nanos};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -47,7 +47,7 @@ pub(super) struct ResolvedProposal {
 
 /// The commands that were received here and are not applied yet.
 #[derive(Default)]
-pub(super) struct ProposalQueue {
+pub(crate) struct ProposalQueue {
     queued: Vec<(Bytes, Reply)>,
     pending: BTreeMap<u64, Proposal>,
     /// Index and bytes of entries that are committed and not known to be applied.
@@ -57,19 +57,130 @@ pub(super) struct ProposalQueue {
 }
 
 impl ProposalQueue {
-    pub(super) fn waiting(&self) -> usize {
-        self.queued.len() + self.pending.values().map(|p| p.callers.len()).sum::<usize>()
+    /// Whether one more command fits into the group's limit. A single command always does.
+    pub(crate) fn fits_limit(&self, core: &Core, command: &Bytes) -> bool {
+        let held = self.bytes;
+        held == 0 || held + command.len() <= core.config.group_proposal_bytes_max
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Everything up to `index` is applied.
-    pub(super) fn applied(&mut self, index: u64) {
-        while let Some((_, bytes)) = self.unapplied.pop_front_if(|(at, _)| *at <= index) {
-            self.bytes -= bytes;
+    /// Queues a command for the next entry.
+    pub(crate) fn queue(&mut self, core: &mut Core, command: Bytes, reply: Reply) {
+        if !self.fits_limit(core, &command) {
+            let what = "too many bytes of commands of this group are under way";
+            core.events.push(Event::WriteRefused);
+            return reply.send(Err(core.busy(what)));
         }
+        self.bytes += command.len();
+        self.queued.push((command, reply));
+    }
+
+    /// Whether the queued commands and one more are still a small entry.
+    pub(crate) fn may_batch_more(&self) -> bool {
+        self.queued.len() < SMALL_ENTRY_COMMANDS
+    }
+
+    /// Whether commands wait to be proposed.
+    pub(crate) fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    /// Packs the queued commands into as few entries as their size allows. With `batch`, a few
+    /// commands stay queued until there are more. Returns the index of the last entry.
+    pub(crate) fn propose_queued(
+        &mut self,
+        core: &mut Core,
+        batch: bool,
+        now: Nanos,
+    ) -> Option<u64> {
+        let leads = core.is_leader() && core.raw.raft.lead_transferee.is_none();
+        if self.queued.is_empty() || (batch && leads && self.may_batch_more()) {
+            return None;
+        }
+        let mut rest = std::mem::take(&mut self.queued);
+        if let Err(error) = core.check_may_propose() {
+            self.bytes -= bytes_of(&rest);
+            fail(rest.into_iter().map(|(_, reply)| reply).collect(), &error);
+            return None;
+        }
+        let mut last = None;
+        while !rest.is_empty() {
+            let tail = rest.split_off(count_for_one_entry(core, &rest));
+            last = self.propose_commands(core, rest, now).or(last);
+            rest = tail;
+        }
+        last
+    }
+
+    fn propose_commands(
+        &mut self,
+        core: &mut Core,
+        queued: Vec<(Bytes, Reply)>,
+        now: Nanos,
+    ) -> Option<u64> {
+        let bytes = bytes_of(&queued);
+        let entry =
+            Entry { data: pack(queued.iter().map(|(command, _)| command)), ..Entry::default() };
+        // `collect` would reuse the larger allocation of `queued` and then shrink it, which costs
+        // more.
+        let mut callers = Vec::with_capacity(queued.len());
+        callers.extend(queued.into_iter().map(|(_, reply)| reply));
+        let index = self.propose_entry(core, entry, EntryKind::Normal, callers);
+        match index.and_then(|index| self.pending.get_mut(&index)) {
+            Some(pending) => (pending.bytes, pending.proposed) = (bytes, Some(now)),
+            None => self.bytes -= bytes,
+        }
+        index
+    }
+
+    /// Proposes `next` as the members.
+    pub(super) fn propose_members(
+        &mut self,
+        core: &mut Core,
+        next: &GroupDesc,
+        callers: Vec<Reply>,
+    ) {
+        let data = if core.record.desc.is_joint() { LEAVE } else { CHANGE };
+        self.propose_entry(core, members_entry(data, next), EntryKind::Membership, callers);
+    }
+
+    /// Proposes one entry, whose outcome the callers get. Returns its index, unless raft-rs refuses
+    /// it.
+    fn propose_entry(
+        &mut self,
+        core: &mut Core,
+        entry: Entry,
+        kind: EntryKind,
+        callers: Vec<Reply>,
+    ) -> Option<u64> {
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgPropose);
+        message.from = core.me.replica.0;
+        message.entries = vec![entry].into();
+        if core.raw.raft.step(message).is_err() {
+            let what = "too many uncommitted bytes in this group";
+            core.events.push(Event::WriteRefused);
+            fail(callers, &core.busy(what));
+            return None;
+        }
+        let index = core.log().last_index();
+        self.register(core, index, kind, callers);
+        Some(index)
+    }
+
+    /// Registers the callers of the entry at `index`, which is the last in the log and has the
+    /// present term.
+    pub(super) fn register(
+        &mut self,
+        core: &Core,
+        index: u64,
+        kind: EntryKind,
+        callers: Vec<Reply>,
+    ) {
+        let term = core.raw.raft.term;
+        self.fail_overwritten(index, core.group());
+        let (bytes, proposed, expires) = (0, None, None);
+        let pending = Proposal { term, kind, callers, bytes, proposed, expires };
+        self.pending.insert(index, pending);
     }
 
     /// Removes the proposal at the index of a committed entry. Its callers are returned if it is
@@ -96,6 +207,13 @@ impl ProposalQueue {
         ResolvedProposal::default()
     }
 
+    /// Everything up to `index` is applied.
+    pub(super) fn applied(&mut self, index: u64) {
+        while let Some((_, bytes)) = self.unapplied.pop_front_if(|(at, _)| *at <= index) {
+            self.bytes -= bytes;
+        }
+    }
+
     /// The replica no longer leads. From now on callers wait for a limited time only.
     pub(super) fn step_down(&mut self, expires: Nanos) {
         for pending in self.pending.values_mut() {
@@ -110,7 +228,10 @@ impl ProposalQueue {
             for (_, pending) in self.pending.extract_if(.., |_, p| over(p)) {
                 self.bytes -= pending.bytes;
                 let error = Error::Unknown { group };
-                crate::planted!("refused_on_step_down", let error = Error::NotLeader { group, leader: None });
+                crate::planted!(
+                    "refused_on_step_down",
+                    let error = Error::NotLeader { group, leader: None }
+                );
                 fail(pending.callers, &error);
             }
         }
@@ -136,6 +257,14 @@ impl ProposalQueue {
         self.unapplied.clear();
         self.bytes = 0;
     }
+
+    pub(super) fn waiting(&self) -> usize {
+        self.queued.len() + self.pending.values().map(|p| p.callers.len()).sum::<usize>()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
 }
 
 fn fail(callers: Vec<Reply>, error: &Error) {
@@ -148,133 +277,14 @@ fn bytes_of(commands: &[(Bytes, Reply)]) -> usize {
     commands.iter().map(|(command, _)| command.len()).sum()
 }
 
-impl Replica {
-    /// Whether one more command fits into the group's limit. A single command always does.
-    pub(crate) fn fits_proposal_limit(&self, command: &Bytes) -> bool {
-        let held = self.proposals.bytes;
-        held == 0 || held + command.len() <= self.config.group_proposal_bytes_max
-    }
-
-    /// Queues a command for the next entry.
-    pub(crate) fn queue_write(&mut self, command: Bytes, reply: Reply) {
-        if !self.fits_proposal_limit(&command) {
-            let what = "too many bytes of commands of this group are under way";
-            self.events.push(Event::WriteRefused);
-            return reply.send(Err(Error::Busy { group: self.group(), what }));
-        }
-        self.proposals.bytes += command.len();
-        self.proposals.queued.push((command, reply));
-    }
-
-    /// Whether the queued commands and one more are still a small entry.
-    pub(crate) fn may_batch_more(&self) -> bool {
-        self.proposals.queued.len() < SMALL_ENTRY_COMMANDS
-    }
-
-    /// Whether commands wait to be proposed.
-    pub(crate) fn has_queued_writes(&self) -> bool {
-        !self.proposals.queued.is_empty()
-    }
-
-    /// Packs the queued commands into as few entries as their size allows. With `batch`, a few
-    /// commands stay queued until there are more. With `scheduled`, the group has waited for its
-    /// turn; the queued reads are then confirmed by the commands' entry.
-    pub(crate) fn propose_queued(&mut self, batch: bool, scheduled: bool, time: Time) {
-        let leads = self.is_leader() && self.raw.raft.lead_transferee.is_none();
-        if self.proposals.queued.is_empty() || (batch && leads && self.may_batch_more()) {
-            return;
-        }
-        let queued = std::mem::take(&mut self.proposals.queued);
-        let refusal = if !self.is_leader() {
-            Some(self.not_leader())
-        } else if self.raw.raft.lead_transferee.is_some() {
-            Some(Error::Busy { group: self.group(), what: "leadership is being handed over" })
-        } else {
-            None
-        };
-        if let Some(error) = refusal {
-            self.proposals.bytes -= bytes_of(&queued);
-            fail(queued.into_iter().map(|(_, reply)| reply).collect(), &error);
-            return;
-        }
-        let mut rest = queued;
-        let mut last = None;
-        while !rest.is_empty() {
-            let tail = rest.split_off(self.count_for_one_entry(&rest));
-            last = self.propose_commands(rest, time.now).or(last);
-            rest = tail;
-        }
-        if let Some(index) = last.filter(|_| scheduled) {
-            crate::planted!("read_rides_on_older_entry", let index = self.raw.raft.raft_log.committed);
-            self.reads.confirm_with_entry(index, time.ahead, self.read_deadline(time.now));
-        }
-    }
-
-    /// Whether this leader has proposed an entry that is not committed yet.
-    pub(super) fn has_uncommitted_entry(&self) -> bool {
-        let log = &self.raw.raft.raft_log;
-        self.is_leader() && log.last_index() > log.committed
-    }
-
-    /// How many of the queued commands fit into one entry; at least one.
-    fn count_for_one_entry(&self, queued: &[(Bytes, Reply)]) -> usize {
-        let mut bytes = 0;
-        let fit = queued.iter().take_while(|(command, _)| {
-            bytes += command.len() + COMMAND_OVERHEAD;
-            bytes <= self.config.entry_bytes_max
-        });
-        fit.count().max(1)
-    }
-
-    fn propose_commands(&mut self, queued: Vec<(Bytes, Reply)>, now: Nanos) -> Option<u64> {
-        let bytes = bytes_of(&queued);
-        let entry =
-            Entry { data: pack(queued.iter().map(|(command, _)| command)), ..Entry::default() };
-        // `collect` would reuse the larger allocation of `queued` and then shrink it, which costs
-        // more.
-        let mut callers = Vec::with_capacity(queued.len());
-        callers.extend(queued.into_iter().map(|(_, reply)| reply));
-        let index = self.propose_entry(entry, EntryKind::Normal, callers);
-        match index.and_then(|index| self.proposals.pending.get_mut(&index)) {
-            Some(pending) => (pending.bytes, pending.proposed) = (bytes, Some(now)),
-            None => self.proposals.bytes -= bytes,
-        }
-        index
-    }
-
-    /// Proposes one entry, whose outcome the callers get. Returns its index, unless raft-rs refuses
-    /// it.
-    pub(super) fn propose_entry(
-        &mut self,
-        entry: Entry,
-        kind: EntryKind,
-        callers: Vec<Reply>,
-    ) -> Option<u64> {
-        let mut message = Message::default();
-        message.set_msg_type(MessageType::MsgPropose);
-        message.from = self.me.replica.0;
-        message.entries = vec![entry].into();
-        let accepted = self.raw.raft.step(message);
-        if accepted.is_err() {
-            let what = "too many uncommitted bytes in this group";
-            self.events.push(Event::WriteRefused);
-            fail(callers, &Error::Busy { group: self.group(), what });
-            return None;
-        }
-        let index = self.raw.raft.raft_log.last_index();
-        self.register_proposal(index, kind, callers);
-        Some(index)
-    }
-
-    /// Registers the callers of the entry at `index`, which is the last in the log and has the
-    /// present term.
-    pub(super) fn register_proposal(&mut self, index: u64, kind: EntryKind, callers: Vec<Reply>) {
-        let term = self.raw.raft.term;
-        self.proposals.fail_overwritten(index, self.record.desc.group);
-        let (bytes, proposed, expires) = (0, None, None);
-        let pending = Proposal { term, kind, callers, bytes, proposed, expires };
-        self.proposals.pending.insert(index, pending);
-    }
+/// How many of the queued commands fit into one entry; at least one.
+fn count_for_one_entry(core: &Core, queued: &[(Bytes, Reply)]) -> usize {
+    let mut bytes = 0;
+    let fit = queued.iter().take_while(|(command, _)| {
+        bytes += command.len() + COMMAND_OVERHEAD;
+        bytes <= core.config.entry_bytes_max
+    });
+    fit.count().max(1)
 }
 
 #[cfg(test)]

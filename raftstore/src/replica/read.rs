@@ -15,8 +15,9 @@
 //! this replica has applied up to their index, and none is served while a snapshot replaces the
 //! state.
 
-use super::Replica;
+use super::core::Core;
 use super::follower_read::FollowerReads;
+use super::lease::Lease;
 use crate::clock::Time;
 use crate::completion::{Answer, Reply};
 use crate::effects::{ReadCounts, Round};
@@ -25,6 +26,7 @@ use crate::message::ReadMode;
 use crate::transport::Payload;
 use crate::types::{GroupId, LogPosition, Nanos, ReplicaId};
 use bytes::{BufMut, Bytes, BytesMut};
+use raft::StateRole;
 use std::collections::VecDeque;
 
 /// How many contexts, or requests to the leader, may be in flight. Reads that arrive meanwhile
@@ -74,18 +76,18 @@ struct PiggybackedReads {
 }
 
 /// Reads that are served once their index is applied.
-struct ConfirmedReads {
+pub(super) struct ConfirmedReads {
     /// The read index. Its term is 0 unless the leader has told it.
-    position: LogPosition,
+    pub(super) position: LogPosition,
     /// By [`Time::ahead`]. Everything that was acknowledged before this moment is at or below
     /// `position`.
-    asked: Nanos,
-    expires: Nanos,
-    callers: Vec<Reply>,
+    pub(super) asked: Nanos,
+    pub(super) expires: Nanos,
+    pub(super) callers: Vec<Reply>,
 }
 
 /// All reads that wait in this replica.
-pub(super) struct Reads {
+pub(crate) struct Reads {
     counter: u64,
     queued: Readers,
     /// Reads that may be served by the lease.
@@ -101,8 +103,8 @@ pub(super) struct Reads {
     /// Responses to members that are to be sent: member, request number, read index. Index 0 =
     /// none.
     responses: Vec<(ReplicaId, u64, u64)>,
-    pub(super) follower_reads: FollowerReads,
-    pub(super) counts: ReadCounts,
+    follower_reads: FollowerReads,
+    counts: ReadCounts,
 }
 
 impl Reads {
@@ -133,51 +135,176 @@ impl Reads {
         !self.awaiting_apply.is_empty() || !self.piggybacked.is_empty()
     }
 
-    pub(super) fn fail_all(&mut self, error: &Error, group: GroupId) {
-        let mut all = std::mem::take(&mut self.queued);
-        all.append(std::mem::take(&mut self.lease_reads));
-        self.confirming.drain(..).for_each(|batch| all.append(batch.readers));
-        self.piggybacked.drain(..).for_each(|reads| all.append(reads.readers));
-        let confirmed = self.awaiting_apply.drain(..).flat_map(|c| c.callers);
-        all.callers.extend(confirmed);
-        self.refuse(all, error);
-        self.follower_reads.fail_all(error, group);
-    }
-
-    fn refuse(&mut self, readers: Readers, error: &Error) {
-        readers.callers.into_iter().for_each(|reply| reply.send(Err(error.clone())));
-        let members = readers.members.into_iter();
-        self.responses.extend(members.map(|(member, number)| (member, number, 0)));
-    }
-
-    /// Fails reads that were not confirmed or applied in time. Callers may repeat them.
-    pub(super) fn expire(&mut self, now: Nanos, group: GroupId) {
-        let confirming = self.confirming.iter().take_while(|b| b.expires <= now).count();
-        let piggybacked = self.piggybacked.iter().take_while(|r| r.expires <= now).count();
-        let mut late = Readers::default();
-        self.confirming.drain(..confirming).for_each(|batch| late.append(batch.readers));
-        self.piggybacked.drain(..piggybacked).for_each(|reads| late.append(reads.readers));
-        let what = "no quorum confirmed the read in time";
-        self.refuse(late, &Error::Busy { group, what });
-        let unapplied = |c: &ConfirmedReads| c.expires <= now;
-        if self.awaiting_apply.iter().any(unapplied) {
-            let all = std::mem::take(&mut self.awaiting_apply).into_iter();
-            let (late, rest): (VecDeque<ConfirmedReads>, _) = all.partition(unapplied);
-            self.awaiting_apply = rest;
-            let what = "what the read must see was not applied here in time";
-            let callers = late.into_iter().flat_map(|confirmed| confirmed.callers);
-            callers.for_each(|reply| reply.send(Err(Error::Busy { group, what })));
+    /// Queues a read for this round.
+    pub(crate) fn queue(&mut self, core: &Core, mode: ReadMode, reply: Reply) {
+        if self.waiting() >= WAITING_MAX {
+            return reply.send(Err(core.busy("too many reads wait in this group")));
         }
-        self.follower_reads.expire(now, group);
+        match mode {
+            ReadMode::Linearizable => self.queued.callers.push(reply),
+            ReadMode::Lease => self.lease_reads.callers.push(reply),
+            ReadMode::Follower => self.follower_reads.queue(reply, None),
+            ReadMode::Stale { bound } => self.follower_reads.queue(reply, Some(bound)),
+        }
     }
 
-    /// The queued reads will be confirmed by the entry at `index`, which this leader has just
-    /// proposed.
-    pub(super) fn confirm_with_entry(&mut self, index: u64, asked: Nanos, expires: Nanos) {
+    /// Another member asks for a read index.
+    pub(super) fn on_index_request(
+        &mut self,
+        core: &Core,
+        member: ReplicaId,
+        number: u64,
+        by_lease: bool,
+    ) {
+        if !core.is_leader() || self.waiting() >= WAITING_MAX {
+            return self.responses.push((member, number, 0));
+        }
+        crate::planted!(
+            "index_told_unconfirmed",
+            return self.responses.push((member, number, core.log().committed))
+        );
+        let readers = if by_lease { &mut self.lease_reads } else { &mut self.queued };
+        readers.members.push((member, number));
+    }
+
+    /// Whether the state here is at most `bound` old.
+    pub(super) fn is_fresh(&self, bound: Nanos, time: Time) -> bool {
+        let within = |as_of: Nanos| time.ahead.0.saturating_sub(as_of.0) <= bound.0;
+        self.as_of.is_some_and(within)
+    }
+
+    /// The queued reads will be confirmed by the entry at `index`, which was proposed just now.
+    pub(crate) fn confirm_with_entry(&mut self, core: &Core, index: u64, time: Time) {
+        crate::planted!("read_rides_on_older_entry", let index = core.log().committed);
         let readers = std::mem::take(&mut self.queued);
         if !readers.is_empty() {
+            let (asked, expires) = (time.ahead, deadline(core, time.now));
             self.piggybacked.push_back(PiggybackedReads { index, readers, asked, expires });
         }
+    }
+
+    /// The queued reads get one context, or are refused at once where raft-rs would drop them
+    /// silently: on a replica that does not lead, or that has not committed an entry in its term.
+    #[inline]
+    pub(super) fn confirm_by_quorum(&mut self, core: &mut Core, time: Time) {
+        if self.queued.is_empty() {
+            return;
+        }
+        if !core.is_leader() {
+            let (queued, error) = (std::mem::take(&mut self.queued), core.not_leader());
+            return self.refuse(queued, &error);
+        }
+        if !core.raw.raft.commit_to_current_term() {
+            let queued = std::mem::take(&mut self.queued);
+            crate::planted!(
+                "serve_before_term_commit",
+                return self.confirm_now(core, queued, time)
+            );
+            return self.refuse(queued, &core.busy("the new leader has not committed yet"));
+        }
+        if self.confirming.len() >= CONTEXTS_MAX {
+            return;
+        }
+        let context = self.next_context(core);
+        self.confirming.push_back(ReadIndexBatch {
+            context: context.clone(),
+            readers: std::mem::take(&mut self.queued),
+            asked: time.ahead,
+            began: time.now,
+            expires: deadline(core, time.now),
+        });
+        core.raw.read_index(context.to_vec());
+    }
+
+    /// Without a valid lease, lease reads are queued for a quorum.
+    #[inline]
+    pub(super) fn confirm_by_lease(&mut self, core: &Core, lease: &mut Lease, time: Time) {
+        if self.lease_reads.is_empty() {
+            return;
+        }
+        let lease_reads = std::mem::take(&mut self.lease_reads);
+        if lease.is_valid(core, time) {
+            self.counts.leased += lease_reads.len() as u64;
+            self.confirm_now(core, lease_reads, time);
+        } else {
+            if core.is_leader() {
+                self.counts.degraded += lease_reads.len() as u64;
+            }
+            self.queued.append(lease_reads);
+        }
+    }
+
+    /// These reads need no quorum: their index is the commit index.
+    fn confirm_now(&mut self, core: &Core, readers: Readers, time: Time) {
+        self.on_confirmed(readers, core.log().committed, time.ahead, deadline(core, time.now));
+    }
+
+    /// Follower reads: asks the leader for their index. On the leader they join its own reads.
+    #[inline]
+    pub(super) fn confirm_by_leader(&mut self, core: &mut Core, time: Time, round: &mut Round) {
+        // The leader has confirmed that the entry at the last read index is committed. If this log
+        // holds that very entry (same index and term), it can be applied.
+        if let Some(LogPosition { index, term }) = self.awaiting_apply.back().map(|c| c.position) {
+            let raft = &mut core.raw.raft;
+            if raft.state == StateRole::Follower && term > 0 && index > raft.raft_log.committed {
+                raft.raft_log.maybe_commit(index, term);
+            }
+        }
+        if self.follower_reads.waiting() == 0 {
+            return;
+        }
+        if !core.is_leader() {
+            return self.follower_reads.send_requests(core, time, round);
+        }
+        for (reply, by_lease) in self.follower_reads.take_queued() {
+            let readers = if by_lease { &mut self.lease_reads } else { &mut self.queued };
+            readers.callers.push(reply);
+        }
+    }
+
+    /// The leader has answered the request `number`.
+    pub(super) fn on_index_response(&mut self, core: &Core, number: u64, position: LogPosition) {
+        if let Some(confirmed) = self.follower_reads.on_response(core, number, position) {
+            self.counts.asked += confirmed.callers.len() as u64;
+            self.awaiting_apply.push_back(confirmed);
+        }
+    }
+
+    fn next_context(&mut self, core: &Core) -> Bytes {
+        self.counter += 1;
+        crate::planted!("reuse_read_context", self.counter = 0);
+        let mut context = BytesMut::with_capacity(24);
+        context.put_u64(core.me.replica.0);
+        context.put_u64(core.raw.raft.term);
+        context.put_u64(self.counter);
+        context.freeze()
+    }
+
+    /// Whether reads wait for the next context, until one in flight is confirmed.
+    pub(crate) fn has_queued(&self) -> bool {
+        !self.queued.is_empty() || self.follower_reads.has_queued()
+    }
+
+    /// Moves the counts and the responses for other members into the round.
+    #[inline]
+    pub(super) fn flush(&mut self, core: &Core, round: &mut Round) {
+        round.reads.add(&std::mem::take(&mut self.counts));
+        for (member, number, index) in std::mem::take(&mut self.responses) {
+            let Some(store) = core.store_of(member) else { continue };
+            // The term lets the other member check whether it has that very entry.
+            let term = core.log().term(index).unwrap_or(0);
+            let position = LogPosition { index, term };
+            round.send(store, core.envelope(member, Payload::ReadIndex { number, position }));
+        }
+    }
+
+    /// A quorum has confirmed `context`, so its reads may be served at `index`.
+    pub(super) fn on_read_state(&mut self, context: &[u8], index: u64, round: &mut Round) {
+        let at = self.confirming.iter().position(|batch| batch.context == context);
+        let Some(batch) = at.and_then(|at| self.confirming.remove(at)) else { return };
+        self.counts.confirmed += batch.readers.len() as u64;
+        round.seen.reads_confirmed.push(Nanos(round.now.0.saturating_sub(batch.began.0)));
+        self.on_confirmed(batch.readers, index, batch.asked, batch.expires);
     }
 
     /// These reads are confirmed: everything that was acknowledged before `asked` is at or below
@@ -185,21 +312,12 @@ impl Reads {
     fn on_confirmed(&mut self, readers: Readers, index: u64, asked: Nanos, expires: Nanos) {
         let members = readers.members.into_iter();
         self.responses.extend(members.map(|(member, number)| (member, number, index)));
-        self.confirm(readers.callers, LogPosition { index, term: 0 }, asked, expires);
-    }
-
-    pub(super) fn confirm(
-        &mut self,
-        callers: Vec<Reply>,
-        position: LogPosition,
-        asked: Nanos,
-        expires: Nanos,
-    ) {
+        let (position, callers) = (LogPosition { index, term: 0 }, readers.callers);
         self.awaiting_apply.push_back(ConfirmedReads { position, asked, expires, callers });
     }
 
     /// Answers every confirmed read whose index is applied.
-    fn serve(&mut self, applied: u64) {
+    pub(super) fn serve(&mut self, applied: u64) {
         if self.awaiting_apply.is_empty() && self.piggybacked.is_empty() {
             return; // The usual case.
         }
@@ -222,174 +340,48 @@ impl Reads {
             Reply::send_all(done.into_iter().map(|reply| (reply, Ok(Answer::ReadReady))));
         }
     }
+
+    /// Fails reads that were not confirmed or applied in time. Callers may repeat them.
+    pub(super) fn tick(&mut self, now: Nanos, group: GroupId) {
+        let confirming = self.confirming.iter().take_while(|b| b.expires <= now).count();
+        let piggybacked = self.piggybacked.iter().take_while(|r| r.expires <= now).count();
+        let mut late = Readers::default();
+        self.confirming.drain(..confirming).for_each(|batch| late.append(batch.readers));
+        self.piggybacked.drain(..piggybacked).for_each(|reads| late.append(reads.readers));
+        let what = "no quorum confirmed the read in time";
+        self.refuse(late, &Error::Busy { group, what });
+        let unapplied = |c: &ConfirmedReads| c.expires <= now;
+        if self.awaiting_apply.iter().any(unapplied) {
+            let all = std::mem::take(&mut self.awaiting_apply).into_iter();
+            let (late, rest): (VecDeque<ConfirmedReads>, _) = all.partition(unapplied);
+            self.awaiting_apply = rest;
+            let what = "what the read must see was not applied here in time";
+            let callers = late.into_iter().flat_map(|confirmed| confirmed.callers);
+            callers.for_each(|reply| reply.send(Err(Error::Busy { group, what })));
+        }
+        self.follower_reads.tick(now, group);
+    }
+
+    pub(super) fn fail_all(&mut self, error: &Error, group: GroupId) {
+        let mut all = std::mem::take(&mut self.queued);
+        all.append(std::mem::take(&mut self.lease_reads));
+        self.confirming.drain(..).for_each(|batch| all.append(batch.readers));
+        self.piggybacked.drain(..).for_each(|reads| all.append(reads.readers));
+        let confirmed = self.awaiting_apply.drain(..).flat_map(|c| c.callers);
+        all.callers.extend(confirmed);
+        self.refuse(all, error);
+        self.follower_reads.fail_all(error, group);
+    }
+
+    fn refuse(&mut self, readers: Readers, error: &Error) {
+        readers.callers.into_iter().for_each(|reply| reply.send(Err(error.clone())));
+        let members = readers.members.into_iter();
+        self.responses.extend(members.map(|(member, number)| (member, number, 0)));
+    }
 }
 
-impl Replica {
-    /// Queues a read for this round.
-    pub(crate) fn queue_read(&mut self, mode: ReadMode, reply: Reply) {
-        if self.reads.waiting() >= WAITING_MAX {
-            let what = "too many reads wait in this group";
-            return reply.send(Err(Error::Busy { group: self.group(), what }));
-        }
-        match mode {
-            ReadMode::Linearizable => self.reads.queued.callers.push(reply),
-            ReadMode::Lease => self.reads.lease_reads.callers.push(reply),
-            ReadMode::Follower => self.reads.follower_reads.queue(reply, None),
-            ReadMode::Stale { bound } => self.reads.follower_reads.queue(reply, Some(bound)),
-        }
-    }
-
-    /// Another member asks for a read index.
-    pub(super) fn on_read_index_request(&mut self, member: ReplicaId, number: u64, by_lease: bool) {
-        if !self.is_leader() || self.reads.waiting() >= WAITING_MAX {
-            return self.reads.responses.push((member, number, 0));
-        }
-        crate::planted!(
-            "index_told_unconfirmed",
-            return self.reads.responses.push((member, number, self.raw.raft.raft_log.committed))
-        );
-        let readers = if by_lease { &mut self.reads.lease_reads } else { &mut self.reads.queued };
-        readers.members.push((member, number));
-    }
-
-    /// Whether a lease read that arrives now can be served at once.
-    pub(crate) fn serves_by_lease(&mut self, time: Time) -> bool {
-        self.has_lease(time) && self.apply.applied() >= self.raw.raft.raft_log.committed
-    }
-
-    /// Whether the state here is at most `bound` old.
-    pub(crate) fn is_fresh(&self, bound: Nanos, time: Time) -> bool {
-        let within = |as_of: Nanos| time.ahead.0.saturating_sub(as_of.0) <= bound.0;
-        let young = self.reads.as_of.is_some_and(within);
-        !self.snapshots.installing() && young
-    }
-
-    /// Answers every read that can be served now.
-    pub(super) fn serve_reads(&mut self) {
-        if !self.snapshots.installing() {
-            self.reads.serve(self.apply.applied());
-        }
-    }
-
-    /// A quorum has confirmed `context`, so its reads may be served at `index`.
-    pub(super) fn on_read_state(&mut self, context: &[u8], index: u64, round: &mut Round) {
-        let Some(at) = self.reads.confirming.iter().position(|b| b.context == context) else {
-            return;
-        };
-        let batch = self.reads.confirming.remove(at).expect("position is inside");
-        self.reads.counts.confirmed += batch.readers.len() as u64;
-        round.seen.reads_confirmed.push(Nanos(round.now.0.saturating_sub(batch.began.0)));
-        self.reads.on_confirmed(batch.readers, index, batch.asked, batch.expires);
-    }
-
-    /// Serves queued lease reads by the lease. The others get one context, or are refused at once
-    /// where raft-rs would drop them silently: on a replica that does not lead, or that has not
-    /// committed an entry in its term. Reads stay queued while commands wait to be proposed,
-    /// because the commands' entry will confirm them.
-    pub(crate) fn confirm_queued_reads(&mut self, time: Time, round: &mut Round) {
-        self.request_read_index(time, round);
-        self.serve_lease_reads(time);
-        self.serve_reads();
-        if self.reads.queued.is_empty() || self.has_queued_writes() {
-            return;
-        }
-        if !self.is_leader() {
-            let (queued, error) = (std::mem::take(&mut self.reads.queued), self.not_leader());
-            return self.reads.refuse(queued, &error);
-        }
-        if !self.raw.raft.commit_to_current_term() {
-            let queued = std::mem::take(&mut self.reads.queued);
-            crate::planted!("serve_before_term_commit", return self.confirm_now(queued, time));
-            let what = "the new leader has not committed yet";
-            return self.reads.refuse(queued, &Error::Busy { group: self.group(), what });
-        }
-        if self.reads.confirming.len() >= CONTEXTS_MAX {
-            return;
-        }
-        let context = self.next_context();
-        self.reads.confirming.push_back(ReadIndexBatch {
-            context: context.clone(),
-            readers: std::mem::take(&mut self.reads.queued),
-            asked: time.ahead,
-            began: time.now,
-            expires: self.read_deadline(time.now),
-        });
-        self.raw.read_index(context.to_vec());
-    }
-
-    fn serve_lease_reads(&mut self, time: Time) {
-        if self.reads.lease_reads.is_empty() {
-            return;
-        }
-        let lease_reads = std::mem::take(&mut self.reads.lease_reads);
-        if self.has_lease(time) {
-            self.reads.counts.leased += lease_reads.len() as u64;
-            self.confirm_now(lease_reads, time);
-        } else {
-            if self.is_leader() {
-                self.reads.counts.degraded += lease_reads.len() as u64;
-            }
-            self.reads.queued.append(lease_reads);
-        }
-    }
-
-    /// These reads need no quorum: their index is the commit index.
-    fn confirm_now(&mut self, readers: Readers, time: Time) {
-        self.reads.on_confirmed(
-            readers,
-            self.raw.raft.raft_log.committed,
-            time.ahead,
-            self.read_deadline(time.now),
-        );
-    }
-
-    /// Reads that arrived while this replica was a follower; it leads now.
-    pub(super) fn read_as_leader(&mut self, callers: Vec<Reply>, by_lease: bool) {
-        let readers = Readers { callers, members: Vec::new() };
-        if by_lease {
-            self.reads.lease_reads.append(readers);
-        } else {
-            self.reads.queued.append(readers);
-        }
-    }
-
-    /// When reads that are not confirmed fail.
-    pub(super) fn read_deadline(&self, now: Nanos) -> Nanos {
-        let patience = 2 * self.config.election_ticks as u64 * self.config.tick_interval_ms;
-        Nanos(now.0 + patience * 1_000_000)
-    }
-
-    fn next_context(&mut self) -> Bytes {
-        self.reads.counter += 1;
-        crate::planted!("reuse_read_context", self.reads.counter = 0);
-        let mut context = BytesMut::with_capacity(24);
-        context.put_u64(self.me.replica.0);
-        context.put_u64(self.raw.raft.term);
-        context.put_u64(self.reads.counter);
-        context.freeze()
-    }
-
-    /// Whether reads wait for the next context, until one in flight is confirmed.
-    pub(crate) fn has_queued_reads(&self) -> bool {
-        !self.reads.queued.is_empty() || self.reads.follower_reads.has_queued()
-    }
-
-    /// The position that the last confirmed read waits for.
-    pub(super) fn last_awaited_position(&self) -> Option<LogPosition> {
-        self.reads.awaiting_apply.back().map(|confirmed| confirmed.position)
-    }
-
-    /// Moves everything that was collected for this round into it: counts, events, and read index
-    /// responses for other members.
-    pub(crate) fn flush_to_round(&mut self, round: &mut Round) {
-        round.reads.add(&std::mem::take(&mut self.reads.counts));
-        round.seen.events.append(&mut self.events);
-        for (member, number, index) in std::mem::take(&mut self.reads.responses) {
-            let Some(store) = self.store_of(member) else { continue };
-            // The term lets the other member check whether it has that very entry.
-            let term = self.raw.raft.raft_log.term(index).unwrap_or(0);
-            let position = LogPosition { index, term };
-            round.send(store, self.envelope(member, Payload::ReadIndex { number, position }));
-        }
-    }
+/// When reads that are not confirmed fail.
+pub(super) fn deadline(core: &Core, now: Nanos) -> Nanos {
+    let patience = 2 * core.election_ticks() * core.config.tick_interval_ms;
+    Nanos(now.0 + patience * 1_000_000)
 }

@@ -10,16 +10,17 @@
 //!    alone is not written.
 //! 4. Committed entries are scheduled for apply; confirmed reads wait until their index is applied.
 
-use super::storage::{EntryFetch, from_raft};
-use super::{Replica, codec};
+use super::Replica;
+use super::core::Core;
+use super::storage::from_raft;
 use crate::clock::Time;
 use crate::effects::Round;
 use crate::log::GroupWrite;
-use crate::message::{FetchTask, LogTask};
-use crate::transport::{Envelope, Payload};
-use crate::types::{HardState, LogEntry, ReplicaId, StoreId};
-use raft::eraftpb::{Entry, Message, MessageType};
-use raft::{ReadState, Ready};
+use crate::message::LogTask;
+use crate::transport::Envelope;
+use crate::types::{HardState, LogEntry, Nanos, StoreId};
+use raft::eraftpb::Entry;
+use raft::{ReadState, Ready, StateRole};
 use std::collections::VecDeque;
 
 /// How many readies are handled in one round. The first may make entries of a group with a single
@@ -27,13 +28,13 @@ use std::collections::VecDeque;
 const READIES_MAX: usize = 4;
 
 /// The log writes that belong to readies: which are not durable yet, and the last term and vote.
-pub(super) struct LogWrites {
+pub(crate) struct LogWrites {
     /// Numbers of the readies, ascending; 0 = the group's creation.
     unpersisted: VecDeque<u64>,
     /// The last ready that changed term or vote.
     last_vote_ready: u64,
     /// Term and vote as last handed to the log writer.
-    pub(super) last_hard_state: HardState,
+    last_hard_state: HardState,
 }
 
 impl LogWrites {
@@ -42,9 +43,40 @@ impl LogWrites {
         LogWrites { unpersisted, last_vote_ready, last_hard_state: hard_state }
     }
 
-    /// The write of the ready `number` is handed to the log writer.
-    pub(super) fn begin(&mut self, number: u64) {
-        self.unpersisted.push_back(number);
+    /// The group's creation is being written to the log. No message may leave before it is durable.
+    pub(crate) fn expect_creation(&mut self) {
+        self.unpersisted.push_back(0);
+    }
+
+    /// Hands the write of the ready `number` to the log writer. The `held` messages leave when it
+    /// and all earlier ones are durable.
+    #[inline]
+    fn submit(
+        &mut self,
+        core: &mut Core,
+        number: u64,
+        write: Option<GroupWrite>,
+        held: Vec<(StoreId, Envelope)>,
+        round: &mut Round,
+    ) {
+        let (ready, write) = match write {
+            Some(write) => {
+                self.unpersisted.push_back(number);
+                (number, write)
+            }
+            None if self.all_persisted() => {
+                round.send_all(held);
+                return core.raw.on_persist_ready(number);
+            }
+            None if held.is_empty() => return,
+            None => (0, GroupWrite { group: core.group(), ..GroupWrite::default() }),
+        };
+        let (shard, replica) = (round.shard, core.me.replica);
+        round.log.push(LogTask { shard, replica, write, ready, held, created: Vec::new() });
+    }
+
+    pub(super) fn last_hard_state(&self) -> HardState {
+        self.last_hard_state
     }
 
     /// Every write is durable.
@@ -87,38 +119,17 @@ impl Replica {
         for _ in 0..READIES_MAX {
             // Nothing may be written behind the write that begins a snapshot's install before that
             // is durable.
-            if !self.raw.has_ready() || self.members.removed || self.snapshots.writing() {
+            if !self.core.raw.has_ready() || self.core.removed || self.installs.writing() {
                 break;
             }
             self.handle_ready(time, apply_full, round);
         }
-        for fetch in self.raw.mut_store().take_fetches() {
-            // raft-rs repeats its request with every heartbeat response. A follower that needs the
-            // same entries as another one asks again later.
-            if self.apply.fetches.iter().any(|waiting| waiting.low == fetch.low) {
-                continue;
-            }
-            if !self.is_fetch_useful(fetch.low) {
-                continue;
-            }
-            let (shard, group, replica) = (round.shard, self.group(), self.me.replica);
-            let EntryFetch { low, high, bytes_max, .. } = fetch;
-            let task = FetchTask { shard, group, replica, low, high, bytes_max };
-            self.apply.fetches.push(fetch);
-            round.fetch.push(task);
-        }
-    }
-
-    /// Whether a follower that accepts entries needs those from `low` on. For the others they would
-    /// be read in vain, again and again.
-    fn is_fetch_useful(&self, low: u64) -> bool {
-        let peers = self.raw.raft.prs().iter().filter(|(_, progress)| progress.next_idx == low);
-        let mut stores = peers.filter_map(|(id, _)| self.store_of(ReplicaId(*id))).peekable();
-        stores.peek().is_none() || stores.any(|store| !self.refuses_catch_up(store))
+        self.outbox.request_fetches(&mut self.core, round);
     }
 
     fn handle_ready(&mut self, time: Time, apply_full: bool, round: &mut Round) {
-        let mut ready = self.raw.ready();
+        // 1. Take everything out, and advance.
+        let mut ready = self.core.raw.ready();
         let number = ready.number();
         let install = !ready.snapshot().is_empty();
         let vote_changed = self.log_writes.note_vote(&ready);
@@ -129,81 +140,59 @@ impl Replica {
         let committed = ready.take_committed_entries();
         let install = install.then(|| self.install_write(number, round));
         for entry in &entries {
-            self.raw.mut_store().append(entry.clone());
+            self.core.raw.mut_store().append(entry.clone());
         }
-        self.raw.advance_append_async(ready);
+        self.core.raw.advance_append_async(ready);
 
-        // The only voter of a group becomes leader before its own vote is durable.
+        // 2. Messages. The only voter of a group becomes leader before its own vote is durable.
         let vote_unpersisted = !self.log_writes.is_persisted(self.log_writes.last_vote_ready);
         crate::planted!("sole_voter_sends_early", let vote_unpersisted = false);
+        let Replica { core, lease, outbox, .. } = self;
         let mut held = Vec::with_capacity(persisted_messages.len());
-        self.send(persisted_messages, time, |store, envelope| held.push((store, envelope)));
+        outbox.send(core, lease, persisted_messages, time, |to, sent| held.push((to, sent)));
         if vote_changed || vote_unpersisted {
-            self.send(messages, time, |store, envelope| held.push((store, envelope)));
+            outbox.send(core, lease, messages, time, |to, sent| held.push((to, sent)));
         } else {
-            self.send(messages, time, |store, envelope| round.send(store, envelope));
-        }
-        match install {
-            Some(write) => {
-                assert!(entries.is_empty(), "a snapshot is stepped alone");
-                self.submit_write(number, write, held, round);
-            }
-            None => self.write_ready(number, vote_changed, entries, held, round),
+            outbox.send(core, lease, messages, time, |to, sent| round.send(to, sent));
         }
 
+        // 3. The log write.
+        assert!(install.is_none() || entries.is_empty(), "a snapshot is stepped alone");
+        let mut write = install;
+        if write.is_none() && (vote_changed || !entries.is_empty()) {
+            write = Some(GroupWrite {
+                group: core.group(),
+                hard_state: vote_changed.then_some(self.log_writes.last_hard_state()),
+                append: entries,
+                record: self.recovery.record_to_write(core, number),
+                ..GroupWrite::default()
+            });
+        }
+        self.log_writes.submit(core, number, write, held, round);
+
+        // 4. Committed entries and confirmed reads.
         self.schedule_committed(committed, apply_full, round);
-        if self.members.removed {
+        if self.core.removed {
             return;
         }
         for ReadState { index, request_ctx } in read_states {
-            self.on_read_state(&request_ctx, index, round);
+            self.reads.on_read_state(&request_ctx, index, round);
         }
         self.serve_reads();
-        self.on_role_change(time.now, round);
+        if let Some(before) = self.role.publish(&mut self.core, round) {
+            self.on_role_change(before, time.now);
+        }
     }
 
-    fn write_ready(
-        &mut self,
-        number: u64,
-        vote_changed: bool,
-        entries: Vec<LogEntry>,
-        held: Vec<(StoreId, Envelope)>,
-        round: &mut Round,
-    ) {
-        let writes = vote_changed || !entries.is_empty();
-        if !writes && self.log_writes.all_persisted() {
-            round.send_all(held);
-            self.raw.on_persist_ready(number);
-            return;
+    /// Role, term or leader have changed: reads fail, and proposals wait for a limited time only.
+    fn on_role_change(&mut self, before: StateRole, now: Nanos) {
+        let core = &mut self.core;
+        self.transfers.finish(core);
+        self.reads.fail_all(&core.not_leader(), core.group());
+        if before == StateRole::Leader {
+            let patience = core.election_ticks() * core.config.tick_interval_ms;
+            self.proposals.step_down(Nanos(now.0 + patience * 1_000_000));
         }
-        if !writes && held.is_empty() {
-            return;
-        }
-        let ready = if writes { number } else { 0 };
-        let write = GroupWrite {
-            group: self.group(),
-            hard_state: vote_changed.then_some(self.log_writes.last_hard_state),
-            append: entries,
-            record: self.recovery_record(number),
-            ..GroupWrite::default()
-        };
-        self.submit_write(ready, write, held, round);
-    }
-
-    /// Hands the write of the ready `ready` to the log writer; 0 = there is nothing to write, only
-    /// `held` messages wait for earlier writes.
-    fn submit_write(
-        &mut self,
-        ready: u64,
-        write: GroupWrite,
-        held: Vec<(StoreId, Envelope)>,
-        round: &mut Round,
-    ) {
-        if ready > 0 {
-            self.log_writes.begin(ready);
-        }
-        let (shard, replica) = (round.shard, self.me.replica);
-        round.log.push(LogTask { shard, replica, write, ready, held, created: Vec::new() });
     }
 
     /// Every ready up to `number` is durable.
@@ -211,32 +200,8 @@ impl Replica {
         let unpersisted = &mut self.log_writes.unpersisted;
         while unpersisted.pop_front_if(|n| *n <= number).is_some() {}
         if number > 0 {
-            self.raw.on_persist_ready(number);
-            self.snapshots.persisted(number);
-        }
-    }
-
-    /// Passes each message that must be sent to `send`, in order, with its destination.
-    fn send(
-        &mut self,
-        messages: Vec<Message>,
-        time: Time,
-        mut send: impl FnMut(StoreId, Envelope),
-    ) {
-        for message in &messages {
-            if is_redundant_heartbeat(message, &mut self.acked_since_heartbeat) {
-                continue;
-            }
-            let to = ReplicaId(message.to);
-            let Some(store) = self.store_of(to) else { continue };
-            let bulk =
-                message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty();
-            if bulk && self.withholds_entries_from(store) {
-                continue;
-            }
-            let bytes = codec::encode(message, self.stamp_for(message, time));
-            let payload = Payload::Raft { bytes, bulk };
-            send(store, self.envelope(to, payload));
+            self.core.raw.on_persist_ready(number);
+            self.installs.persisted(number);
         }
     }
 }
@@ -247,18 +212,4 @@ fn log_entries(entries: Vec<Entry>) -> Vec<LogEntry> {
     let mut taken = Vec::with_capacity(entries.len());
     taken.extend(entries.into_iter().map(from_raft));
     taken
-}
-
-/// Whether `message` is a heartbeat that can be left out, because its receiver has acknowledged an
-/// append since the last heartbeat was due. That peer knows its leader, and its response would
-/// cause an append and one more response, four messages in all. The next heartbeat is sent unless
-/// the peer has acknowledged another append by then, so a peer hears nothing for two intervals at
-/// most.
-fn is_redundant_heartbeat(message: &Message, acknowledged: &mut Vec<u64>) -> bool {
-    if message.get_msg_type() != MessageType::MsgHeartbeat || !message.context.is_empty() {
-        return false;
-    }
-    let before = acknowledged.len();
-    acknowledged.retain(|peer| *peer != message.to);
-    acknowledged.len() < before
 }

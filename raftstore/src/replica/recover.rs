@@ -8,24 +8,59 @@
 //! and tells nobody that they were removed. So a crash before that leaves everything as it was.
 
 use super::Replica;
-use super::membership::{forced_conf_changes, sorted};
-use super::storage::{CHANGE, conf_state};
+use super::core::Core;
+use super::membership::{forced_conf_changes, members_message, reconfigure};
+use super::ready::LogWrites;
+use super::storage::{CHANGE, members_entry};
 use crate::clock::Time;
 use crate::completion::{Answer, Reply};
 use crate::effects::Round;
 use crate::error::Error;
 use crate::members::{
-    ChangeRefusal, GroupDesc, GroupRecord, RecoverRequest, ReplicaDesc, codec, recovered_members,
+    ChangeRefusal, GroupDesc, GroupRecord, RecoverRequest, ReplicaDesc, recovered_members,
 };
 use crate::types::{EntryKind, LogPosition, ReplicaId};
-use bytes::Bytes;
-use raft::eraftpb::{Entry, EntryType};
+use raft::eraftpb::Entry;
 
-/// A recovery whose entry is not applied yet.
-pub(super) struct ForcedRecovery {
+/// The recovery whose entry is not applied yet, if there is one.
+#[derive(Default)]
+pub(super) struct ForcedRecovery(Option<Box<Unapplied>>);
+
+struct Unapplied {
     /// The ready whose write contains the recovery, once it is being written.
     ready: Option<u64>,
     removed: Vec<ReplicaDesc>,
+}
+
+impl ForcedRecovery {
+    pub(super) fn in_progress(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// The recovery's entry is applied, and therefore durable. Now the removed members may be
+    /// informed.
+    pub(super) fn on_applied(&mut self, core: &Core, round: &mut Round) {
+        for removed in self.0.take().into_iter().flat_map(|recovery| recovery.removed) {
+            round.send(removed.store, members_message(&core.record, removed.replica));
+        }
+    }
+
+    /// The record, if the ready `number` is the one that writes the recovery.
+    pub(super) fn record_to_write(&mut self, core: &Core, number: u64) -> Option<GroupRecord> {
+        let recovery = self.0.as_mut().filter(|recovery| recovery.ready.is_none())?;
+        recovery.ready = Some(number);
+        Some(core.record.clone())
+    }
+
+    /// Whether entries must not be applied yet, because a recovery that is not durable has made
+    /// them committed. Even entries that are already on disk could be overwritten by another leader
+    /// after a crash that undoes the recovery.
+    pub(super) fn is_unpersisted(&self, writes: &LogWrites) -> bool {
+        crate::planted!("recovery_applied_early", return false);
+        let unwritten =
+            |recovery: &Unapplied| recovery.ready.is_none_or(|number| !writes.is_persisted(number));
+        self.0.as_deref().is_some_and(unwritten)
+    }
 }
 
 impl Replica {
@@ -38,11 +73,10 @@ impl Replica {
         time: Time,
         round: &mut Round,
     ) {
-        if self.members.forced_recovery.is_some() {
-            let what = "a recovery is being written";
-            return reply.send(Err(Error::Busy { group: self.group(), what }));
+        if self.recovery.in_progress() {
+            return reply.send(Err(self.core.busy("a recovery is being written")));
         }
-        let desc = &self.record.desc;
+        let desc = &self.core.record.desc;
         let known = desc.membership.operations.contains(&request.operation);
         // Otherwise the id belongs to another operation.
         if known && desc.has_quorum(|member| !request.excludes(member)) {
@@ -55,96 +89,58 @@ impl Replica {
     }
 
     fn check_recovery(&self, request: &RecoverRequest, time: Time) -> Result<GroupDesc, Error> {
-        let group = self.group();
-        let leader = self.leader_id();
+        let group = self.core.group();
+        let leader = self.core.leader_id();
         // The leader may be considered alive although its store is lost. Only a lost store counts:
         // a replica that was given up because of damage may be healthy if it leads.
         let lost = |r: ReplicaDesc| request.lost.contains(&r.store);
-        if leader != ReplicaId::default() && !self.record.desc.replica(leader).is_some_and(lost) {
+        if leader != ReplicaId::default()
+            && !self.core.record.desc.replica(leader).is_some_and(lost)
+        {
             return Err(Error::Refused { group, refusal: ChangeRefusal::Led { leader } });
         }
         // A leader may have a lease that relies on this promise.
-        if self.vote_withheld(time) {
+        if self.lease.vote_withheld(&self.core, time) {
             let what = "it has promised to help nobody but its leader for a moment still; if that stays so, \
                         a lost store still runs: stop it";
             return Err(Error::Busy { group, what });
         }
-        if self.needs_initial_snapshot() {
-            let refusal = ChangeRefusal::NeverBegan { replica: self.me.replica };
+        if self.core.needs_initial_snapshot() {
+            let refusal = ChangeRefusal::NeverBegan { replica: self.core.me.replica };
             return Err(Error::Refused { group, refusal });
         }
-        if self.snapshots.installing() || self.raw.raft.raft_log.unstable_snapshot().is_some() {
+        if self.installs.installing() || self.core.log().unstable_snapshot().is_some() {
             return Err(Error::Busy { group, what: "its state is being replaced by a snapshot" });
         }
         // Committed entries may change the members, even if they are not durable here yet. An entry
         // that is not known to be committed has changed nobody's vote and is superseded: see
         // `apply_members`.
-        if !self.apply.has_scheduled(self.raw.raft.raft_log.committed) {
+        if !self.apply.has_scheduled(self.core.log().committed) {
             return Err(Error::Busy { group, what: "committed entries wait to be applied" });
         }
-        recovered_members(&self.record.desc, self.me.replica, request)
+        recovered_members(&self.core.record.desc, self.core.me.replica, request)
             .map_err(|refusal| Error::Refused { group, refusal })
     }
 
     /// Makes `next` the members, with this replica as the only voter. So it becomes the leader.
     fn force_leader(&mut self, mut next: GroupDesc, reply: Reply, round: &mut Round) {
-        let (group, replica) = (self.group().0, self.me.replica.0);
-        let raft = &mut self.raw.raft;
+        let (group, replica) = (self.core.group().0, self.core.me.replica.0);
+        let raft = &mut self.core.raw.raft;
         let last = raft.raft_log.last_index();
         crate::planted!("recovery_drops_tail", let last = raft.raft_log.committed);
         let (index, term) = (last + 1, raft.term + 1);
         tracing::warn!(group, replica, index, term, "goes on without a lost majority");
         next.membership.position = LogPosition { index, term };
         raft.become_follower(term, raft::INVALID_ID);
-        for step in forced_conf_changes(&self.record.desc, &next) {
-            let applied = self.raw.apply_conf_change(&step);
-            applied.unwrap_or_else(|e| panic!("group {group}: forced members: {e}"));
-        }
-        let raft = &mut self.raw.raft;
-        let held = sorted(raft.prs().conf().to_conf_state());
-        assert_eq!(held, conf_state(&next), "group {group}: forced members: {next:?}");
-        raft.raft_log.append(&[Entry {
-            entry_type: EntryType::EntryConfChangeV2,
-            data: Bytes::from_static(CHANGE),
-            context: codec::encode(&next),
-            index,
-            term,
-            ..Entry::default()
-        }]);
-        raft.raft_log.commit_to(index);
-        self.register_proposal(index, EntryKind::Membership, vec![reply]);
-        let before = self.record.desc.replicas.iter().copied();
-        let removed = before.filter(|r| r.replica != self.me.replica).collect();
-        self.members.forced_recovery = Some(Box::new(ForcedRecovery { ready: None, removed }));
+        let steps = forced_conf_changes(&self.core.record.desc, &next);
+        reconfigure(&mut self.core, &steps, &next);
+        let log = &mut self.core.raw.raft.raft_log;
+        log.append(&[Entry { index, term, ..members_entry(CHANGE, &next) }]);
+        log.commit_to(index);
+        self.proposals.register(&self.core, index, EntryKind::Membership, vec![reply]);
+        let before = self.core.record.desc.replicas.iter().copied();
+        let removed = before.filter(|r| r.replica != self.core.me.replica).collect();
+        self.recovery = ForcedRecovery(Some(Box::new(Unapplied { ready: None, removed })));
         self.adopt(next, round);
-    }
-
-    /// The recovery's entry is applied, and therefore durable. Now the removed members may be
-    /// informed.
-    pub(super) fn on_recovery_applied(&mut self, round: &mut Round) {
-        for removed in
-            self.members.forced_recovery.take().into_iter().flat_map(|recovery| recovery.removed)
-        {
-            round.send(removed.store, self.members_message(removed.replica));
-        }
-    }
-
-    /// The record, if the ready `number` is the one that writes the recovery.
-    pub(super) fn recovery_record(&mut self, number: u64) -> Option<GroupRecord> {
-        let recovery =
-            self.members.forced_recovery.as_mut().filter(|recovery| recovery.ready.is_none())?;
-        recovery.ready = Some(number);
-        Some(self.record.clone())
-    }
-
-    /// Whether entries must not be applied yet, because a recovery that is not durable has made
-    /// them committed. Even entries that are already on disk could be overwritten by another leader
-    /// after a crash that undoes the recovery.
-    pub(super) fn is_recovery_unpersisted(&self) -> bool {
-        crate::planted!("recovery_applied_early", return false);
-        let unwritten = |recovery: &ForcedRecovery| {
-            recovery.ready.is_none_or(|number| !self.log_writes.is_persisted(number))
-        };
-        self.members.forced_recovery.as_deref().is_some_and(unwritten)
     }
 }

@@ -1,24 +1,25 @@
 //! The replica's role as others know it. When role, term or leader change, the store publishes
-//! them, callers who wait for the former leader get an answer, and the state machine is notified.
+//! them and the state machine is notified.
 
-use super::Replica;
+use super::core::Core;
 use crate::effects::{Event, Round};
 use crate::message::{ApplyTask, Notice, NotifiedRole};
-use crate::types::{Nanos, ReplicaId};
+use crate::status::GroupView;
+use crate::types::ReplicaId;
 use raft::StateRole;
 
 /// Role, term and leader at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct RoleView {
-    pub(super) term: u64,
-    pub(super) leader: u64,
-    pub(super) role: StateRole,
+struct RoleView {
+    term: u64,
+    leader: u64,
+    role: StateRole,
 }
 
 /// What the others know.
-pub(super) struct KnownRole {
+pub(crate) struct KnownRole {
     /// As last published by the store.
-    pub(super) published: RoleView,
+    published: RoleView,
     /// The role of which the state machine was last notified.
     notified: NotifiedRole,
 }
@@ -28,6 +29,39 @@ impl KnownRole {
     pub(super) fn new(term: u64) -> Self {
         let published = RoleView { term, leader: raft::INVALID_ID, role: StateRole::Follower };
         KnownRole { published, notified: NotifiedRole::default() }
+    }
+
+    /// Publishes role, term and leader if they have changed, and notifies the state machine.
+    /// Returns the role before the change.
+    #[inline]
+    pub(super) fn publish(&mut self, core: &mut Core, round: &mut Round) -> Option<StateRole> {
+        let raft = &core.raw.raft;
+        let view = RoleView { term: raft.term, leader: raft.leader_id, role: raft.state };
+        if view == self.published {
+            return None;
+        }
+        core.events.extend(self.elections(view));
+        let before = std::mem::replace(&mut self.published, view);
+        round.views.push(self.view(core));
+        let (next, last) = (self.to_notify(), self.notified);
+        if next != last && !(next.is_idle() && last.is_idle()) {
+            self.notified = next;
+            // Behind the entries that were scheduled before.
+            let notice = Notice::Becomes(next);
+            round.apply.push(ApplyTask::notice(round.shard, core.group(), core.me.replica, notice));
+        }
+        Some(before.role)
+    }
+
+    pub(super) fn view(&self, core: &Core) -> GroupView {
+        let RoleView { term, leader, role } = self.published;
+        let leader = core.record.desc.replica(ReplicaId(leader));
+        GroupView { record: core.record.clone(), leader, term, leading: role == StateRole::Leader }
+    }
+
+    /// Whether the state machine was last notified that this replica leads or follows.
+    pub(crate) fn is_notified(&self) -> bool {
+        !self.notified.is_idle()
     }
 
     /// This leader of `term` has committed an entry of its term, and with it all of earlier terms.
@@ -67,44 +101,5 @@ impl KnownRole {
             ),
         ];
         all.into_iter().filter(|(_, so)| *so).map(|(event, _)| event)
-    }
-}
-
-impl Replica {
-    /// Whether the state machine was last notified that this replica leads or follows.
-    pub(crate) fn has_notified_role(&self) -> bool {
-        !self.role.notified.is_idle()
-    }
-
-    /// Handles a change of role, term or leader: reads fail, proposals wait for a limited time
-    /// only, and the state machine is notified.
-    pub(super) fn on_role_change(&mut self, now: Nanos, round: &mut Round) {
-        let raft = &self.raw.raft;
-        let view = RoleView { term: raft.term, leader: raft.leader_id, role: raft.state };
-        let before = self.role.published;
-        if view == before {
-            return;
-        }
-        self.events.extend(self.role.elections(view));
-        self.role.published = view;
-        round.views.push(self.group_view());
-        self.finish_transfer();
-        let was_leader = before.role == StateRole::Leader;
-        if was_leader && view.role == StateRole::Leader && view.term == before.term {
-            return;
-        }
-        let error = self.not_leader();
-        self.reads.fail_all(&error, self.record.desc.group);
-        if was_leader {
-            let patience = self.config.election_ticks as u64 * self.config.tick_interval_ms;
-            self.proposals.step_down(Nanos(now.0 + patience * 1_000_000));
-        }
-        let (next, last) = (self.role.to_notify(), self.role.notified);
-        if next != last && !(next.is_idle() && last.is_idle()) {
-            self.role.notified = next;
-            // Behind the entries that were scheduled before.
-            let notice = Notice::Becomes(next);
-            round.apply.push(ApplyTask::notice(round.shard, self.group(), self.me.replica, notice));
-        }
     }
 }

@@ -1,10 +1,9 @@
 //! Snapshots from other replicas: fetching them, and their install. [`crate::snapshot`] describes
 //! the whole flow.
 
-use super::Replica;
+use super::core::Core;
 use crate::disk::snapshot_disk_space;
 use crate::effects::Round;
-use crate::log::{GroupWrite, Install};
 use crate::message::{SnapshotEvent, SnapshotNote, SnapshotTask};
 use crate::snapshot::{Manifest, SnapshotId};
 use crate::transport::Payload;
@@ -20,14 +19,11 @@ const BACKOFF_MAX: u64 = 8;
 
 /// The snapshot that is being received or installed, and blocks that are left of others.
 #[derive(Default)]
-pub(super) struct Snapshots {
-    ticks: u64,
+pub(crate) struct Installs {
     incoming: Option<Box<Incoming>>,
     /// Snapshots of which a start found blocks: they may still be of use if the leader offers the
     /// same again.
     found: Vec<SnapshotId>,
-    /// Snapshots whose blocks are to be deleted.
-    garbage: Vec<SnapshotId>,
     /// Failed fetches since the last successful one.
     failures: u32,
 }
@@ -74,15 +70,7 @@ enum Stage {
     RepairBackoff(u32, u64),
 }
 
-impl Snapshots {
-    pub(super) fn tick(&mut self) {
-        self.ticks += 1;
-    }
-
-    pub(super) fn discard(&mut self, id: SnapshotId) {
-        self.garbage.push(id);
-    }
-
+impl Installs {
     /// No snapshot is being received or installed.
     pub(super) fn idle(&self) -> bool {
         self.incoming.is_none()
@@ -91,26 +79,16 @@ impl Snapshots {
     /// The log already begins behind the snapshot, but the state machine does not have its state
     /// yet.
     pub(super) fn installing(&self) -> bool {
-        self.stage().is_some_and(|stage| {
-            !matches!(
-                stage,
-                Stage::New
-                    | Stage::Fetching
-                    | Stage::FetchBackoff(_)
-                    | Stage::FailureReported
-                    | Stage::Received
-            )
-        })
+        use Stage::{Loading, RepairBackoff, Repairing, Writing, Written};
+        matches!(
+            self.stage(),
+            Some(Writing(_) | Written | Loading | Repairing(_) | RepairBackoff(..))
+        )
     }
 
     /// The log write that begins an install is not durable yet.
     pub(super) fn writing(&self) -> bool {
         matches!(self.stage(), Some(Stage::Writing(_)))
-    }
-
-    /// A snapshot thread is replacing the state, or soon will be.
-    pub(super) fn loading(&self) -> bool {
-        matches!(self.stage(), Some(Stage::Loading))
     }
 
     /// It is complete, and waits until earlier entries are written and applied.
@@ -135,91 +113,40 @@ impl Snapshots {
         }
     }
 
-    /// The cause of the failures is gone: the next attempt need not wait.
-    pub(super) fn end_backoff(&mut self) {
-        self.failures = 0;
-        if let Some(Stage::FetchBackoff(until)) = self.stage() {
-            self.set(Stage::FetchBackoff(until.min(self.ticks)));
-        }
-    }
-
-    /// Deletes all blocks that were received.
-    fn discard_all(&mut self) {
-        self.garbage.extend(self.incoming.as_ref().map(|incoming| incoming.manifest.id));
-        self.discard_found();
-    }
-
-    /// Deletes what a start has found.
-    pub(super) fn discard_found(&mut self) {
-        self.garbage.append(&mut self.found);
-    }
-
-    fn discard_incoming(&mut self) {
-        self.garbage.extend(self.incoming.take().map(|incoming| incoming.manifest.id));
-    }
-}
-
-impl Replica {
-    /// A member that was added later has an empty log. The others' logs do not contain how their
-    /// state began, so it needs a snapshot first.
-    pub(super) fn needs_initial_snapshot(&self) -> bool {
-        let invited = self.record.desc.membership.version > 0;
-        invited && self.raw.store().terms().last_index() == 0
-    }
-
-    /// Makes raft-rs request a snapshot from the leader, if one is needed. raft-rs forgets the
-    /// request when the term changes.
-    pub(super) fn request_initial_snapshot(&mut self) {
-        if self.needs_initial_snapshot() {
-            self.raw.raft.pending_request_snapshot = 1;
-        }
-    }
-
-    /// A follower's response shows that it has the snapshot that it requested. Without this raft-rs
-    /// would send it another one.
-    pub(super) fn clear_snapshot_request(&mut self, message: &Message) {
-        if let Some(progress) = self.raw.raft.mut_prs().get_mut(message.from)
-            && !message.reject
-            && message.index >= progress.pending_request_snapshot
-        {
-            progress.pending_request_snapshot = raft::INVALID_INDEX;
-        }
-    }
-
     /// A leader offers a snapshot. raft-rs gets the message only when all blocks are here.
-    pub(super) fn on_snapshot_offer(
+    pub(super) fn on_offer(
         &mut self,
+        core: &mut Core,
         store: StoreId,
         message: Message,
     ) -> Result<(), String> {
         let manifest = Manifest::decode(message.get_snapshot().get_data())?;
-        if manifest.desc.group != self.group() {
+        if manifest.desc.group != core.group() {
             return Err(format!("a snapshot of group {}", manifest.desc.group));
         }
-        let raft = &self.raw.raft;
+        let raft = &core.raw.raft;
         let log = &raft.raft_log;
         let LogPosition { index, term } = manifest.position;
         let known = index <= log.committed || log.match_term(index, term);
-        if message.term < raft.term || (known && !self.needs_initial_snapshot()) {
+        if message.term < raft.term || (known && !core.needs_initial_snapshot()) {
             // The snapshot is not needed. raft-rs answers with the last index that this replica
             // has.
-            let _ = self.raw.step(message);
+            let _ = core.raw.step(message);
             return Ok(());
         }
-        if self.snapshots.installing() {
+        if self.installing() {
             return Err("a snapshot comes while another one is installed".to_owned());
         }
-        if manifest.desc.membership.version < self.record.desc.membership.version {
+        if manifest.desc.membership.version < core.record.desc.membership.version {
             return Err("a snapshot with older members than are known here".to_owned());
         }
-        self.snapshots.found.retain(|id| *id != manifest.id);
+        self.found.retain(|id| *id != manifest.id);
         let leader = ReplicaId(message.from);
-        let known = self.snapshots.incoming.as_ref().filter(|i| i.manifest == manifest);
+        let known = self.incoming.as_ref().filter(|i| i.manifest == manifest);
         let stage = match known.map(|incoming| incoming.stage) {
             None => {
-                let backoff =
-                    self.snapshots.stage().filter(|s| matches!(s, Stage::FetchBackoff(_)));
-                self.snapshots.discard_incoming();
+                let backoff = self.stage().filter(|s| matches!(s, Stage::FetchBackoff(_)));
+                self.discard_incoming(core);
                 backoff.unwrap_or(Stage::New)
             }
             Some(Stage::FailureReported) => Stage::New,
@@ -227,231 +154,181 @@ impl Replica {
         };
         let message = Some(message);
         let incoming = Incoming { manifest, from: store, leader, message, stage };
-        self.snapshots.incoming = Some(Box::new(incoming));
+        self.incoming = Some(Box::new(incoming));
         Ok(())
     }
 
     /// A start has found blocks of these snapshots.
-    pub(crate) fn set_found_snapshots(&mut self, found: &[Manifest]) {
-        self.snapshots.found = found.iter().map(|manifest| manifest.id).collect();
+    pub(crate) fn set_found(&mut self, found: &[Manifest]) {
+        self.found = found.iter().map(|manifest| manifest.id).collect();
     }
 
-    /// Handles a result of the snapshot threads. Returns the reason if this replica's state is
-    /// lost.
-    pub(crate) fn on_snapshot(&mut self, note: SnapshotNote, round: &mut Round) -> Option<String> {
-        let mine = self.snapshots.incoming.as_ref().is_some_and(|i| i.manifest.id == note.id);
-        let stage = self.snapshots.stage().filter(|_| mine);
+    /// Handles a result of the snapshot threads. Returns the snapshot's index once the state
+    /// machine has loaded it; an error says why this replica's state is lost.
+    pub(super) fn on_note(
+        &mut self,
+        core: &mut Core,
+        note: SnapshotNote,
+        round: &mut Round,
+    ) -> Result<Option<u64>, String> {
+        let mine = self.incoming.as_ref().is_some_and(|i| i.manifest.id == note.id);
+        let stage = self.stage().filter(|_| mine);
         match (note.event, stage) {
-            (SnapshotEvent::Made(made), _) => self.on_snapshot_made(note.id, made),
             (SnapshotEvent::Received(Ok(())), Some(Stage::Fetching)) => {
-                self.snapshots.failures = 0;
-                self.snapshots.set(Stage::Received);
+                self.failures = 0;
+                self.set(Stage::Received);
             }
             (SnapshotEvent::Received(Err(reason)), Some(Stage::Fetching)) => {
-                self.on_fetch_failed(&reason);
+                self.on_fetch_failed(core, &reason);
             }
             (SnapshotEvent::Received(Ok(())), Some(Stage::Repairing(_))) => {
-                self.snapshots.set(Stage::Written);
+                self.set(Stage::Written);
             }
             (SnapshotEvent::Received(Err(reason)), Some(Stage::Repairing(failures))) => {
                 if failures + 1 >= REPAIRS_MAX {
-                    return Some(format!(
+                    return Err(format!(
                         "its snapshot is damaged, and not to be had again: {reason}"
                     ));
                 }
-                let until = self.snapshots.ticks + self.config.snapshot_retry_ticks;
-                self.snapshots.set(Stage::RepairBackoff(failures + 1, until));
+                let until = core.ticks + core.config.snapshot_retry_ticks;
+                self.set(Stage::RepairBackoff(failures + 1, until));
             }
-            (SnapshotEvent::Loaded(Ok(())), Some(Stage::Loading)) => self.installed(round),
+            (SnapshotEvent::Loaded(Ok(())), Some(Stage::Loading)) => {
+                let index = self.incoming.as_ref().map(|incoming| incoming.manifest.position.index);
+                self.discard_incoming(core);
+                return Ok(index);
+            }
             (SnapshotEvent::Loaded(Err(reason)), Some(Stage::Loading)) => {
-                tracing::error!(group = self.group().0, reason, "snapshot damaged here");
-                self.snapshots.set(Stage::Repairing(0));
-                self.fetch(round);
+                tracing::error!(group = core.group().0, reason, "snapshot damaged here");
+                self.fetch(core, Stage::Repairing(0), round);
             }
             // It belongs to a snapshot that has been replaced by another one.
-            (SnapshotEvent::Received(_), None) => self.snapshots.discard(note.id),
+            (SnapshotEvent::Received(_), None) => core.obsolete_snapshots.push(note.id),
             _ => {}
         }
-        None
+        Ok(None)
     }
 
     /// A fetch has failed. The first time the leader is asked for another snapshot at once, since
     /// the sender may have stopped. After that there is a backoff, which doubles each time: the
     /// cause may last, as with a full disk.
-    fn on_fetch_failed(&mut self, reason: &str) {
-        let backoff = backoff_ticks(self.snapshots.failures, self.config.election_ticks as u64);
-        self.snapshots.failures = self.snapshots.failures.saturating_add(1);
-        tracing::warn!(
-            group = self.group().0,
-            reason,
-            rest_ticks = backoff,
-            "snapshot did not come"
-        );
-        self.snapshots.set(Stage::FetchBackoff(self.snapshots.ticks + backoff));
+    fn on_fetch_failed(&mut self, core: &Core, reason: &str) {
+        let rest_ticks = backoff_ticks(self.failures, core.election_ticks());
+        self.failures = self.failures.saturating_add(1);
+        tracing::warn!(group = core.group().0, reason, rest_ticks, "snapshot did not come");
+        self.set(Stage::FetchBackoff(core.ticks + rest_ticks));
     }
 
     /// The disk space that a snapshot needs which has not been requested yet.
-    pub(crate) fn snapshot_space_needed(&self) -> Option<u64> {
-        let incoming = self.snapshots.incoming.as_ref().filter(|i| i.stage == Stage::New)?;
+    pub(crate) fn space_needed(&self) -> Option<u64> {
+        let incoming = self.incoming.as_ref().filter(|i| i.stage == Stage::New)?;
         Some(snapshot_disk_space(incoming.manifest.content.bytes))
     }
 
     /// The disk space that the snapshot in progress takes, or will take.
-    pub(crate) fn snapshot_space_used(&self) -> u64 {
+    pub(crate) fn space_used(&self) -> u64 {
         let not_fetching = |stage: Stage| {
             matches!(stage, Stage::New | Stage::FetchBackoff(_) | Stage::FailureReported)
         };
-        let coming = self.snapshots.incoming.as_ref().filter(|i| !not_fetching(i.stage));
+        let coming = self.incoming.as_ref().filter(|i| !not_fetching(i.stage));
         coming.map_or(0, |incoming| snapshot_disk_space(incoming.manifest.content.bytes))
     }
 
-    fn report_fetch_failed(&self, round: &mut Round) {
-        if let Some(incoming) = &self.snapshots.incoming {
-            let envelope = self.envelope(incoming.leader, Payload::SnapshotFailed);
-            round.send(incoming.from, envelope);
-        }
-    }
-
-    fn fetch(&self, round: &mut Round) {
-        if let Some(incoming) = &self.snapshots.incoming {
-            let (asker, from) = (self.asker(round), incoming.from);
+    fn fetch(&mut self, core: &Core, stage: Stage, round: &mut Round) {
+        if let Some(incoming) = &mut self.incoming {
+            incoming.stage = stage;
+            let (asker, from) = (core.asker(round), incoming.from);
             let manifest = incoming.manifest.clone();
             round.snapshots.push(SnapshotTask::Fetch { asker, from, manifest });
         }
     }
 
-    /// Does what is due for snapshots. Called in each round before the ready is handled.
-    /// `space_left`: there is not enough disk space for the new snapshot, only this many bytes.
-    pub(crate) fn drive_snapshots(&mut self, space_left: Option<u64>, round: &mut Round) {
-        self.drive_offers(round);
-        self.request_initial_snapshot();
-        if self.snapshots.ticks > self.config.snapshot_keep_ticks {
-            let found = std::mem::take(&mut self.snapshots.found);
-            self.snapshots.garbage.extend(found);
+    /// Takes the snapshot to its next stage, if that is due. `space_left`: there is not enough disk
+    /// space for a new one, only this many bytes.
+    #[inline]
+    pub(super) fn drive(&mut self, core: &mut Core, space_left: Option<u64>, round: &mut Round) {
+        if core.ticks > core.config.snapshot_keep_ticks && !self.found.is_empty() {
+            self.discard_found(core);
         }
-        match self.snapshots.stage() {
-            Some(Stage::New) => match space_left {
-                Some(room) => {
-                    let needed = self.snapshot_space_needed().unwrap_or_default();
-                    // What was received of it before takes space, too.
-                    self.snapshots.discard_all();
-                    // No reason to ask for another one at once: the sender works.
-                    self.snapshots.failures = self.snapshots.failures.max(1);
-                    self.on_fetch_failed(&format!(
-                        "the disk is nearly full: it takes {} KiB of it, {} KiB are to spare; make room, \
-                         then it is fetched",
-                        needed.div_ceil(1 << 10),
-                        room >> 10
-                    ));
-                }
-                None => {
-                    self.snapshots.set(Stage::Fetching);
-                    self.fetch(round);
-                }
-            },
-            Some(Stage::FetchBackoff(until)) if self.snapshots.ticks >= until => {
-                self.snapshots.set(Stage::FailureReported);
-                self.report_fetch_failed(round);
+        let Some(incoming) = &mut self.incoming else { return };
+        match (incoming.stage, space_left) {
+            (Stage::New, None) => self.fetch(core, Stage::Fetching, round),
+            (Stage::New, Some(room)) => {
+                let needed = snapshot_disk_space(incoming.manifest.content.bytes);
+                // What was received of it before takes space, too.
+                core.obsolete_snapshots.push(incoming.manifest.id);
+                self.discard_found(core);
+                // No reason to ask for another one at once: the sender works.
+                self.failures = self.failures.max(1);
+                let (needed, room) = (needed.div_ceil(1 << 10), room >> 10);
+                let reason = format!(
+                    "the disk is nearly full: it takes {needed} KiB of it, {room} KiB are to spare; \
+                     make room, then it is fetched"
+                );
+                self.on_fetch_failed(core, &reason);
             }
-            Some(Stage::Received) => self.begin_install(),
-            Some(Stage::Written) => self.load(round),
-            Some(Stage::RepairBackoff(failures, until)) if self.snapshots.ticks >= until => {
-                self.snapshots.set(Stage::Repairing(failures));
-                self.fetch(round);
+            (Stage::FetchBackoff(until), _) if core.ticks >= until => {
+                incoming.stage = Stage::FailureReported;
+                round.send(incoming.from, core.envelope(incoming.leader, Payload::SnapshotFailed));
+            }
+            (Stage::Written, _) => {
+                incoming.stage = Stage::Loading;
+                let (asker, manifest) = (core.asker(round), incoming.manifest.clone());
+                round.snapshots.push(SnapshotTask::Load { asker, manifest });
+            }
+            (Stage::RepairBackoff(failures, until), _) if core.ticks >= until => {
+                self.fetch(core, Stage::Repairing(failures), round);
             }
             _ => {}
         }
-        let garbage = self.snapshots.garbage.drain(..);
-        round.snapshots.extend(garbage.map(SnapshotTask::Remove));
     }
 
-    /// Passes the snapshot to raft-rs once all earlier entries are written and applied. Their
-    /// writes and applies would otherwise change a state that the snapshot has replaced.
-    fn begin_install(&mut self) {
-        let settled = self.log_writes.all_persisted() && self.apply.is_caught_up();
-        if !settled {
-            return;
-        }
-        let incoming = self.snapshots.incoming.as_mut().expect("it is here");
-        if incoming.manifest.desc.membership.version < self.record.desc.membership.version {
+    /// Passes the received snapshot to raft-rs.
+    pub(super) fn begin(&mut self, core: &mut Core) {
+        let incoming = self.incoming.as_mut().expect("it is here");
+        if incoming.manifest.desc.membership.version < core.record.desc.membership.version {
             // The log has brought later members meanwhile.
-            return self.snapshots.discard_incoming();
+            return self.discard_incoming(core);
         }
         if let Some(message) = incoming.message.take() {
             // An error means that the snapshot is not needed.
-            let _ = self.raw.step(message);
+            let _ = core.raw.step(message);
         }
-        if self.raw.snap().is_none() {
-            self.snapshots.discard_incoming();
+        if core.raw.snap().is_none() {
+            self.discard_incoming(core);
         }
     }
 
-    /// Takes the snapshot out of a ready. Returns the log write that begins its install.
-    pub(super) fn install_write(&mut self, number: u64, round: &mut Round) -> GroupWrite {
-        let incoming = self.snapshots.incoming.as_mut().expect("one that this replica stepped");
+    /// The ready `number` has the snapshot, and its write begins the install.
+    pub(super) fn on_ready(&mut self, number: u64) -> Manifest {
+        let incoming = self.incoming.as_mut().expect("one that this replica stepped");
         incoming.stage = Stage::Writing(number);
-        let Manifest { id, desc, position, .. } = incoming.manifest.clone();
-        if desc.membership.version > self.record.desc.membership.version {
-            self.adopt(desc, round);
-        }
-        self.raw.mut_store().reset_to_snapshot(position);
-        self.apply.skip_to_snapshot(position.index);
-        tracing::info!(group = self.group().0, index = position.index, "snapshot is installed");
-        GroupWrite {
-            group: self.group(),
-            record: Some(self.record.clone()),
-            hard_state: Some(self.log_writes.commit_snapshot(position.index)),
-            install: Some(Install::Begin(position, id)),
-            ..GroupWrite::default()
+        incoming.manifest.clone()
+    }
+
+    /// The cause of the failures is gone: the next attempt need not wait.
+    pub(super) fn end_backoff(&mut self, core: &Core) {
+        self.failures = 0;
+        if let Some(Stage::FetchBackoff(until)) = self.stage() {
+            self.set(Stage::FetchBackoff(until.min(core.ticks)));
         }
     }
 
-    /// The log has recorded the install: makes the state machine load the snapshot.
-    fn load(&mut self, round: &mut Round) {
-        self.snapshots.set(Stage::Loading);
-        let asker = self.asker(round);
-        let incoming = self.snapshots.incoming.as_ref().expect("it is written");
-        let manifest = incoming.manifest.clone();
-        round.snapshots.push(SnapshotTask::Load { asker, manifest });
+    /// Deletes what a start has found.
+    pub(super) fn discard_found(&mut self, core: &mut Core) {
+        core.obsolete_snapshots.extend(std::mem::take(&mut self.found));
     }
 
-    /// The state machine has loaded it, and its state is durable.
-    fn installed(&mut self, round: &mut Round) {
-        let Some(incoming) = &self.snapshots.incoming else { return };
-        let index = incoming.manifest.position.index;
-        self.snapshots.discard_incoming();
-        self.apply.on_snapshot_loaded(index);
-        self.raw.advance_apply_to(index);
-        self.proposals.applied(index);
-        self.on_durable_applied(index);
-        self.members.applied(index);
-        let (group, install) = (self.group(), Some(Install::Done));
-        round.write(self.me.replica, 0, GroupWrite { group, install, ..GroupWrite::default() });
-    }
-
-    /// Removes and returns every snapshot of which this replica has blocks, except the one that is
-    /// being installed: that one is deleted together with the replica.
-    pub(crate) fn take_snapshots(&mut self) -> Vec<SnapshotId> {
-        if !self.snapshots.installing() {
-            self.snapshots.discard_incoming();
-        }
-        let mut all = std::mem::take(&mut self.snapshots.garbage);
-        all.append(&mut self.snapshots.found);
-        all.extend(self.offers.take_making());
-        all.extend(self.raw.mut_store().set_offer(None).map(|offer| offer.manifest().id));
-        all
+    pub(super) fn discard_incoming(&mut self, core: &mut Core) {
+        core.obsolete_snapshots.extend(self.incoming.take().map(|incoming| incoming.manifest.id));
     }
 
     /// The install that has begun. It survives a replica that is quarantined; the next start
     /// finishes it.
-    pub(crate) fn unfinished_install(&self) -> Option<UnfinishedInstall> {
-        let incoming = self.snapshots.incoming.as_ref().filter(|_| self.snapshots.installing())?;
-        Some(UnfinishedInstall { id: incoming.manifest.id, loading: self.loading() })
-    }
-
-    /// Whether the state machine is loading a snapshot right now.
-    pub(crate) fn loading(&self) -> bool {
-        self.snapshots.loading()
+    pub(crate) fn unfinished(&self) -> Option<UnfinishedInstall> {
+        let incoming = self.incoming.as_ref().filter(|_| self.installing())?;
+        let loading = incoming.stage == Stage::Loading;
+        Some(UnfinishedInstall { id: incoming.manifest.id, loading })
     }
 }
 

@@ -240,6 +240,12 @@ pub(super) fn conf_state(desc: &GroupDesc) -> ConfState {
 pub(super) const CHANGE: &[u8] = &[0x12, 2, 0x10, 1];
 pub(super) const LEAVE: &[u8] = &[0x1a, 2, 0, 0];
 
+/// The entry that makes `next` the members. `data`: one of the two above.
+pub(super) fn members_entry(data: &'static [u8], next: &GroupDesc) -> Entry {
+    let (data, context) = (Bytes::from_static(data), crate::members::codec::encode(next));
+    Entry { entry_type: EntryType::EntryConfChangeV2, data, context, ..Entry::default() }
+}
+
 /// Converts an entry to raft-rs's type.
 pub(super) fn to_raft(entry: LogEntry) -> Entry {
     let LogEntry { index, term, kind, data } = entry;

@@ -19,14 +19,13 @@
 //! ([`crate::disk`]) *evicts* itself, whatever the priorities are. `successor.rs` chooses the
 //! target of every automatic transfer.
 
-use super::Replica;
+use super::core::Core;
 use super::successor::{self, Disk, Motive, Score};
 use crate::completion::{Answer, Outcome, Reply};
 use crate::effects::Event;
 use crate::error::{Error, TransferRefusal};
 use crate::members::ReplicaDesc;
 use crate::types::ReplicaId;
-use raft::ProgressState;
 
 /// How many callers may wait for one transfer.
 const CALLERS_MAX: usize = 64;
@@ -48,7 +47,7 @@ struct PendingTransfer {
 
 /// The transfer in progress, and when the next automatic one may start.
 #[derive(Default)]
-pub(super) struct LeaderTransfers {
+pub(crate) struct LeaderTransfers {
     pending: Option<Box<PendingTransfer>>,
     /// The preferred member that could lead now, and the tick since which it could.
     preferred_since: Option<(ReplicaId, u64)>,
@@ -92,34 +91,32 @@ impl LeaderTransfers {
         let callers = self.pending.iter_mut().flat_map(|transfer| transfer.callers.drain(..));
         callers.for_each(|reply| reply.send(outcome.clone()));
     }
-}
 
-impl Replica {
     /// Handles an operator's order to transfer leadership to `to`.
-    pub(crate) fn transfer_leader(&mut self, to: ReplicaId, reply: Reply) {
-        if let Err(error) = self.check_transfer(to) {
+    pub(crate) fn request(&mut self, core: &mut Core, to: ReplicaId, reply: Reply) {
+        if let Err(error) = self.check(core, to) {
             return reply.send(Err(error));
         }
-        self.start_transfer(to, vec![reply]);
-        crate::planted!("transfer_accepted_at_once", self.transfers.answer(&Ok(Answer::Accepted)));
+        self.start(core, to, vec![reply]);
+        crate::planted!("transfer_accepted_at_once", self.answer(&Ok(Answer::Accepted)));
     }
 
-    fn check_transfer(&self, to: ReplicaId) -> Result<(), Error> {
-        let group = self.group();
-        if !self.is_leader() {
-            return Err(self.not_leader());
+    fn check(&self, core: &Core, to: ReplicaId) -> Result<(), Error> {
+        let group = core.group();
+        if !core.is_leader() {
+            return Err(core.not_leader());
         }
-        let refusal = match (self.record.desc.replica(to), &self.transfers.pending) {
+        let refusal = match (core.record.desc.replica(to), &self.pending) {
             (None, _) => TransferRefusal::NotMember { replica: to },
-            (Some(_), _) if to == self.me.replica => TransferRefusal::Leads { replica: to },
+            (Some(_), _) if to == core.me.replica => TransferRefusal::Leads { replica: to },
             (Some(member), _) if !member.role.votes() => {
                 TransferRefusal::NotVoter { replica: to, role: member.role }
             }
-            _ if self.record.desc.is_being_replaced(to) => {
+            _ if core.record.desc.is_being_replaced(to) => {
                 TransferRefusal::GivesWay { replica: to }
             }
-            _ if self.rank(to).is_none() => TransferRefusal::NeverLeads { replica: to },
-            (Some(member), _) if self.disks.is_slow(member.store) && !self.disks.own_is_slow() => {
+            _ if rank(core, to).is_none() => TransferRefusal::NeverLeads { replica: to },
+            (Some(member), _) if core.disks.is_slow(member.store) && !core.disks.own_is_slow() => {
                 TransferRefusal::SlowDisk { replica: to, store: member.store }
             }
             (_, Some(transfer)) if transfer.to != to => {
@@ -128,8 +125,8 @@ impl Replica {
             (_, Some(transfer)) if transfer.callers.len() >= CALLERS_MAX => {
                 return Err(Error::Busy { group, what: "too many wait for this leader transfer" });
             }
-            (Some(ReplicaDesc { store, .. }), _) => match self.shortage_at(store) {
-                Some(shortage) if self.shortage_at(self.me.store).is_none() => {
+            (Some(ReplicaDesc { store, .. }), _) => match core.shortage_at(store) {
+                Some(shortage) if core.shortage_at(core.me.store).is_none() => {
                     TransferRefusal::DiskFull { replica: to, store, shortage }
                 }
                 _ => return Ok(()),
@@ -139,196 +136,189 @@ impl Replica {
     }
 
     /// Starts to transfer leadership to `to`, or adds the callers to the transfer in progress.
-    pub(super) fn start_transfer(&mut self, to: ReplicaId, callers: Vec<Reply>) {
-        let until = self.members.ticks + self.config.election_ticks as u64;
-        let term = self.raw.raft.term;
+    fn start(&mut self, core: &mut Core, to: ReplicaId, callers: Vec<Reply>) {
+        let until = core.ticks + core.election_ticks();
+        let term = core.raw.raft.term;
         let fresh = Box::new(PendingTransfer { to, term, callers: Vec::new(), until });
-        if self.transfers.pending.is_none() {
-            self.events.push(Event::TransferBegun);
+        if self.pending.is_none() {
+            core.events.push(Event::TransferBegun);
         }
-        self.transfers.pending.get_or_insert(fresh).callers.extend(callers);
-        self.try_transfer();
+        self.pending.get_or_insert(fresh).callers.extend(callers);
+        self.try_transfer(core);
     }
 
     /// Makes raft-rs transfer leadership as soon as the target is ready for it.
-    fn try_transfer(&mut self) {
-        let Some(to) = self.transfer_to() else { return };
-        if self.raw.raft.lead_transferee.is_some() || !self.can_take_over(to) {
+    fn try_transfer(&mut self, core: &mut Core) {
+        let Some(to) = self.target() else { return };
+        if core.raw.raft.lead_transferee.is_some() || !can_take_over(core, to) {
             return;
         }
-        self.lease.on_leader_transfer(self.raw.raft.term);
-        self.raw.transfer_leader(to.0);
-        if let Some(transfer) = &mut self.transfers.pending {
+        core.transfer_term = core.raw.raft.term; // This ends the lease.
+        core.raw.transfer_leader(to.0);
+        if let Some(transfer) = &mut self.pending {
             // The target needs time for an election, however late it was told to campaign.
-            let enough = self.members.ticks + self.config.election_ticks as u64 / 2;
+            let enough = core.ticks + core.election_ticks() / 2;
             transfer.until = transfer.until.max(enough);
         }
     }
 
-    /// Whether `replica` is alive and has every entry that was committed one tick ago.
-    fn can_take_over(&self, replica: ReplicaId) -> bool {
-        let progress = self.raw.raft.prs().get(replica.0);
-        let has = progress.is_some_and(|p| {
-            // After a snapshot its progress is only known once it has acknowledged the next entry.
-            p.state != ProgressState::Snapshot && p.matched >= self.commit_at_last_tick()
-        });
-        // Even an idle member answers heartbeats. One that has missed two of them is not asked.
-        let silence_max = self.config.election_ticks as u64 / 2;
-        has && self.ticks_silent(replica).is_some_and(|ticks| ticks <= silence_max)
-    }
-
     /// Ends the transfer in progress when its outcome is known, or at its deadline.
-    pub(super) fn finish_transfer(&mut self) {
-        let Some(transfer) = &self.transfers.pending else { return };
-        let (group, to) = (self.group(), transfer.to);
-        let over = self.members.ticks >= transfer.until;
-        let leader = self.leader().filter(|l| l.replica != self.me.replica);
-        let outcome = if self.is_leader() {
-            if !over && transfer.term == self.raw.raft.term {
+    pub(super) fn finish(&mut self, core: &mut Core) {
+        let Some(transfer) = &self.pending else { return };
+        let (group, to) = (core.group(), transfer.to);
+        let over = core.ticks >= transfer.until;
+        let leader = core.leader().filter(|l| l.replica != core.me.replica);
+        let outcome = if core.is_leader() {
+            if !over && transfer.term == core.raw.raft.term {
                 return;
             }
-            self.raw.raft.abort_leader_transfer();
-            Err(Error::NotTransferred { group, refusal: self.transfer_failure(to) })
+            core.raw.raft.abort_leader_transfer();
+            Err(Error::NotTransferred { group, refusal: transfer_failure(core, to) })
         } else if let Some(leader) = leader {
-            if leader.replica == to {
-                Ok(Answer::Accepted)
-            } else {
-                let refusal = TransferRefusal::Elsewhere { replica: to, leader: leader.replica };
-                Err(Error::NotTransferred { group, refusal })
-            }
+            let refusal = TransferRefusal::Elsewhere { replica: to, leader: leader.replica };
+            let elsewhere = Error::NotTransferred { group, refusal };
+            if leader.replica == to { Ok(Answer::Accepted) } else { Err(elsewhere) }
         } else if over {
             Err(Error::Unknown { group })
         } else {
             return;
         };
-        self.transfers.failures += u64::from(outcome.is_err());
+        self.failures += u64::from(outcome.is_err());
         let event = if outcome.is_ok() { Event::TransferDone } else { Event::TransferFailed };
-        self.events.push(event);
-        self.transfers.answer(&outcome);
-        self.transfers.pending = None;
-    }
-
-    fn transfer_failure(&self, to: ReplicaId) -> TransferRefusal {
-        let commit = self.raw.raft.raft_log.committed;
-        let matched = self.raw.raft.prs().get(to.0).map_or(0, |p| p.matched);
-        if !self.is_live(to) {
-            TransferRefusal::Silent { replica: to }
-        } else if matched < commit {
-            TransferRefusal::Lags { replica: to, matched, commit }
-        } else {
-            TransferRefusal::NotTaken { replica: to }
-        }
+        core.events.push(event);
+        self.answer(&outcome);
+        self.pending = None;
     }
 
     /// Once a tick, on a leader: continues a transfer in progress, or starts an automatic one.
-    pub(super) fn drive_transfer(&mut self) {
-        if self.transfers.pending.is_some() {
-            return self.try_transfer();
+    pub(super) fn drive(&mut self, core: &mut Core) {
+        if self.pending.is_some() {
+            return self.try_transfer(core);
         }
-        if self.raw.raft.lead_transferee.is_some() {
+        if core.raw.raft.lead_transferee.is_some() {
             return;
         }
-        if self.transfers.store_stopping || self.leads_while_being_replaced() {
-            return self.hand_over();
+        if self.store_stopping || leads_while_being_replaced(core) {
+            return self.hand_over(core);
         }
-        let preferred = self.preferred_leader().filter(|_| !self.is_switching_members());
-        let (now, before) = (self.members.ticks, self.transfers.preferred_since.take());
+        let preferred = self.preferred_leader(core).filter(|_| !core.is_switching_members());
+        let (now, before) = (core.ticks, self.preferred_since.take());
         let Some(preferred) = preferred else { return };
         let since = before.filter(|(id, _)| *id == preferred).map_or(now, |(_, since)| since);
-        self.transfers.preferred_since = Some((preferred, since));
-        let timeout = self.config.election_ticks as u64;
+        self.preferred_since = Some((preferred, since));
+        let timeout = core.election_ticks();
         // A leader that must not lead does not wait.
-        let patience = self.rank(self.me.replica).map_or(0, |_| PATIENCE_TIMEOUTS * timeout);
-        if now - since >= patience && now >= self.transfers.backoff_until {
-            self.transfers.start_backoff(now, timeout);
-            self.start_transfer(preferred, Vec::new());
+        let patience = rank(core, core.me.replica).map_or(0, |_| PATIENCE_TIMEOUTS * timeout);
+        if now - since >= patience && now >= self.backoff_until {
+            self.start_backoff(now, timeout);
+            self.start(core, preferred, Vec::new());
         }
-    }
-
-    /// This replica became leader although it is being replaced, and the others are a quorum
-    /// without it. The next leader can then tell it to end, which it cannot do itself.
-    fn leads_while_being_replaced(&self) -> bool {
-        let desc = &self.record.desc;
-        let others = |r: &ReplicaDesc| r.replica != self.me.replica && self.is_live(r.replica);
-        desc.is_being_replaced(self.me.replica) && desc.has_quorum(others)
     }
 
     /// The target of the transfer in progress.
-    pub(super) fn transfer_to(&self) -> Option<ReplicaId> {
-        self.transfers.pending.as_ref().map(|transfer| transfer.to)
-    }
-
-    fn rank(&self, replica: ReplicaId) -> Option<i32> {
-        self.record.desc.priority(replica).rank()
+    pub(super) fn target(&self) -> Option<ReplicaId> {
+        self.pending.as_ref().map(|transfer| transfer.to)
     }
 
     /// The best of the other members that could lead now.
-    fn successor(&self, motive: Motive) -> Option<ReplicaId> {
-        let desc = &self.record.desc;
-        let others = desc.replicas.iter().filter(|r| r.replica != self.me.replica);
+    fn successor(&self, core: &Core, motive: Motive) -> Option<ReplicaId> {
+        let desc = &core.record.desc;
+        let others = desc.replicas.iter().filter(|r| r.replica != core.me.replica);
         let voters = others.filter(|r| r.role.votes() && !desc.is_being_replaced(r.replica));
-        let candidates = voters.filter(|r| self.can_take_over(r.replica)).filter_map(|r| {
-            let disk = match self.shortage_at(r.store) {
+        let candidates = voters.filter(|r| can_take_over(core, r.replica)).filter_map(|r| {
+            let disk = match core.shortage_at(r.store) {
                 Some(_) => Disk::Short,
-                None if self.disks.is_slow(r.store) => Disk::Slow,
+                None if core.disks.is_slow(r.store) => Disk::Slow,
                 None => Disk::Good,
             };
-            Some((r.replica, Score { disk, rank: self.rank(r.replica)? }))
+            Some((r.replica, Score { disk, rank: rank(core, r.replica)? }))
         });
-        successor::choose(motive, candidates, self.group().0.wrapping_add(self.transfers.failures))
+        successor::choose(motive, candidates, core.group().0.wrapping_add(self.failures))
     }
 
     /// This leader is leaving: transfers leadership to any member that can take it.
-    pub(super) fn hand_over(&mut self) {
-        if let Some(to) = self.successor(Motive::Leaving) {
-            self.start_transfer(to, Vec::new());
+    pub(super) fn hand_over(&mut self, core: &mut Core) {
+        if let Some(to) = self.successor(core, Motive::Leaving) {
+            self.start(core, to, Vec::new());
         }
     }
 
     /// The member that should lead instead of this one, if there is one.
-    pub(super) fn preferred_leader(&self) -> Option<ReplicaId> {
-        let own = self.rank(self.me.replica);
+    fn preferred_leader(&self, core: &Core) -> Option<ReplicaId> {
+        let own = rank(core, core.me.replica);
         crate::planted!("last_resort_leads_on", own?);
-        self.successor(own.map_or(Motive::LastResort, Motive::Outranked))
+        self.successor(core, own.map_or(Motive::LastResort, Motive::Outranked))
     }
 
     /// The member to which this leader should transfer leadership because the disk here is slow or
     /// short of space. None while something else is in progress, or shortly after the last attempt.
-    pub(crate) fn eviction_target(&self) -> Option<ReplicaId> {
-        let short = self.shortage_at(self.me.store).is_some();
-        let free = self.is_leader()
-            && (short || self.disks.own_is_slow())
-            && !self.transfers.busy()
-            && self.raw.raft.lead_transferee.is_none()
-            && !self.is_switching_members()
-            && self.transfer_backoff_over();
+    pub(crate) fn eviction_target(&self, core: &Core) -> Option<ReplicaId> {
+        let short = core.shortage_at(core.me.store).is_some();
+        let free = core.is_leader()
+            && (short || core.disks.own_is_slow())
+            && !self.busy()
+            && core.raw.raft.lead_transferee.is_none()
+            && !core.is_switching_members()
+            && core.ticks >= self.backoff_until;
         let motive = if short { Motive::ShortDisk } else { Motive::SlowDisk };
-        if free { self.successor(motive) } else { None }
+        if free { self.successor(core, motive) } else { None }
     }
 
-    /// Whether enough time has passed for another automatic transfer.
-    pub(super) fn transfer_backoff_over(&self) -> bool {
-        self.members.ticks >= self.transfers.backoff_until
+    /// No transfer is in progress or to come. A backoff counts: without ticks it would never end.
+    pub(super) fn is_settled(&self, core: &Core) -> bool {
+        !self.busy() && core.ticks >= self.backoff_until && self.preferred_leader(core).is_none()
     }
 
     /// Transfers leadership to the eviction target, if there is one.
-    pub(crate) fn evict_leader(&mut self) {
-        let Some(to) = self.eviction_target() else { return };
-        self.transfers.start_backoff(self.members.ticks, self.config.election_ticks as u64);
-        if self.disks.own_is_slow() {
-            self.events.push(Event::TransferFromSlowDisk);
+    pub(crate) fn evict(&mut self, core: &mut Core) {
+        let Some(to) = self.eviction_target(core) else { return };
+        self.start_backoff(core.ticks, core.election_ticks());
+        if core.disks.own_is_slow() {
+            core.events.push(Event::TransferFromSlowDisk);
         }
-        self.start_transfer(to, Vec::new());
+        self.start(core, to, Vec::new());
     }
 
     /// The store is about to stop: transfers leadership, now and whenever this replica should lead
     /// again.
-    pub(crate) fn stop_leading(&mut self) {
-        self.transfers.store_stopping = true;
-        if self.is_leader() {
-            self.drive_transfer();
+    pub(crate) fn stop_leading(&mut self, core: &mut Core) {
+        self.store_stopping = true;
+        if core.is_leader() {
+            self.drive(core);
         }
     }
+}
+
+/// Whether `replica` is alive and has every entry that was committed one tick ago.
+fn can_take_over(core: &Core, replica: ReplicaId) -> bool {
+    // Even an idle member answers heartbeats. One that has missed two of them is not asked.
+    let silence_max = core.election_ticks() / 2;
+    core.has_caught_up(replica)
+        && core.ticks_silent(replica).is_some_and(|ticks| ticks <= silence_max)
+}
+
+fn transfer_failure(core: &Core, to: ReplicaId) -> TransferRefusal {
+    let commit = core.log().committed;
+    let matched = core.progress(to).map_or(0, |p| p.matched);
+    if !core.is_live(to) {
+        TransferRefusal::Silent { replica: to }
+    } else if matched < commit {
+        TransferRefusal::Lags { replica: to, matched, commit }
+    } else {
+        TransferRefusal::NotTaken { replica: to }
+    }
+}
+
+/// This replica became leader although it is being replaced, and the others are a quorum
+/// without it. The next leader can then tell it to end, which it cannot do itself.
+fn leads_while_being_replaced(core: &Core) -> bool {
+    let desc = &core.record.desc;
+    let others = |r: &ReplicaDesc| r.replica != core.me.replica && core.is_live(r.replica);
+    desc.is_being_replaced(core.me.replica) && desc.has_quorum(others)
+}
+
+fn rank(core: &Core, replica: ReplicaId) -> Option<i32> {
+    core.record.desc.priority(replica).rank()
 }
 
 #[cfg(test)]

@@ -6,8 +6,10 @@
 //! a member that lags gets a snapshot. Entries that this store's state machine still reads from the
 //! log are always kept.
 
-use super::Replica;
 use super::by_member::ByMember;
+use super::core::Core;
+use super::snapshot_install::Installs;
+use super::snapshot_offer::Offers;
 use crate::effects::Round;
 use crate::log::GroupWrite;
 use crate::transport::Payload;
@@ -17,7 +19,7 @@ use crate::types::{LogPosition, ReplicaId};
 const REPEAT_TICKS: u64 = 20;
 
 /// The durable applied indexes of the members, and what log truncation needs to know.
-pub(super) struct DurableProgress {
+pub(crate) struct Truncation {
     own: u64,
     peers: ByMember<u64>,
     last_sent_index: u64,
@@ -30,9 +32,9 @@ pub(super) struct DurableProgress {
     log_needed: u64,
 }
 
-impl DurableProgress {
+impl Truncation {
     pub(super) fn new(own: u64) -> Self {
-        DurableProgress {
+        Truncation {
             own,
             peers: ByMember::default(),
             last_sent_index: 0,
@@ -43,7 +45,7 @@ impl DurableProgress {
         }
     }
 
-    pub(super) fn own(&self) -> u64 {
+    pub(super) fn durable_applied(&self) -> u64 {
         self.own
     }
 
@@ -67,44 +69,39 @@ impl DurableProgress {
         *known = (*known).max(index);
         self.changed = true;
     }
-}
 
-impl Replica {
     /// The state machine has made everything up to `index` durable.
     pub(crate) fn on_durable_applied(&mut self, index: u64) {
-        self.durable.own = self.durable.own.max(index);
-        self.durable.changed = true;
+        self.own = self.own.max(index);
+        self.changed = true;
     }
 
     /// The state machine still reads the log from `first` on. Those entries are kept, whatever the
     /// limits say.
     pub(crate) fn retain_log_from(&mut self, first: u64) {
-        self.durable.log_needed = first;
-        self.durable.changed = true;
+        self.log_needed = first;
+        self.changed = true;
     }
 
-    /// Sends the durable index to the others when it is new, and truncates the log when enough
-    /// entries are no longer needed.
-    pub(crate) fn report_and_truncate(&mut self, round: &mut Round) {
-        let durable = &mut self.durable;
-        if !std::mem::take(&mut durable.changed) {
-            return;
+    /// Sends the durable index to the others when it is new. Returns whether anything has changed
+    /// that [`Self::truncate`] depends on.
+    #[inline]
+    pub(super) fn report(&mut self, core: &mut Core, round: &mut Round) -> bool {
+        if !std::mem::take(&mut self.changed) {
+            return false;
         }
-        let due = durable.own > durable.last_sent_index || durable.ticks_since_sent >= REPEAT_TICKS;
         // This also goes out unchanged: a removed replica that missed the news learns of its
         // removal from the answer to this message.
-        if due {
-            durable.last_sent_index = durable.own;
-            durable.ticks_since_sent = 0;
-            let own = durable.own;
-            for (to, store) in self.recipients() {
-                round.send(store, self.envelope(to, Payload::DurableApplied(own)));
+        if self.own > self.last_sent_index || self.ticks_since_sent >= REPEAT_TICKS {
+            (self.last_sent_index, self.ticks_since_sent) = (self.own, 0);
+            for (to, store) in core.recipients() {
+                round.send(store, core.envelope(to, Payload::DurableApplied(self.own)));
             }
         }
-        if self.is_leader() {
-            self.advance_matched();
+        if core.is_leader() {
+            self.advance_matched(core);
         }
-        self.truncate(round);
+        true
     }
 
     /// Raises `matched` of each peer to its durable applied index. Whatever a peer has applied and
@@ -113,55 +110,62 @@ impl Replica {
     /// snapshot that it does not need.
     ///
     /// Never beyond our own commit index: the leader of an old term may hold other entries there.
-    fn advance_matched(&mut self) {
-        let commit = self.raw.raft.raft_log.committed;
+    fn advance_matched(&mut self, core: &mut Core) {
+        let commit = core.log().committed;
         crate::planted!("matched_beyond_commit", let commit = u64::MAX);
-        let progress = self.raw.raft.mut_prs();
-        for (peer, index) in self.durable.peers.iter() {
+        let progress = core.raw.raft.mut_prs();
+        for (peer, index) in self.peers.iter() {
             if let Some(progress) = progress.get_mut(peer.0) {
                 progress.maybe_update((*index).min(commit));
             }
         }
     }
 
-    fn truncate(&mut self, round: &mut Round) {
-        let everywhere = self.record.desc.replicas.iter().map(|r| {
-            if r.replica == self.me.replica {
-                self.durable.own
+    /// Cuts the log when enough entries are no longer needed.
+    pub(super) fn truncate(
+        &mut self,
+        core: &mut Core,
+        offers: &Offers,
+        installs: &Installs,
+        round: &mut Round,
+    ) {
+        let everywhere = core.record.desc.replicas.iter().map(|r| {
+            if r.replica == core.me.replica {
+                self.own
             } else {
-                self.durable.peers.get(r.replica).copied().unwrap_or(0)
+                self.peers.get(r.replica).copied().unwrap_or(0)
             }
         });
-        let index = everywhere.min().unwrap_or(0).min(self.durable.own);
-        crate::planted!("truncate_past_durable", let index = self.apply.applied());
-        let truncated = self.raw.store().terms().truncated();
-        let (allowed, urgent) = self.forced_truncation();
+        let index = everywhere.min().unwrap_or(0).min(self.own);
+        crate::planted!("truncate_past_durable", let index = core.log().applied);
+        let truncated = core.raw.store().terms().truncated();
+        let (allowed, urgent) = self.forced_truncation(core);
         // A member that is receiving a snapshot needs the entries behind it, unless the store has
         // no space left for them.
-        let floor = if urgent { u64::MAX } else { self.snapshot_floor() };
-        let held = self.durable.log_needed.saturating_sub(1);
+        let floor = if urgent { u64::MAX } else { offers.log_floor(core) };
+        let held = self.log_needed.saturating_sub(1);
         let index = index.max(allowed).min(floor).min(held);
-        let installing = self.snapshots.installing() || self.snapshots.awaits_install();
-        if installing || index < truncated.index + self.config.truncate_entries_min {
+        let installing = installs.installing() || installs.awaits_install();
+        if installing || index < truncated.index + core.config.truncate_entries_min {
             return;
         }
-        let term = self.raw.store().terms().term(index).expect("a durable index is in the log");
+        let term = core.raw.store().terms().term(index).expect("a durable index is in the log");
         let position = LogPosition { index, term };
-        self.raw.mut_store().truncate(position);
-        let (group, truncate) = (self.group(), Some(position));
-        round.write(self.me.replica, 0, GroupWrite { group, truncate, ..GroupWrite::default() });
+        core.raw.mut_store().truncate(position);
+        let (group, truncate) = (core.group(), Some(position));
+        round.write(core.me.replica, 0, GroupWrite { group, truncate, ..GroupWrite::default() });
     }
 
     /// How far the log must be truncated because it exceeds its limits, even if members still need
     /// the entries; and whether the reason is that the store's log is nearly full. Half of the
     /// allowed size is kept, so that a member that lags only a little needs no snapshot.
-    fn forced_truncation(&mut self) -> (u64, bool) {
-        let terms = self.raw.store().terms();
+    fn forced_truncation(&mut self, core: &Core) -> (u64, bool) {
+        let terms = core.raw.store().terms();
         let (first, last) = (terms.truncated().index, terms.last_index());
-        let (entries, bytes) = (last - first, self.raw.store().log_bytes());
+        let (entries, bytes) = (last - first, core.raw.store().log_bytes());
         let (entries_max, mut bytes_max) =
-            (self.config.group_log_entries_max, self.config.group_log_bytes_max);
-        let must_free_space = std::mem::take(&mut self.durable.must_free_space);
+            (core.config.group_log_entries_max, core.config.group_log_bytes_max);
+        let must_free_space = std::mem::take(&mut self.must_free_space);
         if must_free_space {
             bytes_max = bytes_max.min(bytes / 2);
         }
@@ -170,32 +174,33 @@ impl Replica {
         }
         let of_bytes = u128::from(entries) * u128::from(bytes_max) / u128::from(bytes.max(1));
         let kept = (entries_max / 2).min(u64::try_from(of_bytes / 2).unwrap_or(u64::MAX));
-        (last.saturating_sub(kept).min(self.durable.own), must_free_space)
+        (last.saturating_sub(kept).min(self.own), must_free_space)
     }
 
     /// The store's log is nearly full, and this group's share is among the largest.
-    pub(crate) fn request_truncation(&mut self) {
-        self.durable.must_free_space = true;
-        self.durable.changed = true;
+    pub(crate) fn free_space(&mut self) {
+        self.must_free_space = true;
+        self.changed = true;
     }
+}
 
-    /// Frees cached entries that are durable and applied: first those that every peer has, and the
-    /// others if the cache exceeds `bytes_max`. A cache that is small enough to stay in the
-    /// processor's cache is left alone.
-    pub(crate) fn trim_cache(&mut self, bytes_max: usize) {
-        const SMALL: usize = 1 << 10;
-        if self.raw.store().cache_bytes() <= SMALL.min(bytes_max) {
-            return;
-        }
-        let index = self.persisted().min(self.apply.applied());
-        crate::planted!("cache_truncated_early", let index = u64::MAX);
-        let needed_by_none = if self.is_leader() {
-            self.raw.raft.prs().iter().map(|(_, p)| p.matched).min().unwrap_or(0)
-        } else {
-            u64::MAX
-        };
-        let storage = self.raw.mut_store();
-        storage.trim_cache(index.min(needed_by_none), 0);
-        storage.trim_cache(index, bytes_max);
+/// Frees cached entries that are durable and applied: first those that every peer has, and the
+/// others if the cache exceeds `bytes_max`. A cache that is small enough to stay in the
+/// processor's cache is left alone.
+#[inline]
+pub(super) fn trim_cache(core: &mut Core, applied: u64, bytes_max: usize) {
+    const SMALL: usize = 1 << 10;
+    if core.raw.store().cache_bytes() <= SMALL.min(bytes_max) {
+        return;
     }
+    let index = core.log().persisted.min(applied);
+    crate::planted!("cache_truncated_early", let index = u64::MAX);
+    let needed_by_none = if core.is_leader() {
+        core.raw.raft.prs().iter().map(|(_, p)| p.matched).min().unwrap_or(0)
+    } else {
+        u64::MAX
+    };
+    let storage = core.raw.mut_store();
+    storage.trim_cache(index.min(needed_by_none), 0);
+    storage.trim_cache(index, bytes_max);
 }

@@ -89,7 +89,7 @@ impl DiskSpace {
     /// Returns the remaining space if that is not enough.
     pub(super) fn reserve_for_snapshot(&self, shard: usize, replica: &Replica) -> Option<u64> {
         self.own()?;
-        self.spare.reserve_for_snapshot(shard, replica.snapshot_space_needed()?).err()
+        self.spare.reserve_for_snapshot(shard, replica.installs.space_needed()?).err()
     }
 
     fn is_short(&self, store: StoreId) -> bool {
@@ -174,7 +174,7 @@ impl Shard {
 
     /// Handles a new measurement of this store's disk.
     pub(super) fn on_disk_measured(&mut self, shortage: Option<Shortage>, spare: Arc<DiskBudget>) {
-        let receiving = self.live().map(|live| live.replica.snapshot_space_used());
+        let receiving = self.live().map(|live| live.replica.installs.space_used());
         let receiving = receiving.fold(0, u64::saturating_add);
         spare.set_incoming(self.parts.shard, receiving);
         self.disk_space.spare = spare;

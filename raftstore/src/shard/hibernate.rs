@@ -117,13 +117,13 @@ impl Shard {
     /// Ends the group's hibernation: it gets ticks again.
     pub(super) fn wake(&mut self, group: GroupId) {
         let Some(Slot::Live(live)) = self.slots.get_mut(&group) else { return };
-        if !live.replica.asleep() {
+        if !live.replica.hibernation.asleep() {
             return;
         }
         let store = live.replica.leader().map(|leader| leader.store);
         let ticks_silent =
             store.map_or(u64::MAX, |store| self.hibernation.ticks_silent(store, group));
-        let others = live.replica.recipients();
+        let others = live.replica.core.recipients();
         let others =
             others.map(|(member, store)| (member, self.hibernation.ticks_silent(store, group)));
         let others: Vec<(ReplicaId, u64)> = others.collect();
@@ -137,7 +137,7 @@ impl Shard {
     pub(super) fn request_wakes(&self, request: &Request) -> bool {
         let group = request.group();
         let Some(Slot::Live(live)) = self.slots.get(&group) else { return false };
-        if !live.replica.asleep() {
+        if !live.replica.hibernation.asleep() {
             return false;
         }
         let served_here = matches!(
@@ -218,7 +218,7 @@ impl Shard {
             Slot::Live(live) => Some(live),
             Slot::Quarantined(_) | Slot::Removed(_) => None,
         });
-        let stores = live.flat_map(|live| live.replica.recipients()).map(|(_, store)| store);
+        let stores = live.flat_map(|live| live.replica.core.recipients()).map(|(_, store)| store);
         stores.filter(|store| *store != self.parts.store).collect()
     }
 
@@ -269,7 +269,7 @@ impl Shard {
         let wakes = |(group, slot): (&GroupId, &Slot)| match slot {
             Slot::Live(live) => {
                 let there = self.hibernation.shard_of(store, *group) == shard;
-                live.replica.asleep() && there && condition(self, &live.replica)
+                live.replica.hibernation.asleep() && there && condition(self, &live.replica)
             }
             Slot::Quarantined(_) | Slot::Removed(_) => false,
         };

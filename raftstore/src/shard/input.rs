@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::message::{
     Asker, DurableApplied, Notice, Request, ShardMessage, SnapshotEvent, SnapshotNote,
 };
-use crate::replica::{Replica, StepError};
+use crate::replica::StepError;
 use crate::transport::{Envelope, Payload};
 use crate::types::{GroupId, StoreId};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ impl Shard {
                 envelopes.into_iter().for_each(|e| self.deliver(from, e, round));
             }
             ShardMessage::Unreachable(store) => {
-                self.live().for_each(|live| live.replica().unreachable(store));
+                self.live().for_each(|live| live.replica().core.unreachable(store));
             }
             ShardMessage::Persisted(list) => {
                 list.into_iter().for_each(|p| self.persisted(p, round));
@@ -35,13 +35,13 @@ impl Shard {
             ShardMessage::DurableApplied(list) => {
                 for DurableApplied { group, replica, index, log_needed } in list {
                     self.touch_with_id(group, replica, |replica| {
-                        replica.retain_log_from(log_needed);
-                        replica.on_durable_applied(index);
+                        replica.truncation.retain_log_from(log_needed);
+                        replica.truncation.on_durable_applied(index);
                     });
                 }
             }
             ShardMessage::Fetched(list) => list.into_iter().for_each(|f| {
-                self.touch_with_id(f.group, f.replica, |replica| replica.on_fetched(f));
+                self.touch_with_id(f.group, f.replica, |r| r.outbox.on_fetched(&mut r.core, f));
             }),
             ShardMessage::Snapshots(list) => {
                 list.into_iter().for_each(|note| self.snapshot_done(note, round));
@@ -67,7 +67,7 @@ impl Shard {
                 let groups: Vec<GroupId> = self.slots.keys().copied().collect();
                 for group in groups {
                     self.wake(group);
-                    self.touch(group, Replica::stop_leading);
+                    self.touch(group, |r| r.transfers.stop_leading(&mut r.core));
                 }
             }
             ShardMessage::Stop => {
@@ -117,17 +117,19 @@ impl Shard {
                     return reply.send(Err(error));
                 }
                 match self.queued_replica(group) {
-                    Some(replica) if replica.fits_proposal_limit(&command) => {
-                        replica.queue_write(command, reply)
+                    Some(replica) if replica.proposals.fits_limit(&replica.core, &command) => {
+                        replica.proposals.queue(&mut replica.core, command, reply)
                     }
                     // This first tells the replica what has been applied meanwhile, which may make
                     // room.
-                    _ => drop(self.touch(group, |replica| replica.queue_write(command, reply))),
+                    _ => {
+                        self.touch(group, |r| r.proposals.queue(&mut r.core, command, reply));
+                    }
                 }
             }
             Request::ReadBarrier { mode, reply, .. } => self.read(group, mode, reply, round),
             Request::TransferLeader { to, reply, .. } => {
-                self.touch(group, |replica| replica.transfer_leader(to, reply));
+                self.touch(group, |r| r.transfers.request(&mut r.core, to, reply));
             }
             Request::ChangeMembers { request, reply, .. } => {
                 self.touch(group, |replica| replica.change_members(&request, reply));
@@ -143,7 +145,7 @@ impl Shard {
                 self.touch(group, |replica| replica.recover(&request, reply, time, round));
             }
             Request::Snapshot { reply, .. } => {
-                self.touch(group, |replica| replica.make_snapshot(reply));
+                self.touch(group, |r| r.offers.request(&r.core, reply));
             }
             Request::CreateGroup { record, reply } => self.answer_existing(&record, reply),
         }
@@ -153,24 +155,15 @@ impl Shard {
     fn snapshot_done(&mut self, note: SnapshotNote, round: &mut Round) {
         let Asker { group, replica: id, .. } = note.asker;
         let (snapshot, loaded) = (note.id, matches!(note.event, SnapshotEvent::Loaded(_)));
-        let mut here = false;
-        let mut damage = None;
-        let mut members = None;
+        let mut outcome = None;
         self.touch_with_id(group, id, |replica| {
-            here = true;
-            let loading = replica.loading();
-            damage = replica.on_snapshot(note, round);
-            let loaded = loading && !replica.loading() && !replica.installing();
-            members = loaded.then(|| Arc::clone(&replica.record().desc));
+            outcome = Some((replica.on_snapshot(note, round), Arc::clone(&replica.record().desc)));
         });
-        if let Some(members) = members {
-            self.notify(group, id, Notice::Members(members), round);
-        }
-        if loaded && !here {
-            self.on_orphaned_load(group, snapshot, round);
-        }
-        if let Some(reason) = damage {
-            self.quarantine(group, reason, round);
+        match outcome {
+            Some((Ok(true), members)) => self.notify(group, id, Notice::Members(members), round),
+            Some((Err(reason), _)) => self.quarantine(group, reason, round),
+            None if loaded => self.on_orphaned_load(group, snapshot, round),
+            _ => {}
         }
     }
 

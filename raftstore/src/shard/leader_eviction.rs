@@ -5,7 +5,6 @@
 
 use super::Shard;
 use super::slot::Slot;
-use crate::replica::Replica;
 use crate::types::GroupId;
 use std::collections::VecDeque;
 
@@ -59,11 +58,11 @@ impl Shard {
             && let Some(group) = self.leader_eviction.groups.pop_front()
         {
             let Some(Slot::Live(live)) = self.slots.get(&group) else { continue };
-            if live.replica.eviction_target().is_none() {
+            if live.replica.transfers.eviction_target(&live.replica.core).is_none() {
                 continue;
             }
             self.wake(group);
-            self.touch(group, Replica::evict_leader);
+            self.touch(group, |r| r.transfers.evict(&mut r.core));
             begun += 1;
         }
     }

@@ -87,12 +87,12 @@ impl Shard {
         self.close(group, &Error::NoGroup { group });
         self.drop_snapshots(group, round);
         let unfinished_install = match self.slots.get(&group) {
-            Some(Slot::Live(live)) => live.replica.unfinished_install(),
+            Some(Slot::Live(live)) => live.replica.installs.unfinished(),
             Some(Slot::Quarantined(damaged)) => damaged.unfinished_install,
             Some(Slot::Removed(_)) | None => None,
         };
         if let Some(Slot::Live(live)) = self.slots.get(&group)
-            && live.replica.has_notified_role()
+            && live.replica.role.is_notified()
         {
             self.notify(group, record.replica, Notice::Ends(LeaderStop::Removed), round);
         }
@@ -260,7 +260,7 @@ impl Shard {
             Ok(replica) => replica,
             Err(error) => return reply.send(Err(error)),
         };
-        replica.expect_creation();
+        replica.log_writes.expect_creation();
         round.log.push(LogTask {
             shard: self.parts.shard,
             replica: record.replica,

@@ -140,8 +140,8 @@ impl Shard {
                     let mut replica = shard
                         .replica(&group.log, group.applied, group.commit)
                         .map_err(|e| Fatal::new("start of a replica", e))?;
-                    replica.retain_log_from(group.log_needed);
-                    replica.set_found_snapshots(&group.snapshots);
+                    replica.truncation.retain_log_from(group.log_needed);
+                    replica.installs.set_found(&group.snapshots);
                     Slot::Live(Box::new(LiveReplica::new(replica)))
                 }
             };

@@ -22,9 +22,9 @@ impl Shard {
         if mode == ReadMode::Linearizable
             && let Some(replica) = self.queued_replica(group)
         {
-            return replica.queue_read(mode, reply);
+            return replica.reads.queue(&replica.core, mode, reply);
         }
-        self.touch(group, |replica| replica.queue_read(mode, reply));
+        self.touch(group, |r| r.reads.queue(&r.core, mode, reply));
     }
 
     /// Answers them together, which wakes each connection only once.
@@ -40,7 +40,7 @@ impl Shard {
     #[must_use]
     pub fn leased_term(&self, group: GroupId, moment: Moment) -> Option<u64> {
         let Some(Slot::Live(live)) = self.slots.get(&group) else { return None };
-        live.replica.leased_term(self.elapsed.at(moment))
+        live.replica.lease(self.elapsed.at(moment)).map(|(term, _)| term)
     }
 }
 

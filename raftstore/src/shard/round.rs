@@ -7,7 +7,6 @@ use crate::clock::Moment;
 use crate::effects::{Event, Round};
 use crate::error::Fatal;
 use crate::message::ShardMessage;
-use crate::replica::Replica;
 use crate::types::GroupId;
 use std::sync::Arc;
 
@@ -92,7 +91,10 @@ impl Shard {
 
         // 2. The commands become one entry. Reads that have waited for the same turn are confirmed
         //    by it, since it is proposed after they arrived (I7).
-        replica.propose_queued(batch, scheduled, time);
+        let entry = replica.proposals.propose_queued(&mut replica.core, batch, time.now);
+        if let Some(index) = entry.filter(|_| scheduled) {
+            replica.reads.confirm_with_entry(&replica.core, index, time);
+        }
 
         // 3. One context confirms the other reads. It is made after they arrived, so a quorum that
         //    answers it still followed this leader then (I7).
@@ -109,7 +111,7 @@ impl Shard {
 
         // 6. Step 5 may have confirmed a context, so that the next one can start. Otherwise its
         //    reads would wait until something else happens.
-        if replica.has_queued_reads() && replica.removal().is_none() {
+        if replica.reads.has_queued() && replica.removal().is_none() {
             replica.confirm_queued_reads(time, round);
             replica.handle_readies(time, apply_full, round);
         }
@@ -118,7 +120,7 @@ impl Shard {
         replica.flush_to_round(round);
 
         // 8. A replica that hibernates gets no more ticks, and none that is awake misses one.
-        if replica.asleep() && self.hibernation.fell_asleep(group) {
+        if replica.hibernation.asleep() && self.hibernation.fell_asleep(group) {
             round.note(Event::Slept);
         }
 
@@ -126,8 +128,7 @@ impl Shard {
         //    (I5), and the cache keeps what is not persisted (I3). A removed replica does neither.
         let removal = replica.removal();
         if removal.is_none() {
-            replica.report_and_truncate(round);
-            replica.trim_cache(cache_max);
+            replica.report_and_truncate(cache_max, round);
             if replica.has_parked() {
                 self.parked.insert(group);
             }
@@ -135,7 +136,7 @@ impl Shard {
 
         // 10. What the shard has noted of the replica, to decide without accessing it, is true
         //     again.
-        let (interest, queued) = (replica.notify_interest(), replica.has_queued_writes());
+        let (interest, queued) = (replica.notify_interest(), replica.proposals.has_queued());
         let before = std::mem::replace(&mut live.notify_interest, interest);
         self.proposal_scheduler
             .update_in_flight(before.has_uncommitted_entry, interest.has_uncommitted_entry);
@@ -168,7 +169,7 @@ impl Shard {
                 Some(Slot::Removed(removed)) => removed.tick(),
                 Some(Slot::Quarantined(damaged)) => damaged.tick(election_ticks, round),
                 _ => drop(self.touch(group, |replica| {
-                    replica.set_lost_quorum(lost_quorum);
+                    replica.hibernation.set_lost_quorum(lost_quorum);
                     replica.tick(time);
                 })),
             }
@@ -192,7 +193,7 @@ impl Shard {
                 break;
             }
             left -= (bytes / 2).min(left);
-            self.touch(group, Replica::request_truncation);
+            self.touch(group, |replica| replica.truncation.free_space());
         }
     }
 }

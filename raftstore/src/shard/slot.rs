@@ -157,12 +157,12 @@ impl QuarantinedReplica {
             }
         };
         let (mark_unwritten, ticks_to_report, unfinished_install) =
-            (mark.is_some(), 0, replica.unfinished_install());
+            (mark.is_some(), 0, replica.installs.unfinished());
         let record = match mark {
             Some(mark) => replica.record().with_quarantine(mark),
             None => replica.record().clone(),
         };
-        let vote_rejection = record.is_protected().then(|| replica.vote_rejection());
+        let vote_rejection = record.is_protected().then(|| VoteRejection::running(&replica.core));
         QuarantinedReplica {
             record,
             error,
@@ -352,7 +352,7 @@ impl Shard {
     pub(super) fn notify_closing(&self, round: &mut Round) {
         for (group, slot) in &self.slots {
             if let Slot::Live(live) = slot
-                && live.replica.has_notified_role()
+                && live.replica.role.is_notified()
             {
                 self.notify(*group, live.replica.id(), Notice::Ends(LeaderStop::Closing), round);
             }
@@ -363,7 +363,7 @@ impl Shard {
     /// the command or read along at its turn, so it need not be processed now.
     pub(super) fn queued_replica(&mut self, group: GroupId) -> Option<&mut Replica> {
         let Some(Slot::Live(live)) = self.slots.get_mut(&group) else { return None };
-        (live.queued && live.replica.may_batch_more()).then_some(&mut live.replica)
+        (live.queued && live.replica.proposals.may_batch_more()).then_some(&mut live.replica)
     }
 
     /// The replica that a worker's result is for, unless another one has replaced it.

@@ -70,7 +70,7 @@ impl Shard {
     /// How long the lease of the replica here will last, if it leads and has one.
     pub(super) fn lease_ms(&self, group: GroupId) -> Option<u64> {
         let Some(Slot::Live(live)) = self.slots.get(&group) else { return None };
-        let Nanos(left) = live.replica.lease_left(self.time)?;
+        let (_, Nanos(left)) = live.replica.lease(self.time)?;
         Some(left / 1_000_000)
     }
 }
