@@ -55,7 +55,8 @@ impl Quarantine {
     /// Whether only an operator may destroy the replica: it may be the last copy of acknowledged
     /// data.
     pub(crate) fn is_protected(&self) -> bool {
-        self.cause == Cause::Conflict && !crate::mutant::active("conflict_rebuilt")
+        crate::planted!("conflict_rebuilt", return false);
+        self.cause == Cause::Conflict
     }
 
     /// The hard state that marks a replica whose hard state was `last`.

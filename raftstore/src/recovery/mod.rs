@@ -119,9 +119,7 @@ fn finish_install(
         return Ok(None);
     };
     let unfinished = |why: String| Some(format!("snapshot {id} is installed in part: {why}"));
-    if crate::mutant::active("install_not_resumed") {
-        return Ok(unfinished("nobody goes on with it".to_owned()));
-    }
+    crate::planted!("install_not_resumed", return Ok(unfinished("left as it is".to_owned())));
     let manifest = match snapshots.held(id) {
         Ok(manifest) => manifest,
         Err(why) => return Ok(unfinished(why)),
@@ -187,7 +185,7 @@ fn check(log: GroupLog, state_machine: &dyn StateMachine) -> RecoveredGroup {
     let members = log.record.desc.membership.position.index;
     let commit = log.hard_state.commit.max(state.commit.index).max(members).min(log.last_index);
     let marked = Quarantine::marked_by(log.hard_state).map(|(mark, _)| mark.reason);
-    let marked = marked.filter(|_| !crate::mutant::active("quarantine_forgotten"));
+    crate::planted!("quarantine_forgotten", let marked = None);
     let damage = marked.or_else(|| log.damage.clone()).or_else(|| {
         if log.last_index < applied {
             Some(format!("the log ends at {} before the applied index {applied}", log.last_index))

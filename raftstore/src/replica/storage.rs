@@ -79,10 +79,7 @@ impl ReplicaStorage {
             ..Default::default()
         };
         let mut members = conf_state(desc);
-        if crate::mutant::active("learner_in_quorum") {
-            let learners = std::mem::take(&mut members.learners);
-            members.voters.extend(learners);
-        }
+        crate::planted!("learner_in_quorum", members.voters.append(&mut members.learners));
         ReplicaStorage {
             group: desc.group,
             log,
@@ -243,6 +240,12 @@ pub(super) fn conf_state(desc: &GroupDesc) -> ConfState {
 pub(super) const CHANGE: &[u8] = &[0x12, 2, 0x10, 1];
 pub(super) const LEAVE: &[u8] = &[0x1a, 2, 0, 0];
 
+/// The entry that makes `next` the members. `data`: one of the two above.
+pub(super) fn members_entry(data: &'static [u8], next: &GroupDesc) -> Entry {
+    let (data, context) = (Bytes::from_static(data), crate::members::codec::encode(next));
+    Entry { entry_type: EntryType::EntryConfChangeV2, data, context, ..Entry::default() }
+}
+
 /// Converts an entry to raft-rs's type.
 pub(super) fn to_raft(entry: LogEntry) -> Entry {
     let LogEntry { index, term, kind, data } = entry;
@@ -318,10 +321,7 @@ impl Storage for ReplicaStorage {
                 return Ok(limit(found, bytes_max));
             }
             // Cached entries may not be on disk yet.
-            let high = match self.cache.first_index() {
-                Some(cached) if !crate::mutant::active("fetch_beyond_durable") => high.min(cached),
-                _ => high,
-            };
+            let high = self.cache.first_index().map_or(high, |cached| high.min(cached));
             let fetch = EntryFetch { low, high, bytes_max, context };
             // One read for each follower: a commit may depend on the entry that one of them lacks.
             self.pending_fetches.borrow_mut().push(fetch);
