@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::files;
 use crate::processes::{self, Server};
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -43,6 +43,8 @@ pub struct Options {
     pub log_engine: Option<String>,
     /// The content of a settings file for all stores.
     pub config: Option<String>,
+    /// The folder with `kvserver` and `placement`; `None`: that of this program.
+    pub programs: Option<PathBuf>,
 }
 
 impl Default for Options {
@@ -54,6 +56,7 @@ impl Default for Options {
             split_at: Vec::new(),
             log_engine: None,
             config: None,
+            programs: None,
         }
     }
 }
@@ -80,7 +83,10 @@ impl Playground {
     ) -> Result<Self, Error> {
         let dir = files::temp_dir("flotilla-")?;
         let base_port = free_ports()?;
-        let mut command = Command::new(sibling("kvserver")?);
+        let mut command = Command::new(match &options.programs {
+            Some(folder) => folder.join("kvserver"),
+            None => sibling("kvserver")?,
+        });
         clear_settings(&mut command, "FLOTILLA_");
         command.arg("playground").arg("--storage").arg(&options.storage);
         command.arg("--stores").arg(options.stores.to_string());

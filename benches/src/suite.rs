@@ -350,6 +350,12 @@ fn storage_rows() -> Vec<RowSpec> {
 }
 
 impl RowSpec {
+    /// Whether it is a published row, or has one operation at a time.
+    #[must_use]
+    pub fn is_headline(&self) -> bool {
+        self.published.is_some() || self.section == ONE_PUT.section
+    }
+
     /// The load of this row; `maximum` is the rate that open-loop rows take their share of.
     #[must_use]
     pub fn workload(&self, seconds: Duration, warmup: Duration, maximum: Option<f64>) -> Workload {

@@ -127,7 +127,8 @@ impl Pass {
             let workload = kind.workload(self.times.seconds, self.times.warmup, self.maximum);
             if workload.write_percent == 0 && filled != Some(workload.keys) {
                 let name = format!("{}: its records", kind.name);
-                if let Err(error) = fill(&name, &workload.filling(), &at, observer).await {
+                let running = |row: &str, progress| observer.running(row, progress);
+                if let Err(error) = fill(&name, &workload.filling(), &at, running).await {
                     observer.failed(kind.name, &error);
                     continue;
                 }
@@ -154,15 +155,15 @@ impl Pass {
 }
 
 /// Puts until most of the keys exist.
-async fn fill(
+pub async fn fill(
     name: &str,
     filling: &Workload,
     placements: &[String],
-    observer: &mut dyn Observer,
+    mut running: impl FnMut(&str, Progress),
 ) -> Result<(), Error> {
     let mut ops = 0;
     for _ in 0..FILLS_MAX {
-        let row = run_on_own_cluster(name, filling, placements, observer).await?;
+        let row = run_row(name, filling, placements, &mut running).await?;
         if let Some(why) = row.invalid {
             return Err(Error::Cluster(why));
         }

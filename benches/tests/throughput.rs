@@ -45,6 +45,22 @@ fn a_row_is_measured_and_written_as_json() {
 }
 
 #[test]
+fn two_builds_are_compared_in_pairs() {
+    let bench = std::path::Path::new(env!("CARGO_BIN_EXE_bench"));
+    let compare = |old| {
+        let line = "compare --rows one-put --pairs 2 --seconds 0.3 --old";
+        Command::new(bench).args(line.split(' ')).arg(old).output().unwrap()
+    };
+    let output = compare(bench.parent().unwrap());
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    assert!(text(&output.stdout).contains("| one-put | spread:1000000 |"));
+
+    let output = compare(bench);
+    assert_eq!(output.status.code(), Some(2));
+    assert!(text(&output.stderr).contains("has no kvserver"), "{}", text(&output.stderr));
+}
+
+#[test]
 fn wrong_usage_names_the_flag_and_ends_with_two() {
     for (line, flag) in [
         ("run --clients 8 --in-flight 4", "--in-flight"),

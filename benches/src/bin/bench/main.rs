@@ -1,10 +1,11 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
-//! linked. Each can also be started by its own name (`../alias.rs`).
+//! linked. Each but `compare` can also be started by its own name (`../alias.rs`).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
 
 mod active;
 mod budget;
+mod compare;
 mod counts;
 mod demo;
 mod idle;
@@ -33,6 +34,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 enum Cli {
     Active(active::Cli),
     Budget(budget::Cli),
+    Compare(compare::Cli),
     Counts(counts::Cli),
     Demo(demo::Cli),
     Idle(idle::Cli),
@@ -49,6 +51,7 @@ fn main() -> ExitCode {
     let result = match Cli::parse_from(arguments) {
         Cli::Active(cli) => block_on(or_interrupted(active::run(&cli))),
         Cli::Budget(cli) => block_on(or_interrupted(budget::run(&cli))),
+        Cli::Compare(cli) => block_on(or_interrupted(compare::run(&cli))),
         Cli::Counts(cli) => counts::run(&cli),
         Cli::Demo(cli) => {
             name = "\ndemo FAILED".to_owned();
