@@ -30,6 +30,8 @@ RELEASE := c878e3a
 BENCH_FLAGS ?=
 ## BENCH_OUT: where they leave rows, page and plots
 BENCH_OUT ?= bench-results
+## COMPARE_FLAGS: for bench-compare: COMPARE_FLAGS="--old DIR --rows one-put --pairs 31"
+COMPARE_FLAGS ?=
 
 ## INSIDE_FLAGS: for inside: INSIDE_FLAGS="--storage memory"
 INSIDE_FLAGS ?=
@@ -48,7 +50,7 @@ PROFILE_FLAGS ?=
 ## BUDGET_FLAGS: for budget: BUDGET_FLAGS="--rows unary-puts-512 --seconds 20"
 BUDGET_FLAGS ?=
 
-.PHONY: bench bench-full bench-peers bench-report idle move restart active powercuts inside microbench counts counts-update profile budget
+.PHONY: bench bench-full bench-peers bench-compare bench-report idle move restart active powercuts inside microbench counts counts-update profile budget
 .PHONY: deps announce build demo examples test fmt seams clippy doc configuration unit released sweep sim mutants clean help
 
 deps: ## install what a build needs and is missing (without root: say how)
@@ -114,19 +116,22 @@ bench: build ## the published rows and latencies, side by side with ours (at mos
 bench-full: build ## every row three times, median, page and plots (28 minutes)
 	$(BIN)/throughput table --suite full --repeats 3 --seconds 6 --warmup 2 --out $(BENCH_OUT)/full $(BENCH_FLAGS)
 
-bench-peers: deps announce ## the same load on etcd, installed with root on Debian or Ubuntu (15 minutes)
-	@scripts/deps-peers
+bench-peers: deps announce ## the same load on etcd and Dragonboat, which it builds with Go (8 minutes)
+	@scripts/deps-peers '$(BIN)/peers'
 	cargo build $(CARGO_FLAGS) --workspace --bins --features flotilla-benches/peers
 	@scripts/built-from '$(BIN)'
-	$(BIN)/throughput peers --repeats 3 --out $(BENCH_OUT)/peers $(BENCH_FLAGS)
+	$(BIN)/throughput peers --repeats 3 --seconds 4 --warmup 1 --out $(BENCH_OUT)/peers $(BENCH_FLAGS)
 
-bench-report: build ## docs/performance.md, its plots and the README's table from what bench-full and bench-peers left
-	@[ -e $(BENCH_OUT)/full/full.jsonl ] || { \
-	  echo 'no $(BENCH_OUT)/full/full.jsonl: run make bench-full first' >&2; exit 1; }
-	@[ -e $(BENCH_OUT)/peers/peers.jsonl ] || \
-	  echo 'no $(BENCH_OUT)/peers/peers.jsonl: the page is without etcd, and the README says what an older one did (make bench-peers)' >&2
-	$(BIN)/throughput report --out docs --json $(wildcard $(BENCH_OUT)/full/full.jsonl $(BENCH_OUT)/peers/peers.jsonl)
-	$(BIN)/throughput report --readme README.md --json $(BENCH_OUT)/full/full.jsonl
+bench-compare: released build ## these servers and those of the earlier release in turns, 15 pairs a row (12 minutes)
+	$(BIN)/bench compare --old '$(CARGO_TARGET_DIR)/released/$(RELEASE)' $(COMPARE_FLAGS)
+
+bench-report: build ## the figures of docs/performance.md and the README, from what bench-full, bench-peers or both left
+	@rows=(); for file in '$(BENCH_OUT)'/{full/full,peers/peers}.jsonl; do \
+	  if [ -e "$$file" ]; then rows+=("$$file"); else echo "no $$file: its figures stay as they are" >&2; fi; \
+	done; \
+	[ $${#rows[@]} != 0 ] || { echo 'run make bench-full or make bench-peers first' >&2; exit 1; }; \
+	$(BIN)/throughput report --out docs --json "$${rows[@]}"; \
+	$(BIN)/throughput report --readme README.md --json "$${rows[@]}"
 
 idle: build ## what idle groups cost: start, CPU, memory (3 minutes)
 	$(BIN)/idle $(IDLE_FLAGS)

@@ -1,4 +1,6 @@
 //! The report: one Markdown page and its plots, from the JSON lines of one or more runs.
+//!
+//! The page beside the rows of a run has every detail; the manual gets their [`summary`].
 
 use crate::error::Error;
 use crate::files;
@@ -10,16 +12,13 @@ use crate::plots;
 use crate::processes::LOAD;
 use crate::report::{Row, ms, on_off, on_off_or_unknown, thousands};
 use crate::suite::{self, SECTIONS};
+use crate::summary;
 use flotilla_raftstore::log::LogEngine;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
 
 const PAGE: &str = "performance.md";
-/// What stands from this line on is written by hand, and stays when the page is made anew.
-const BY_HAND: &str = "<!-- From here on by hand. -->";
-/// Lines of the README around its table.
-const MARKS: [&str; 2] = ["<!-- table: `make bench-report` -->", "<!-- end of the table -->"];
 
 /// Reads rows from JSON lines; an error names the invalid line.
 pub fn read(path: &Path) -> Result<Vec<Row>, Error> {
@@ -36,7 +35,8 @@ pub fn read(path: &Path) -> Result<Vec<Row>, Error> {
         .collect()
 }
 
-/// Writes the page and its plots into `out`; returns the page's text.
+/// Writes the page and its plots into `out`; returns the page's text. If the page there has marked
+/// parts, only those are renewed.
 pub fn write(rows: &[Row], out: &Path) -> Result<String, Error> {
     std::fs::create_dir_all(out)
         .map_err(Error::system(format!("cannot make {}", out.display())))?;
@@ -44,14 +44,20 @@ pub fn write(rows: &[Row], out: &Path) -> Result<String, Error> {
     let plots = plots::draw(&repeated, out)?;
     let path = out.join(PAGE);
     let old = std::fs::read_to_string(&path).unwrap_or_default();
-    let by_hand = old.find(BY_HAND).map(|at| format!("\n{}", &old[at..])).unwrap_or_default();
-    let page = page(rows, &repeated, &plots) + &by_hand;
+    let (beside, ours) = split(&repeated);
+    let parts = [("table", summary::tables(&ours)), ("peers", peers::compare(&beside))];
+    let page = summary::renew(&old, &parts).unwrap_or_else(|| page(rows, &repeated, &plots));
     files::write(&path, &page)?;
     Ok(page)
 }
 
+/// The rows of the comparison with peers, and those of the table.
+fn split(rows: &[Repeated]) -> (Vec<&Repeated>, Vec<&Repeated>) {
+    rows.iter().partition(|repeated| peers::is_peers_row(&repeated.row))
+}
+
 fn page(rows: &[Row], repeated: &[Repeated], plots: &[plots::Plot]) -> String {
-    let ours: Vec<&Repeated> = repeated.iter().filter(|r| !peers::is_peers_row(&r.row)).collect();
+    let (beside, ours) = split(repeated);
     let mut page = head(rows);
     for plot in plots {
         let _ = write!(page, "\n## {}\n\n![{}]({})\n", plot.question, plot.question, plot.file);
@@ -67,7 +73,10 @@ fn page(rows: &[Row], repeated: &[Repeated], plots: &[plots::Plot]) -> String {
             rows.for_each(|row| page += &brief_line(row));
         }
     }
-    page += &peers::compare(repeated);
+    if !beside.is_empty() {
+        page += "\n## Beside the peers\n\nOperations a second (p50/p99 in ms).\n";
+        let _ = write!(page, "{}\n{}", peers::compare(&beside), table(&beside));
+    }
     page
 }
 
@@ -139,29 +148,26 @@ fn section(row: &Row) -> Option<&'static str> {
     suite::find(&row.name).map(|kind| kind.section)
 }
 
-/// Replaces the table in the file at `path` by the short table of all measured rows.
+/// Renews the short table and the sentences on the peers in the file at `path`.
 pub fn write_readme(rows: &[Row], path: &Path) -> Result<(), Error> {
     let text = std::fs::read_to_string(path)
         .map_err(Error::system(format!("cannot read --readme {}", path.display())))?;
     let repeated = median::of(rows);
-    let ours: Vec<&Repeated> = repeated.iter().filter(|r| !peers::is_peers_row(&r.row)).collect();
-    let text = between_marks(&text, &short(&ours)).ok_or_else(|| {
-        let [from, to] = MARKS;
+    let (beside, ours) = split(&repeated);
+    let parts = [("table", short(&ours)), ("peers", peers::sentences(&beside))];
+    let text = summary::renew(&text, &parts).ok_or_else(|| {
+        let [from, to] = summary::marks("table");
         Error::Invalid(format!("--readme {}: no `{from}` with `{to}` below it", path.display()))
     })?;
     std::fs::write(path, text)
         .map_err(Error::system(format!("cannot write --readme {}", path.display())))
 }
 
-/// `text` with `table` in place of everything between the marks.
-fn between_marks(text: &str, table: &str) -> Option<String> {
-    let (before, rest) = text.split_once(MARKS[0])?;
-    let (_, after) = rest.split_once(MARKS[1])?;
-    Some(format!("{before}{}\n{table}{}{after}", MARKS[0], MARKS[1]))
-}
-
 /// The README's table: the published rows and single operations, each with spread keys.
 fn short(rows: &[&Repeated]) -> String {
+    if rows.is_empty() {
+        return String::new();
+    }
     let mut text = "\
 | load | ops/s | p50 / p99, ms | ops per server core-second | published (48 server cores) |
 |---|--:|--:|--:|--:|
@@ -169,8 +175,7 @@ fn short(rows: &[&Repeated]) -> String {
     .to_owned();
     for repeated in rows {
         let row = &repeated.row;
-        let shown =
-            row.published().is_some() || ["one-put", "one-get"].contains(&row.name.as_str());
+        let shown = suite::find(&row.name).is_some_and(|kind| kind.is_headline());
         if !shown || row.sent.keys.parse::<KeyMode>() == Ok(KeyMode::StartKey) {
             continue;
         }
@@ -286,7 +291,7 @@ fn brief_line(repeated: &Repeated) -> String {
     format!("| {} |\n", cells.join(" | "))
 }
 
-/// A store of ours or a node of etcd.
+/// A store of ours or a node of a peer.
 fn is_server(process: &str) -> bool {
     process != LOAD && !process.starts_with("placement")
 }
@@ -304,7 +309,7 @@ fn cells(repeated: &Repeated) -> [String; 21] {
     let servers: Vec<_> = row.processes.iter().filter(|p| is_server(&p.name)).collect();
     let l = &row.latency;
     [
-        row.name.clone(),
+        row.system.as_ref().map_or(row.name.clone(), |system| format!("{}, {system}", row.name)),
         row.sent.clients.to_string(),
         format!("{}, {}", on_off(row.sent.batching), row.sent.rpc),
         in_flight(row),
@@ -362,7 +367,7 @@ mod tests {
     fn the_short_table_takes_the_place_of_the_last_one() {
         let mut rows = [crate::median::row("batched-memory", 1.0, false)];
         rows[0].sent.keys = "spread:1000000".to_owned();
-        let [from, to] = MARKS;
+        let [from, to] = summary::marks("table");
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), format!("a\n{from}\nold\n{to}\nb\n")).unwrap();
         for _ in 0..2 {
@@ -374,7 +379,7 @@ mod tests {
         }
         std::fs::write(file.path(), format!("{to} {from}")).unwrap();
         let error = write_readme(&rows, file.path()).unwrap_err().to_string();
-        assert!(error.contains(from), "{error}");
+        assert!(error.contains(&from), "{error}");
     }
 
     #[test]
@@ -391,16 +396,25 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_by_hand_stays_on_the_page() {
-        let dir = tempfile::tempdir().unwrap();
-        let rows = [crate::median::row("a", 1.0, false)];
-        let made = write(&rows, dir.path()).unwrap();
-        let path = dir.path().join(PAGE);
-        std::fs::write(&path, format!("old\n{BY_HAND}\n\nA remark.\n")).unwrap();
-        for _ in 0..2 {
-            let page = write(&rows, dir.path()).unwrap();
-            assert_eq!(page, format!("{made}\n{BY_HAND}\n\nA remark.\n"));
-            assert_eq!(std::fs::read_to_string(&path).unwrap(), page);
+    fn table_and_peers_of_the_manual_are_renewed_apart() {
+        let table = vec![median::row("one-put", 1.0, false)];
+        let mut peers = vec![median::row("peer-a", 1.0, false); 2];
+        (peers[1].system, peers[1].sent.write_percent) = (Some("other 1".to_owned()), 100);
+        for (part, rows) in [("table", table), ("peers", peers)] {
+            for file in ["../README.md", "../docs/performance.md"] {
+                let dir = tempfile::tempdir().unwrap();
+                let (path, old) = (dir.path().join(PAGE), std::fs::read_to_string(file).unwrap());
+                std::fs::write(&path, &old).unwrap();
+                if file.ends_with(PAGE) {
+                    write(&rows, dir.path()).unwrap();
+                } else {
+                    write_readme(&rows, &path).unwrap();
+                }
+                let new = std::fs::read_to_string(&path).unwrap();
+                let rest = |page| summary::renew(page, &[(part, "\n".to_owned())]).unwrap();
+                assert_ne!(new, old, "{file}, {part}");
+                assert_eq!(rest(&new), rest(&old), "{file}, {part}");
+            }
         }
     }
 

@@ -7,9 +7,9 @@
 //! 4. [`machine`] and [`processes`] read the resource use from `/proc`, [`status`] reads a server's
 //!    own figures, and [`leaders`] checks that the leaders are balanced.
 //! 5. [`report`] is a finished row; [`suite`] lists the rows of the table, [`table`] runs them, and
-//!    [`peers`] runs the same load on another system.
+//!    [`peers`] runs the same load on other systems.
 //! 6. [`median`] combines the repetitions of a row, [`document`] writes a page of all rows, with
-//!    [`plots`].
+//!    [`plots`], or renews the [`summary`] in the manual.
 //!
 //! [`loaded`] is a cluster under load that is measured from outside: [`marks`] records the load's
 //! progress, and [`perf`] samples stacks. [`program`] is how a subcommand runs and is interrupted,
@@ -40,6 +40,7 @@ pub mod report;
 pub mod status;
 pub mod stores;
 pub mod suite;
+pub mod summary;
 pub mod table;
 pub mod workload;
 

@@ -34,7 +34,7 @@ pub fn passes(rows: &[&Repeated]) -> String {
     match (counts().min().unwrap_or(0), counts().max().unwrap_or(0)) {
         (1, 1) => "One pass.".to_owned(),
         (least, most) if least == most => format!("{most} passes."),
-        (least, most) => format!("{least} to {most} passes: see the column of all runs."),
+        (least, most) => format!("{least} to {most} passes."),
     }
 }
 

@@ -29,18 +29,6 @@ pub struct Cluster {
     dir: tempfile::TempDir,
 }
 
-/// For example `etcd 3.4.23`.
-pub fn version() -> Result<String, Error> {
-    let output = Command::new("etcd").arg("--version").output();
-    let output =
-        output.map_err(Error::system("cannot run etcd: install the package etcd-server"))?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let number = text.lines().find_map(|line| line.strip_prefix("etcd Version: "));
-    number
-        .map(|number| format!("etcd {}", number.trim()))
-        .ok_or_else(|| Error::Cluster(format!("`etcd --version` says {text:?}")))
-}
-
 impl Cluster {
     /// Starts the nodes and waits until a put succeeds.
     pub async fn start() -> Result<Self, Error> {
@@ -57,7 +45,7 @@ impl Cluster {
             // thread, so it is sent however the process ends.
             let mut command = Command::new("setpriv");
             clear_settings(&mut command, "ETCD_");
-            command.args(["--pdeathsig", "TERM", "--", "etcd"]);
+            command.args(["--pdeathsig", "TERM", "--"]).arg(super::program("etcd")?);
             command.args(["--name", &format!("n{node}"), "--log-level", "error"]);
             command.arg("--data-dir").arg(dir.path().join(format!("n{node}")));
             command.args(["--listen-client-urls", &client_url(node)]);

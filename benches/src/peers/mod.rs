@@ -1,22 +1,58 @@
-//! Comparison with another system under the same load, in the same run on the same machine.
+//! Comparison with other systems under the same load, in the same run on the same machine.
 //!
-//! The parts that do not need the other system are here; `etcd.rs`, behind the feature `peers`,
-//! drives it.
+//! `scripts/deps-peers` builds them from the Go modules in `benches/peers`. etcd is a server:
+//! `etcd.rs` and `run.rs`, behind the feature `peers`, send it the load of our clients. Dragonboat
+//! is a library: `bench inside` drives its nodes as it drives our stores. The report is here.
 
 #[cfg(feature = "peers")]
 pub mod etcd;
 #[cfg(feature = "peers")]
 pub mod run;
 
-use crate::median::{self, Repeated};
-use crate::report::{Row, mix, ms, thousands};
+use crate::child::sibling;
+use crate::error::Error;
+use crate::median::Repeated;
+use crate::report::{Row, thousands};
+use crate::summary::{self, cell, rounded};
 use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::process::Command;
 
 /// Prefix of the names of all rows of the comparison, including Flotilla's own.
 pub const PREFIX: &str = "peer-";
 
-/// Number of keys in these rows: few enough that the puts create all of them, on every system.
+/// Number of keys in the rows beside etcd: few enough that the puts create all of them.
 pub const KEYS: u64 = 10_000;
+
+const ETCD: &str = "\
+The same load program, 10,000 keys. Not equal: etcd is one Raft group and keeps every revision; we have 24 and keep the
+last value. Its calls are unary, and its batch is a transaction of 100 puts. Its client, the crate `etcd-client`, sends
+two calls of three to a follower; ours go to the leader. It has default settings and a quota of 8 GiB; its leader's
+changes are not checked.
+";
+
+const DRAGONBOAT: &str = "\
+Both with the load inside three processes, 24 groups with even leaders, 1 M keys in memory, the log synced. Not equal:
+Dragonboat has an entry for each put, a plain hash map and its own TCP protocol, and makes no snapshots; we pack puts
+into entries, use gRPC, make checkpoints and cut the log. It is tuned to one worker and Pebble log for each core of a
+node's share, not 16; its other log, Tan, is slower here.
+";
+
+/// The path of a peer's program.
+pub fn program(name: &str) -> Result<PathBuf, Error> {
+    sibling(&format!("peers/{name}"))
+        .map_err(|_| Error::Cluster(format!("{name} is not built: run `make bench-peers`")))
+}
+
+/// A peer's name and version, for example `etcd 3.7.4`.
+pub fn version(name: &str) -> Result<String, Error> {
+    let output = Command::new(program(name)?).arg("--version").output();
+    let output = output.map_err(Error::system(format!("cannot run {name}")))?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let said = text.lines().find_map(|line| line.split_once(" Version: "));
+    said.map(|(name, number)| format!("{name} {}", number.trim()))
+        .ok_or_else(|| Error::Cluster(format!("`{name} --version` says {text:?}")))
+}
 
 /// Whether the row belongs to the comparison.
 #[must_use]
@@ -24,69 +60,127 @@ pub fn is_peers_row(row: &Row) -> bool {
     row.name.starts_with(PREFIX)
 }
 
-/// The comparison's section of the report; empty without rows of another system.
-#[must_use]
-pub fn compare(rows: &[Repeated]) -> String {
-    let repeated: Vec<&Repeated> = rows.iter().filter(|r| is_peers_row(&r.row)).collect();
-    let rows: Vec<&Row> = repeated.iter().map(|repeated| &repeated.row).collect();
-    let Some(system) = rows.iter().find_map(|row| row.system.as_deref()) else {
-        return String::new();
-    };
-    let mut text = format!(
-        "\n## Beside {system}\n\n\
-         Three nodes of each on this machine, one system after the other, the same generator, the same calls in\n\
-         flight, {} keys of 16 bytes, all of which exist when they are read. {} CPU is the servers', an operation.\n\n\
-         | work | in flight | rpc | ops/s | p50 / p99, ms | CPU | {system}: ops/s | p50 / p99, ms | CPU | ratio |\n\
-         |---|--:|---|--:|--:|--:|--:|--:|--:|--:|\n",
-        thousands(KEYS),
-        median::passes(&repeated)
-    );
-    for row in rows.iter().filter(|row| row.system.is_none()) {
-        let theirs = rows.iter().find(|other| other.name == row.name && other.system.is_some());
-        text += &line(row, theirs.copied());
+/// A peer's rows, by its name and version.
+fn by_peer<'a>(rows: &[&'a Repeated]) -> Vec<(&'a str, Vec<&'a Repeated>)> {
+    let mut peers: Vec<(&str, Vec<&Repeated>)> = Vec::new();
+    for row in rows {
+        let Some(system) = row.row.system.as_deref() else { continue };
+        match peers.iter_mut().find(|(name, _)| *name == system) {
+            Some((_, rows)) => rows.push(row),
+            None => peers.push((system, vec![row])),
+        }
     }
-    let _ = write!(
-        text,
-        "\nWhat is not equal:\n\n\
-         - {system} is one Raft group with one leader and keeps every revision of every key, in one ordered space with\n  \
-           watches. Flotilla has 24 groups spread over its stores and keeps the last value.\n\
-         - Its calls carry one operation each. Its nearest to a batch is a transaction of 100 puts, which is atomic and\n  \
-           has no key twice; a batch of ours is atomic within a region only.\n\
-         - The Rust crate `etcd-client` goes round all three nodes: two calls of three reach a follower, which passes\n  \
-           puts on to the leader and asks it for its commit index for gets. Ours go to the leader at once.\n\
-         - Its settings are the defaults but for a quota of 8 GiB, and its nodes log errors only. Of its rows errors are\n  \
-           checked, not whether its one leader stayed the same.\n\
-         - In each pass Flotilla runs first, on folders of its own, puts before gets. This version of {system} is the one\n  \
-           that the system's packages hold; newer releases read 2 to 8 times faster.\n"
-    );
+    peers
+}
+
+/// Our row with the work of `theirs` and this kind of calls.
+fn ours<'a>(rows: &[&'a Repeated], theirs: &Row, rpc: &str) -> Option<&'a Repeated> {
+    let fits = |row: &Row| row.system.is_none() && row.name == theirs.name && row.sent.rpc == rpc;
+    rows.iter().copied().find(|repeated| fits(&repeated.row))
+}
+
+/// Our rate by theirs, with the same kind of calls; our batches are measured on streams only.
+fn ratio(rows: &[&Repeated], theirs: &Row) -> Option<f64> {
+    let rpc = if theirs.sent.batching { "stream" } else { &theirs.sent.rpc };
+    let ours = &ours(rows, theirs, rpc)?.row;
+    (ours.invalid.is_none() && theirs.invalid.is_none()).then(|| ours.ops_per_s / theirs.ops_per_s)
+}
+
+fn work(row: &Row) -> &'static str {
+    match row.sent.write_percent {
+        100 if row.sent.batching => "batched puts",
+        100 => "puts",
+        0 if row.sent.rpc == "none" => "ReadIndex",
+        0 => "gets",
+        _ => "9:1",
+    }
+}
+
+/// A table for each peer in the comparison's `rows`, and what is not equal; empty without a peer.
+#[must_use]
+pub fn compare(rows: &[&Repeated]) -> String {
+    let mut text = String::new();
+    for (system, theirs) in by_peer(rows) {
+        let (rpcs, heading, method) = match theirs[0].row.sent.rpc.as_str() {
+            "none" => (&["none"][..], "ours", DRAGONBOAT),
+            _ => (&["stream", "unary"][..], "ours, stream | ours, unary", ETCD),
+        };
+        let rule = "--:|".repeat(rpcs.len() + 2);
+        let _ = writeln!(text, "\n| work, in flight | {heading} | {system} | ratio |\n|---|{rule}");
+        for repeated in theirs {
+            let row = &repeated.row;
+            let mut cells =
+                vec![format!("{}, {}", work(row), thousands(row.sent.in_flight as u64))];
+            cells.extend(rpcs.iter().map(|rpc| ours(rows, row, rpc).map_or("–".to_owned(), cell)));
+            cells.extend([cell(repeated), ratio(rows, row).map_or("–".to_owned(), rounded)]);
+            let _ = writeln!(text, "| {} |", cells.join(" | "));
+        }
+        let _ = write!(text, "\n{method}");
+    }
+    if text.is_empty() { text } else { summary::origin(rows) + &text }
+}
+
+/// A sentence for each peer, with the range of the ratios for each kind of work.
+#[must_use]
+pub fn sentences(rows: &[&Repeated]) -> String {
+    let mut text = String::new();
+    for (system, theirs) in by_peer(rows) {
+        let claim = |kind: &str| {
+            let of_kind = theirs.iter().filter(|theirs| work(&theirs.row) == kind);
+            let ratios = of_kind.filter_map(|theirs| ratio(rows, &theirs.row));
+            let low = rounded(ratios.clone().reduce(f64::min)?);
+            let high = rounded(ratios.reduce(f64::max)?);
+            let range = if low == high { low } else { format!("{low} to {high}") };
+            Some(format!("{kind} {range}"))
+        };
+        let claims: Vec<String> =
+            ["puts", "gets", "batched puts", "ReadIndex"].into_iter().filter_map(claim).collect();
+        // Without the date and commit of a version that has no tag.
+        let name = system.split(".0.0-").next().unwrap_or(system);
+        let inside = if theirs[0].row.sent.rpc == "none" { ", both without clients" } else { "" };
+        if !claims.is_empty() {
+            let _ = writeln!(text, "Beside {name}{inside}: {} times its rate.", claims.join(", "));
+        }
+    }
     text
 }
 
-fn line(row: &Row, theirs: Option<&Row>) -> String {
-    let valid = theirs.filter(|theirs| row.invalid.is_none() && theirs.invalid.is_none());
-    let ratio = valid.map(|theirs| format!("{:.1}", row.ops_per_s / theirs.ops_per_s));
-    let batch = if row.sent.batching { ", up to 100 a message" } else { "" };
-    let none = || ["–"; 3].map(str::to_owned);
-    let cells = [
-        format!("{}{batch}", mix(row.sent.write_percent)),
-        thousands(row.sent.in_flight as u64),
-        row.sent.rpc.clone(),
-        figures(row).join(" | "),
-        theirs.map_or_else(none, figures).join(" | "),
-        ratio.unwrap_or_else(|| "–".to_owned()),
-    ];
-    format!("| {} |\n", cells.join(" | "))
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::median;
 
-/// Rate, latencies and the servers' CPU an operation.
-fn figures(row: &Row) -> [String; 3] {
-    if let Some(reason) = &row.invalid {
-        return [format!("invalid: {reason}"), "–".to_owned(), "–".to_owned()];
+    #[test]
+    fn ratios_are_of_valid_rows_with_the_same_kind_of_calls() {
+        let row = |name, system: Option<&str>, rpc: &str, rate| {
+            let mut row = median::row(name, rate, rate == 0.0);
+            (row.system, row.sent.rpc) = (system.map(str::to_owned), rpc.to_owned());
+            (row.sent.batching, row.sent.write_percent) = (false, 100);
+            row
+        };
+        let rows = median::of(&[
+            row("peer-a", None, "stream", 9e3),
+            row("peer-a", None, "unary", 2e3),
+            row("peer-a", Some("etcd 3"), "unary", 1e3),
+            row("peer-b", None, "unary", 3e3),
+            row("peer-b", Some("etcd 3"), "unary", 1e3),
+            row("peer-c", None, "unary", 3e3),
+            row("peer-c", Some("etcd 3"), "unary", 0.0),
+            row("peer-d", None, "none", 1e3),
+            row("peer-d", Some("Dragonboat 4.0.0-1-a"), "none", 2e3),
+        ]);
+        let rows: Vec<&Repeated> = rows.iter().collect();
+        assert_eq!(
+            sentences(&rows),
+            "Beside etcd 3: puts 2.0 to 3.0 times its rate.\n\
+             Beside Dragonboat 4, both without clients: puts 0.50 times its rate.\n"
+        );
+        let text = compare(&rows);
+        assert!(
+            text.contains("| puts, 1 | – | 3.0 k (0.00/0.00) | invalid: uneven | – |"),
+            "{text}"
+        );
+        assert!(text.contains(ETCD) && text.contains(DRAGONBOAT), "{text}");
+        assert_eq!(compare(&rows[..2]), "");
     }
-    let cpu = (row.ops_per_core_s > 0.0).then(|| format!("{:.1} µs", 1e6 / row.ops_per_core_s));
-    [
-        thousands(row.ops_per_s as u64),
-        format!("{} / {}", ms(row.latency.p50_us), ms(row.latency.p99_us)),
-        cpu.unwrap_or_else(|| "–".to_owned()),
-    ]
 }

@@ -1,6 +1,6 @@
 //! Runs the same rows on Flotilla and on etcd.
 
-use super::etcd::{self, Cluster};
+use super::etcd::Cluster;
 use super::{KEYS, PREFIX};
 use crate::error::Error;
 use crate::keys::{KeyMode, Keys};
@@ -30,15 +30,14 @@ const BATCHES: &str = "put-100";
 pub const ROWS_A_PASS: usize = 3 * ROWS.len() + 2;
 
 /// Runs all passes. If a system does not start, its rows of that pass are missing; if a row cannot
-/// be measured, only that row is.
-pub async fn run(times: Times, observer: &mut dyn Observer) -> Result<(), Error> {
-    let version = etcd::version()?;
+/// be measured, only that row is. `version` is etcd's.
+pub async fn run(times: Times, version: &str, observer: &mut dyn Observer) -> Result<(), Error> {
     for pass in 1..=times.passes {
         observer.starting(&format!("pass {pass} of {}: starting Flotilla", times.passes));
         flotilla(times, pass, observer).await?;
         observer
             .starting(&format!("pass {pass} of {}: starting 3 nodes of {version}", times.passes));
-        peer(times, pass, &version, observer).await?;
+        peer(times, pass, version, observer).await?;
     }
     Ok(())
 }

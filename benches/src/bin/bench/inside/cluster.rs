@@ -39,7 +39,8 @@ struct StoreProcess {
 /// The running cluster. Dropping it stops all processes.
 pub struct Cluster {
     stores: Vec<StoreProcess>,
-    placement: ChildProcess,
+    /// A peer has none.
+    placement: Option<ChildProcess>,
     regions: usize,
     dir: tempfile::TempDir,
 }
@@ -50,6 +51,8 @@ pub struct Measured {
     pub tallies: Vec<Tally>,
     /// The window's length.
     pub window: Duration,
+    /// The processes that should have been measured.
+    pub servers: Vec<Server>,
     /// Resource use of every process.
     pub processes: Vec<Usage>,
     /// Use of the machine's processors.
@@ -67,29 +70,38 @@ pub struct Measured {
 impl Cluster {
     /// Starts all processes; [`Cluster::wait_balanced`] waits until the cluster is ready.
     pub fn start(storage: Storage, regions: u32) -> Result<Self, Error> {
-        let dir = files::temp_dir("flotilla-inside-")?;
-        let base = free_ports()?;
-        let address = |offset: usize| format!("127.0.0.1:{}", usize::from(base) + offset);
-        let mut command = Command::new(sibling("placement")?);
+        let (program, mut command) = (this_program()?, Command::new(sibling("placement")?));
+        let (mut cluster, address) = Self::start_stores(regions, |number, addresses| {
+            let mut command = Command::new(&program);
+            clear_settings(&mut command, "FLOTILLA_");
+            command.args(["inside", "store", "--storage", &storage.to_string()]);
+            command.args(["--addr", &addresses[number], "--placement", &addresses[0]]);
+            command
+        })?;
         clear_settings(&mut command, "FLOTILLA_");
-        command.arg("run").arg("--dir").arg(dir.path().join("placement"));
-        command.args(["--addr", &address(0), "--stores", &STORES.to_string()]);
+        command.arg("run").arg("--dir").arg(cluster.dir.path().join("placement"));
+        command.args(["--addr", &address, "--stores", &STORES.to_string()]);
         command.args(["--regions", &regions.to_string()]);
         tie_to_parent(&mut command);
         command.stdout(Stdio::null());
-        command.stderr(files::log(dir.path(), "placement")?);
-        let placement = ChildProcess::spawn("placement", &mut command)?;
-        let mut stores = Vec::new();
-        for number in 1..=STORES {
-            stores.push(StoreProcess::start(
-                number,
-                &address(number),
-                &address(0),
-                storage,
-                dir.path(),
-            )?);
-        }
-        Ok(Cluster { stores, placement, regions: regions as usize, dir })
+        command.stderr(files::log(cluster.dir.path(), "placement")?);
+        cluster.placement = Some(ChildProcess::spawn("placement", &mut command)?);
+        Ok(cluster)
+    }
+
+    /// Starts the stores alone, and returns the address for a placement with them. `command` gets
+    /// a store's number, from 1, and the addresses of placement and all stores; `--dir` is added.
+    pub fn start_stores(
+        regions: u32,
+        command: impl Fn(usize, &[String]) -> Command,
+    ) -> Result<(Self, String), Error> {
+        let dir = files::temp_dir("flotilla-inside-")?;
+        let ports = (free_ports()?..).take(1 + STORES);
+        let addresses: Vec<String> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
+        let start = |number| StoreProcess::start(number, command(number, &addresses), dir.path());
+        let stores = (1..=STORES).map(start).collect::<Result<_, _>>()?;
+        let cluster = Cluster { stores, placement: None, regions: regions as usize, dir };
+        Ok((cluster, addresses[0].clone()))
     }
 
     /// Waits until every group has a leader, and the number of leaders per store differs by one at
@@ -147,6 +159,7 @@ impl Cluster {
             tallies,
             window,
             processes: after.since(&before, &servers),
+            servers,
             shares: machine_after.since(machine_before),
             load_average,
             regions: self.regions,
@@ -156,10 +169,10 @@ impl Cluster {
     }
 
     fn servers(&self) -> Vec<Server> {
-        let placement = Server { name: "placement-1".to_owned(), pid: self.placement.pid() };
+        let placement = |p: &ChildProcess| Server { name: "placement-1".to_owned(), pid: p.pid() };
         let store =
             |s: &StoreProcess| Server { name: format!("store-{}", s.number), pid: s.child.pid() };
-        std::iter::once(placement).chain(self.stores.iter().map(store)).collect()
+        self.placement.iter().map(placement).chain(self.stores.iter().map(store)).collect()
     }
 
     /// Stops all processes; an error if one does not end cleanly.
@@ -167,24 +180,14 @@ impl Cluster {
         for store in &mut self.stores {
             store.child.stop()?;
         }
-        self.placement.stop()
+        self.placement.as_mut().map_or(Ok(()), ChildProcess::stop)
     }
 }
 
 impl StoreProcess {
-    fn start(
-        number: usize,
-        address: &str,
-        placement: &str,
-        storage: Storage,
-        dir: &Path,
-    ) -> Result<Self, Error> {
+    fn start(number: usize, mut command: Command, dir: &Path) -> Result<Self, Error> {
         let name = format!("store-{number}");
-        let mut command = Command::new(this_program()?);
-        clear_settings(&mut command, "FLOTILLA_");
-        command.args(["inside", "store"]).arg("--dir").arg(dir.join(&name));
-        command.args(["--addr", address, "--placement", placement]);
-        command.args(["--storage", &storage.to_string()]);
+        command.arg("--dir").arg(dir.join(&name));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(files::log(dir, &name)?);
         let mut child = ChildProcess::spawn("a store", &mut command)?;
         let (commands, answers) = (child.input(), child.lines(|_| {}));

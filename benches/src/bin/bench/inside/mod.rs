@@ -15,6 +15,8 @@
 
 mod cluster;
 mod drive;
+#[cfg(feature = "peers")]
+pub mod peer;
 mod protocol;
 mod row;
 mod store;

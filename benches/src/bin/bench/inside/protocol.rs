@@ -1,5 +1,5 @@
 //! The protocol between the parent process and a store: one JSON object per line, a command on
-//! standard input and its answer on standard output.
+//! standard input and its answer on standard output. `benches/peers/dragonboat` speaks it, too.
 
 use serde::{Deserialize, Serialize};
 

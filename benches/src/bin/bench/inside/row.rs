@@ -6,7 +6,7 @@ use super::protocol::Work;
 use flotilla_benches::keys::SPREAD_KEY_BYTES;
 use flotilla_benches::leaders::{self, Leaders};
 use flotilla_benches::load;
-use flotilla_benches::processes::{OURS, why_incomplete};
+use flotilla_benches::processes::why_incomplete;
 use flotilla_benches::report::{Row, Sent, Setup};
 use flotilla_kvserver::config::{KvSettings, LogSettings, Storage};
 use flotilla_raftstore::Config;
@@ -39,7 +39,8 @@ pub fn row(name: &str, work: Work, in_flight: usize, storage: Storage, measured:
         kv_table_mib: Some((KvSettings::default().table_bytes_max >> 20) as u64),
         file_system: measured.file_system.clone(),
     };
-    let invalid = why_moved(&measured).or_else(|| why_incomplete(&measured.processes, &OURS));
+    let servers: Vec<&str> = measured.servers.iter().map(|server| &*server.name).collect();
+    let invalid = why_moved(&measured).or_else(|| why_incomplete(&measured.processes, &servers));
     Row::new(name, sent, setup, add_up(measured), invalid)
 }
 
@@ -76,7 +77,7 @@ mod tests {
     use super::super::protocol::Tally;
     use super::*;
     use flotilla_benches::machine::Shares;
-    use flotilla_benches::processes::Usage;
+    use flotilla_benches::processes::{OURS, Server, Usage};
     use std::time::Duration;
 
     /// Results for five groups, where the third store leads group 5 at first and group `last` at
@@ -93,6 +94,7 @@ mod tests {
         Measured {
             tallies: vec![tally(&[1, 2], &[1, 2]), tally(&[3, 4], &[3, 4]), tally(&[5], &[last])],
             window: Duration::from_secs(2),
+            servers: OURS.map(|name| Server { name: name.to_owned(), pid: 0 }).into(),
             processes: OURS.iter().map(usage).collect(),
             shares: Shares { busy_percent: 1.0, steal_percent: 0.0 },
             load_average: 1.0,

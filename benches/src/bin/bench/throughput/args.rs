@@ -26,7 +26,7 @@ pub enum Command {
     Table(TableArgs),
     /// A page with plots, from the JSON lines of earlier runs.
     Report(ReportArgs),
-    /// The same load on Flotilla and on etcd, which it starts and stops itself.
+    /// The same load on Flotilla, etcd and Dragonboat, which it starts and stops itself.
     Peers(PeersArgs),
 }
 
@@ -131,10 +131,12 @@ pub struct ReportArgs {
     /// Files of JSON lines, as `table --json` writes them.
     #[arg(long, value_name = "FILE", required = true, num_args = 1..)]
     pub json: Vec<PathBuf>,
-    /// Write the page and its plots into this folder.
+    /// Write the page and its plots into this folder. Of a page with marked parts, as that in
+    /// `docs`, only the parts are renewed that the files have rows for.
     #[arg(long, value_name = "DIR", default_value = "docs")]
     pub out: PathBuf,
-    /// Write the short table into this file instead, between the lines that mark it there.
+    /// Write the short table and the sentences on the peers into this file instead, between the
+    /// lines that mark them there.
     #[arg(long, value_name = "FILE", conflicts_with = "out")]
     pub readme: Option<PathBuf>,
 }

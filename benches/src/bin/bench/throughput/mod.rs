@@ -1,6 +1,6 @@
 //! Runs one load (`run`), or the whole table with clusters of its own (`table`); writes a page with
-//! plots from earlier rows (`report`); and, with the feature `peers`, runs the same load on another
-//! system (`peers`).
+//! plots from earlier rows (`report`); and, with the feature `peers`, runs the same load on other
+//! systems (`peers`).
 //!
 //! An invalid row, or a table with a failed row, is no result.
 
@@ -82,16 +82,23 @@ async fn run_table(args: &TableArgs) -> Result<(), Error> {
 
 #[cfg(feature = "peers")]
 async fn run_peers(args: &args::PeersArgs) -> Result<(), Error> {
-    use flotilla_benches::peers::run;
+    use flotilla_benches::peers::{run, version};
+    let (etcd, dragonboat) = (version("etcd")?, version("dragonboat")?);
+    let rows = run::ROWS_A_PASS + inside::peer::ROWS_A_PASS;
     let times = times(&args.times);
-    let mut record = Record::new("peers", &args.times, false, times.passes, run::ROWS_A_PASS)?;
+    let mut record = Record::new("peers", &args.times, false, times.passes, rows)?;
     println!("{}", machine::describe_with_temp_dir());
-    let result = or_interrupted(run::run(times, &mut record)).await;
+    let result = or_interrupted(async {
+        run::run(times, &etcd, &mut record).await?;
+        inside::peer::run(times, &dragonboat, &mut record).await;
+        Ok(())
+    })
+    .await;
     let finished = record.finish(result.is_ok());
     result.and(finished)
 }
 
-/// The other system's client is an optional feature, because building it requires `protoc`.
+/// etcd's client is an optional feature, because building it requires `protoc`.
 #[cfg(not(feature = "peers"))]
 async fn run_peers(_: &args::PeersArgs) -> Result<(), Error> {
     Err(Error::Invalid(
