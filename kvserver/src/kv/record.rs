@@ -4,7 +4,7 @@
 //! wrote it (u64, little endian), the value.
 
 use super::region::Epoch;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use flotilla_raftstore::{AppliedState, Fatal, LogPosition};
 
 const PLAIN: u8 = 0;

@@ -35,6 +35,8 @@ const TRANSFER_TIMEOUTS: u64 = 3;
 pub(super) struct MembershipState {
     /// Removed senders that were informed of their removal since the last tick.
     notified_removed: BTreeSet<ReplicaId>,
+    /// Members that have said that this replica was removed.
+    removal_confirmed_by: BTreeSet<ReplicaId>,
     /// Callers whose membership entry is being applied, by its index.
     callers: VecDeque<(u64, Vec<Reply>)>,
     /// The tick at which this leader first saw the present joint configuration.
@@ -104,10 +106,23 @@ impl MembershipState {
         Some(leave_joint(&core.record.desc))
     }
 
+    /// Whether a quorum of the members in `desc` has said that this replica was removed. Until then
+    /// its data is kept, since the group may have lost the replicas that took its place. One that a
+    /// recovery has removed ends at once: it could form a second quorum with its like.
+    fn confirms_removal(&mut self, core: &Core, from: ReplicaId, desc: &GroupDesc) -> bool {
+        if !desc.has_left(core.me.replica) {
+            return false;
+        }
+        self.removal_confirmed_by.insert(from);
+        desc.membership.recoveries != core.record.desc.membership.recoveries
+            || desc.has_quorum(|member| self.removal_confirmed_by.contains(&member.replica))
+    }
+
     /// Another store has sent the members. They may no longer include this replica.
     pub(super) fn on_members_message(
         &mut self,
         core: &mut Core,
+        from: ReplicaId,
         desc: GroupDesc,
     ) -> Result<(), StepError> {
         let (new, known) = (&desc.membership, &core.record.desc.membership);
@@ -124,7 +139,7 @@ impl MembershipState {
             }
             return Ok(());
         }
-        if desc.has_left(core.me.replica) || desc.is_being_replaced(core.me.replica) {
+        if self.confirms_removal(core, from, &desc) || desc.is_being_replaced(core.me.replica) {
             let record = GroupRecord { removed: true, ..GroupRecord::new(desc, core.me.replica) };
             return Err(StepError::Removed(Box::new(record)));
         }

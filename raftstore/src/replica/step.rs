@@ -79,7 +79,7 @@ impl Replica {
             // Any sender will do: members are sent only once they are committed.
             Payload::Members(bytes) => {
                 let desc = members::codec::decode(&bytes).map_err(StepError::Dropped)?;
-                self.members.on_members_message(core, desc)?;
+                self.members.on_members_message(core, from, desc)?;
             }
             // The sender may have outdated members, so the message may be addressed to a replica
             // that this one has replaced, and it may not know the leader: it is sent the members.

@@ -40,7 +40,7 @@
 //! - `damage STORE` reports that its state is damaged. `why STORE` prints why its replica takes no
 //!   part.
 //! - `copy STORE` makes a copy of its folder. `old STORE` replaces the folder by the copy and
-//!   restarts the store; `old STORE REASON` does the same and marks the copy as not to be trusted.
+//!   restarts the store; `old STORE noticed` does the same and marks the copy as not to be trusted.
 //! - `status` prints every replica, `members STORE` the members as this store knows them,
 //!   `record STORE` what its log holds of the group.
 
