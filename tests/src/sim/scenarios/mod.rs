@@ -75,6 +75,34 @@ pub const SCENARIOS: &[Scenario] = &[
         heals: true,
     },
     Scenario {
+        name: "deposed",
+        about: "a paused leader is replaced, goes on, and hears only a follower: it commits nothing",
+        plan: |seed| Plan { clients: 8, clock_interval: SECONDS, ..older::one_group(seed) },
+        script: partitions::deposed,
+        heals: true,
+    },
+    Scenario {
+        name: "late-answers",
+        about: "frames come again seconds later, and leaders are cut off: no old answer confirms a read",
+        plan: many_slow_clients,
+        script: partitions::late_answers,
+        heals: true,
+    },
+    Scenario {
+        name: "overwritten",
+        about: "a leader is replaced while its entries wait for a slow disk: its log takes the new ones",
+        plan: many_slow_clients,
+        script: partitions::overwritten,
+        heals: true,
+    },
+    Scenario {
+        name: "restarted-voter",
+        about: "a follower restarts just as another one campaigns: nobody is elected within the lease",
+        plan: older::one_group,
+        script: partitions::restarted_voter,
+        heals: true,
+    },
+    Scenario {
         name: "members",
         about: "nodes are added and removed at random",
         plan: members::plan,
@@ -247,6 +275,11 @@ fn three_stores(seed: u64) -> Plan {
     Plan { stores: 3, members: 3, ..plan_without_faults(seed) }
 }
 
+/// Some of them still come to a leader that was cut off a while ago.
+fn many_slow_clients(seed: u64) -> Plan {
+    Plan { clients: 32, think_max: 2 * SECONDS, ..older::one_group(seed) }
+}
+
 fn expect(holds: bool, what: &str) -> ScenarioResult {
     if holds { Ok(()) } else { Err(what.to_owned()) }
 }
@@ -389,6 +422,26 @@ mod tests {
     #[test]
     fn a_follower_campaigns_while_the_leader_lives() {
         holds("campaign");
+    }
+
+    #[test]
+    fn a_deposed_leader_commits_nothing() {
+        holds("deposed");
+    }
+
+    #[test]
+    fn late_answers_confirm_no_read() {
+        holds("late-answers");
+    }
+
+    #[test]
+    fn entries_are_overwritten_before_they_are_written() {
+        holds("overwritten");
+    }
+
+    #[test]
+    fn a_promise_outlasts_a_restart() {
+        holds("restarted-voter");
     }
 
     #[test]

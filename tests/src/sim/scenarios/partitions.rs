@@ -1,8 +1,8 @@
 //! Network partitions.
 
 use super::{ScenarioResult, expect};
-use crate::sim::clock::SECONDS;
-use crate::sim::world::World;
+use crate::sim::clock::{MILLIS, SECONDS};
+use crate::sim::world::{Event, World};
 
 /// Long enough for several elections.
 const LONG: u64 = 10 * SECONDS;
@@ -114,4 +114,89 @@ pub(super) fn campaign(world: &mut World) -> ScenarioResult {
         let lost = world.replicas(node).iter().all(|replica| replica.leader.is_none());
         expect(lost, "the follower still hears its leader")
     })
+}
+
+/// The node that leads the first region, and the others.
+fn leader_and_others(world: &World) -> Result<(usize, Vec<usize>), String> {
+    let leader = world.leader(0)?;
+    Ok((leader, (0..world.nodes.len()).filter(|node| *node != leader).collect()))
+}
+
+fn cut_off_leader(world: &mut World) -> Result<(usize, Vec<usize>), String> {
+    let (leader, others) = leader_and_others(world)?;
+    world.cut_links_between(&[leader], &others);
+    Ok((leader, others))
+}
+
+/// A leader is paused and replaced. When it goes on, with writes that have waited for it, it hears
+/// only a follower of the new leader: that tells it applied indexes of the new term, but no term.
+pub(super) fn deposed(world: &mut World) -> ScenarioResult {
+    let mut proposed = false;
+    for _ in 0..4 {
+        let (old, others) = cut_off_leader(world)?;
+        let resumes = world.now + LONG;
+        world.nodes[old].paused_until = resumes;
+        // Its lease must end in time, whatever one of its clocks does.
+        world.clocks[old].disturb(world.now, &mut world.rng);
+        world.await_leaders_among(&others)?;
+        let new = world.leader(0)?;
+        for follower in others.into_iter().filter(|node| *node != new) {
+            world.net.restore_link(world.nodes[follower].store.0, world.nodes[old].store.0);
+        }
+        world.run_for(resumes.saturating_sub(world.now) + 100 * MILLIS)?;
+        proposed |= world.replicas(old).iter().any(|replica| replica.last_index > replica.commit);
+        world.await_condition("it steps down", 5 * SECONDS, |world| !world.leads_any_group(old))?;
+        world.heal_partition()?;
+    }
+    expect(proposed, "no old leader had an entry to commit")
+}
+
+/// Every frame arrives twice, some of them seconds later, and leaders are cut off: until after the
+/// next election they get answers, but only to what they asked before.
+pub(super) fn late_answers(world: &mut World) -> ScenarioResult {
+    for _ in 0..4 {
+        world.net.network_conditions.duplicate = 1.0;
+        world.run_for(2 * SECONDS)?;
+        let (old, others) = cut_off_leader(world)?;
+        world.await_leaders_among(&others)?;
+        // Half of the clients write what the reads of the other half must see.
+        for client in (0..world.clients.count()).step_by(2) {
+            world.clients.follow(client, Some(others[0]), &mut world.rng);
+        }
+        world.await_condition("it steps down", LONG, |world| !world.leads_any_group(old))?;
+        world.heal_partition()?;
+    }
+    expect(world.counts.get("frames duplicated") > 0, "no frame came twice")
+}
+
+/// A leader with a slow disk is cut off until another one is elected, whose entries then replace
+/// some that still wait to be written.
+pub(super) fn overwritten(world: &mut World) -> ScenarioResult {
+    for _ in 0..8 {
+        let (old, others) = cut_off_leader(world)?;
+        world.nodes[old].slow_until = world.now + 2 * SECONDS;
+        world.await_leaders_among(&others)?;
+        world.heal_partition()?;
+        world.run_for(2 * SECONDS)?;
+    }
+    Ok(())
+}
+
+/// One follower does not hear the leader. Just before it campaigns the other one restarts, on whose
+/// promise the lease rests. Clients pause meanwhile, so that the candidate's log is up to date.
+pub(super) fn restarted_voter(world: &mut World) -> ScenarioResult {
+    world.clients.closed = true;
+    world.run_for(500 * MILLIS)?;
+    let (leader, others) = leader_and_others(world)?;
+    let (candidate, voter) = (others[0], others[1]);
+    world.cut_link(leader, candidate);
+    world.await_condition("it is about to campaign", LONG, |world| {
+        world.replicas(candidate).iter().any(|r| r.ticks_silent + 2 >= r.ticks_to_campaign)
+    })?;
+    world.cut_link(leader, voter);
+    world.crash(voter, false, 50 * MILLIS);
+    world.await_leaders_among(&others)?;
+    world.clients.closed = false;
+    (0..world.clients.count()).for_each(|client| world.after(MILLIS, Event::NextOperation(client)));
+    world.heal_partition()
 }
