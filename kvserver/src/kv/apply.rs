@@ -212,6 +212,7 @@ impl ApplyContext<'_> {
     }
 
     /// Sets the key, or deletes it, under the next revision.
+    #[inline(always)]
     fn set(&mut self, key: Bytes, value: Option<&[u8]>) {
         self.state.revision += 1;
         let value = value.map(|value| {

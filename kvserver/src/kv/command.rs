@@ -133,6 +133,7 @@ fn parse_write(batch: &[u8], range: Range<usize>) -> Result<Write, Malformed> {
 }
 
 /// One field at `at`: its number, and the range of its bytes when it is length-delimited.
+#[inline(always)] // Three calls a put would be a tenth of its apply.
 fn field(bytes: &[u8], at: &mut usize) -> Result<(u64, Option<Range<usize>>), Malformed> {
     const VARINT: u64 = 0;
     const FIXED_64: u64 = 1;
