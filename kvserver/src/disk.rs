@@ -1,6 +1,7 @@
 //! Measures the free space of the store's disks once a second and reports it to the store, which
 //! refuses writes while they are nearly full. Then the space of deleted records is reclaimed, one
 //! region after the other.
+//! [`flotilla_raftstore::disk`] has the table of what is refused when.
 //!
 //! Two threads, `disk` and `reclaim`: a measurement must not wait for a compaction.
 

@@ -73,7 +73,7 @@ pub struct Config {
     /// small entry is fixed, so many busy groups are faster with fewer, larger entries.
     pub small_entries_max: usize,
     /// Bytes of live log of the whole store, with 80 bytes added for each entry. Writes get `Busy`
-    /// at 7/8 of it; commands that only free space (`takes_away`) at all of it, because the log can
+    /// at 7/8 of it; commands that only free space at all of it, because the log can
     /// only be truncated after commands that trim the state machine. Default 4 GiB.
     pub log_bytes_max: u64,
     /// Messages from other stores waiting for one shard; beyond it they are dropped. Default 16384.
@@ -123,8 +123,8 @@ pub struct Config {
     pub snapshot_retry_ticks: u64,
     /// Ticks for which a snapshot is kept for other followers after its last use. Default 600.
     pub snapshot_keep_ticks: u64,
-    /// A leader replaces a damaged replica by a new one on the same store, as by
-    /// [`crate::Change::Rebuild`], if the group has a quorum without it. Default true.
+    /// A leader replaces a damaged replica by a new one on the same store
+    /// if the group has a quorum without it. Default true.
     pub rebuild_damaged: bool,
 }
 

@@ -140,8 +140,11 @@ async fn empty_stores_that_cost_a_majority_replace_nothing() {
     let refused = kv(&cluster.placement_address(), &["store", "remove", &old]);
     assert!(refused.code == 3 && refused.err.contains("no majority"), "{refused:?}");
 
+    folders.iter().for_each(|(store, _)| cluster.kill_store(*store));
+    cluster.wait_status(|status| status.contains("1 of 5 up")).await;
+    tokio::time::sleep(Duration::from_secs(2)).await; // The next heartbeat has it planned again.
+    assert!(cluster.kv(&["status"]).contains("nothing is replaced"), "while the operator looks");
     for (store, dir) in &folders {
-        cluster.kill_store(*store);
         std::fs::remove_dir_all(dir).unwrap();
         std::fs::rename(dir.with_extension("old"), dir).unwrap();
         cluster.start_store(*store);

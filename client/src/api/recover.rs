@@ -234,12 +234,14 @@ fn plan<'a>(
     for (store, replica) in described {
         groups.entry(replica.group).or_default().push((store, replica));
     }
+    let known: BTreeMap<u64, &pb::Region> = known.map(|region| (region.group, region)).collect();
+    let changed = |group| known.get(group).is_some_and(|r| r.epoch.unwrap_or_default().members > 1);
     let mut fates: Vec<GroupRecovery> = groups
         .iter()
-        .filter_map(|(group, left)| plan_group(*group, left, lost, answered))
+        .filter_map(|(group, left)| plan_group(*group, changed(group), left, lost, answered))
         .collect();
     // Groups without any remaining replica.
-    for region in known.filter(|region| !groups.contains_key(&region.group)) {
+    for region in known.values().filter(|region| !groups.contains_key(&region.group)) {
         max_replica_ids.entry(region.group).or_default();
         if !region.replicas.is_empty() && region.replicas.iter().all(|r| lost.contains(&r.store)) {
             fates.push(GroupRecovery {
@@ -257,8 +259,10 @@ fn plan<'a>(
     Plan { fates, max_replica_ids, lost: lost.to_vec(), not_down: Vec::new() }
 }
 
+/// `changed`: its members have changed since it was created, which those `left` may have missed.
 fn plan_group(
     group: u64,
+    changed: bool,
     left: &[(u64, pb::ReplicaState)],
     lost: &[u64],
     answered: &[u64],
@@ -290,7 +294,7 @@ fn plan_group(
         };
         let there = left.iter().any(|(store, _)| *store == member.store);
         // The initial members may not have been created yet; later ones existed once.
-        let came = there || latest.members_version > 0;
+        let came = there || changed || latest.members_version > 0;
         answered.contains(&member.store) && came && !left.iter().any(sound)
     };
     let votes = |member: &&pb::Member| !["learner", "joining"].contains(&member.role.as_str());
@@ -493,5 +497,17 @@ mod tests {
         assert_eq!(both(&[5, 6, 7]), []);
         // Judged by the membership of the replica that lags behind.
         assert_eq!(both(&[])[0].survivor.as_ref().map(|s| s.store), Some(4));
+    }
+
+    /// The group had moved to stores 4 to 6 while store 3 was away.
+    #[test]
+    fn a_replica_that_missed_its_removal_can_go_on() {
+        let kept = replica(1, 3, (1, 9), &[(1, "voter"), (2, "voter"), (3, "voter")]);
+        let kept = pb::ReplicaState { members_version: 0, ..kept };
+        let epoch = Some(pb::Epoch { version: 1, members: 10 });
+        let region = pb::Region { group: 1, epoch, ..pb::Region::default() };
+        let fates = plan(&[4, 5, 6], &[1, 2, 3], [&region].into_iter(), vec![(3, kept)]).fates;
+        assert_eq!(fates[0].gone, [1, 2]);
+        assert_eq!(fates[0].survivor.as_ref().map(|survivor| survivor.store), Some(3));
     }
 }

@@ -1,6 +1,6 @@
 //! Which store gets an operation, and what happens when it does not succeed there.
 //!
-//! 1. `router` finds the store in the `region_cache`, which it fills by means of `query`.
+//! 1. `router` finds the store of the region's leader in the `region_cache`, which `query` fills.
 //! 2. `retry` follows the servers' hints, or pauses and asks the router again. `attempt_errors`
 //!    keeps what went wrong for the caller.
 

@@ -6,7 +6,7 @@
 
 use super::{Liveness, Observed, since};
 use crate::pb::{self, repair::Change};
-use crate::plan::repair::{Progress, RegionView, Step, StoreState, StoreView, plan_repair};
+use crate::plan::repair::{Progress, RegionHealth, Step, StoreHealth, StoreState, plan_repair};
 use crate::state::{ClusterMap, Epoch, StoreRecord};
 use flotilla_raftstore::{Nanos, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +41,7 @@ impl Repairs {
                 "group {group} has no majority: bring stores back, or see `kv admin group recover --help`"
             ),
             Some(Progress::Halted(group)) => format!(
-                "nothing is replaced, since group {group} has no majority and other stores run at its addresses: if a \
+                "nothing is replaced, since group {group} has no majority and other stores took its addresses: if a \
                  --dir was wrong, delete nothing, look for the folder of store {store}, and start that"
             ),
         }
@@ -75,7 +75,7 @@ impl Observed {
         });
         let regions = map.regions.values().map(|region| {
             let order = self.repairs.orders.get(&region.region);
-            RegionView {
+            RegionHealth {
                 region,
                 spare_voters: region.spare_voters(|store| self.works(store, region, map, now)),
                 takes_orders: order.is_none() && self.leader(region.region, now).is_some(),
@@ -109,7 +109,7 @@ impl Observed {
         with(Liveness::Down).filter_map(|(id, r)| Some((*id, *at.get(&r.address)?))).collect()
     }
 
-    fn repair_views(&mut self, map: &ClusterMap, now: Nanos) -> BTreeMap<StoreId, StoreView> {
+    fn repair_views(&mut self, map: &ClusterMap, now: Nanos) -> BTreeMap<StoreId, StoreHealth> {
         let (unreachable, successors) = (self.unreachable(now), self.successors(map, now));
         // An old store at the address has only moved, as all do when addresses are given anew.
         let is_new = |store| map.stores[store].starts.is_some_and(|starts| starts.last.number == 1);
@@ -121,7 +121,9 @@ impl Observed {
         let view = |(store, record): (&StoreId, &StoreRecord)| {
             let (seen, successor) = (self.stores.get(&store.0), successors.get(store));
             // Not before the new store is ready, or others would get all its replicas.
-            let wiped = self.repairs.wiped.contains(store) && successor.is_none_or(settled);
+            let wiped = self.repairs.wiped.contains(store) && successor.is_some_and(settled);
+            // Also while the operator has stopped the new one, and looks for the old folder.
+            let displaced = successor.is_some() || self.repairs.wiped.contains(store);
             let silence = since(seen.map_or(self.started, |seen| seen.last_heartbeat), now);
             let fit = seen.is_some_and(|s| !s.slow && !s.full) && !unreachable.contains_key(store);
             let state = match self.liveness(*store, now) {
@@ -130,7 +132,7 @@ impl Observed {
                 Liveness::Up if fit && settled(store) => StoreState::Ready,
                 _ => StoreState::Waiting,
             };
-            (*store, StoreView { state, displaced: successor.is_some() && !record.lost })
+            (*store, StoreHealth { state, displaced: displaced && !record.lost })
         };
         map.stores.iter().map(view).collect()
     }

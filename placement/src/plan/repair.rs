@@ -16,10 +16,10 @@ const INCOMING_MAX: usize = 4;
 
 /// What repair needs to know of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreView {
+pub struct StoreHealth {
     /// Whether it runs.
     pub state: StoreState,
-    /// It is down, was not given up, and another store runs at its address.
+    /// It is down, was not given up, and another store took its address.
     pub displaced: bool,
 }
 
@@ -37,7 +37,7 @@ pub enum StoreState {
 
 /// What repair needs to know of a region.
 #[derive(Clone, Copy, Debug)]
-pub struct RegionView<'a> {
+pub struct RegionHealth<'a> {
     /// Its members.
     pub region: &'a Region,
     /// See [`Region::spare_voters`].
@@ -84,8 +84,8 @@ pub struct RepairPlan {
 /// Plans the next steps.
 #[must_use]
 pub fn plan_repair(
-    stores: &BTreeMap<StoreId, StoreView>,
-    regions: &[RegionView<'_>],
+    stores: &BTreeMap<StoreId, StoreHealth>,
+    regions: &[RegionHealth<'_>],
 ) -> RepairPlan {
     let is_gone =
         |r: &&ReplicaDesc| stores.get(&r.store).is_some_and(|s| s.state == StoreState::Gone);
@@ -94,7 +94,7 @@ pub fn plan_repair(
         .iter()
         .find(|view| view.spare_voters.is_none() && view.region.replicas.iter().any(is_displaced));
     let mut plan = RepairPlan::default();
-    if let Some(RegionView { region, .. }) = halting {
+    if let Some(RegionHealth { region, .. }) = halting {
         let replicas = regions.iter().flat_map(|view| &view.region.replicas);
         let waiting = replicas.filter(|r| is_gone(r) || is_displaced(r));
         plan.progress = waiting.map(|r| (r.store, Progress::Halted(region.group))).collect();
@@ -153,7 +153,7 @@ struct Load {
 }
 
 impl Targets {
-    fn new(stores: &BTreeMap<StoreId, StoreView>, regions: &[RegionView<'_>]) -> Targets {
+    fn new(stores: &BTreeMap<StoreId, StoreHealth>, regions: &[RegionHealth<'_>]) -> Targets {
         let ready = stores.iter().filter(|(_, store)| store.state == StoreState::Ready);
         let mut targets = Targets(ready.map(|(id, _)| (*id, Load::default())).collect());
         for view in regions {

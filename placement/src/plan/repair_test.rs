@@ -21,9 +21,9 @@ fn joining(mut region: Region) -> Region {
 /// Stores are numbered from 1.
 fn plan(states: &[StoreState], displaced: &[u64], regions: &[Region]) -> RepairPlan {
     let store =
-        |(id, &state)| (StoreId(id), StoreView { state, displaced: displaced.contains(&id) });
+        |(id, &state)| (StoreId(id), StoreHealth { state, displaced: displaced.contains(&id) });
     let works = |store: StoreId| states[store.0 as usize - 1] != Gone;
-    let view = |region| RegionView {
+    let view = |region| RegionHealth {
         region,
         spare_voters: Region::spare_voters(region, works),
         takes_orders: true,

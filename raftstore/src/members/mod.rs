@@ -24,7 +24,7 @@
 //! [`GroupDesc::replica_max`] belongs to a removed replica. Stores send descriptions to each other
 //! ([`crate::Payload::Members`]): a leader sends one to a new learner, which creates the replica
 //! there; members and tombstones send one to a removed replica that still sends messages, which
-//! destroys itself once a quorum of the members has.
+//! destroys itself once a quorum of the members has, or at once if it is quarantined.
 
 mod change;
 pub(crate) mod codec;

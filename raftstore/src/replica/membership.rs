@@ -57,7 +57,7 @@ impl MembershipState {
         }
     }
 
-    pub(super) fn await_applied(&self) -> bool {
+    pub(super) fn awaits_applied(&self) -> bool {
         !self.callers.is_empty()
     }
 

@@ -23,6 +23,20 @@
 //! 5. `status.rs` reports on all parts.
 //!
 //! A put goes through `propose.rs`, `ready.rs` and `apply.rs`.
+//!
+//! # What raft-rs leaves to its users
+//!
+//! | what | handled in |
+//! |---|---|
+//! | nothing may step between `ready` and its advance; messages wait for the disk | `ready.rs` |
+//! | it aborts on messages that an honest peer never sends | `step.rs` |
+//! | a delayed rejection sets a follower's next index behind what it has | `step.rs` |
+//! | reads without a leader, or before its first commit, are dropped silently | `read.rs`, `follower_read.rs` |
+//! | its own lease rules do not survive a restart | `lease.rs`, `vote.rs` |
+//! | a refused membership change leaves an empty entry in its place | `propose.rs` |
+//! | a joint configuration is not left when the leader changes | `membership.rs` |
+//! | a failed snapshot leaves its follower paused | `snapshot_offer.rs` |
+//! | a candidate reads everything committed and not applied at once | `vote.rs` |
 
 mod apply;
 mod by_member;

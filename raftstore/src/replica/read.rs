@@ -131,7 +131,7 @@ impl Reads {
         queued + confirming + piggybacked + awaiting_apply + self.follower_reads.waiting()
     }
 
-    pub(super) fn await_applied(&self) -> bool {
+    pub(super) fn awaits_applied(&self) -> bool {
         !self.awaiting_apply.is_empty() || !self.piggybacked.is_empty()
     }
 

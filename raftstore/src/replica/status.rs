@@ -50,9 +50,9 @@ impl Replica {
             awaits_persisted: !follows
                 || self.installs.writing()
                 || self.installs.awaits_install()
-                || self.reads.await_applied(),
-            awaits_applied: self.reads.await_applied()
-                || self.members.await_applied()
+                || self.reads.awaits_applied(),
+            awaits_applied: self.reads.awaits_applied()
+                || self.members.awaits_applied()
                 || self.installs.awaits_install(),
             has_uncommitted_entry: self.core.is_leader() && log.last_index() > log.committed,
         }

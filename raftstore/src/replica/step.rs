@@ -76,7 +76,7 @@ impl Replica {
                     self.installs.discard_found(&mut self.core);
                 }
             }
-            // Any sender will do: members are sent only once they are committed.
+            // The sender need not be known: members are sent only once they are committed.
             Payload::Members(bytes) => {
                 let desc = members::codec::decode(&bytes).map_err(StepError::Dropped)?;
                 self.members.on_members_message(core, from, desc)?;

@@ -77,7 +77,7 @@ const REFUSALS_MAX: usize = 1_024;
 #[serde(default, deny_unknown_fields)]
 pub struct GrpcConfig {
     /// Sent to other stores in the handshake; a difference is logged. In milliseconds, 0 = not
-    /// sent. Default 0: the process sets it from [`crate::Config`].
+    /// sent. Default 0: the process sets it from `election_ticks`.
     pub election_timeout_ms: u64,
     /// Envelopes are packed into frames up to this many bytes; a larger one travels alone.
     /// Default 4 MiB.

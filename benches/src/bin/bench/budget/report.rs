@@ -18,7 +18,7 @@ pub fn thread_title(thread: &Thread) -> String {
     }
 }
 
-/// What the design requires of a store's thread besides processor time. One turn is the thread's
+/// The least that a store's thread needs besides processor time. One turn is the thread's
 /// work between two polls of its sockets or its queue; under load many puts share a turn.
 fn thread_floor(title: &str) -> &'static str {
     match title {
