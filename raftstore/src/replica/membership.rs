@@ -33,10 +33,7 @@ const TRANSFER_TIMEOUTS: u64 = 3;
 /// Changes in progress.
 #[derive(Default)]
 pub(super) struct MembershipState {
-    /// Removed senders that were informed of their removal since the last tick.
-    notified_removed: BTreeSet<ReplicaId>,
-    /// Members that have said that this replica was removed.
-    removal_confirmed_by: BTreeSet<ReplicaId>,
+    removals: Option<Box<Removals>>,
     /// Callers whose membership entry is being applied, by its index.
     callers: VecDeque<(u64, Vec<Reply>)>,
     /// The tick at which this leader first saw the present joint configuration.
@@ -45,9 +42,20 @@ pub(super) struct MembershipState {
     divergence_logged: bool,
 }
 
+/// Messages about removed replicas; boxed, since they are rare.
+#[derive(Default)]
+struct Removals {
+    /// Removed senders that were informed of their removal since the last tick.
+    notified: BTreeSet<ReplicaId>,
+    /// Members that have said that this replica was removed.
+    confirmed_by: BTreeSet<ReplicaId>,
+}
+
 impl MembershipState {
     pub(super) fn tick(&mut self) {
-        self.notified_removed.clear();
+        if let Some(removals) = &mut self.removals {
+            removals.notified.clear();
+        }
     }
 
     /// Answers the callers whose entries are applied.
@@ -113,9 +121,10 @@ impl MembershipState {
         if !desc.has_left(core.me.replica) {
             return false;
         }
-        self.removal_confirmed_by.insert(from);
+        let confirmed_by = &mut self.removals.get_or_insert_default().confirmed_by;
+        confirmed_by.insert(from);
         desc.membership.recoveries != core.record.desc.membership.recoveries
-            || desc.has_quorum(|member| self.removal_confirmed_by.contains(&member.replica))
+            || desc.has_quorum(|member| confirmed_by.contains(&member.replica))
     }
 
     /// Another store has sent the members. They may no longer include this replica.
@@ -289,7 +298,8 @@ impl Replica {
         // The members that a forced recovery makes are not final before they are durable and
         // applied.
         if !self.recovery.in_progress()
-            && (self.members.notified_removed.insert(from) || self.hibernation.asleep())
+            && (self.members.removals.get_or_insert_default().notified.insert(from)
+                || self.hibernation.asleep())
         {
             round.send(store, members_message(&self.core.record, from));
         }

@@ -67,14 +67,17 @@ fn damaged() -> Vec<ShardMessage> {
     vec![ShardMessage::StateDamaged { group: GROUP, replica: ReplicaId(1), reason }]
 }
 
-/// Replica 2 says that this one was removed.
+/// The others say that this one was removed.
 fn removed(voter: &Voter) -> Vec<ShardMessage> {
     let mut desc = GroupDesc::clone(&voter.shard.views()[0].record.desc);
     desc.membership.version += 1;
     desc.membership.replica_max = ReplicaId(3);
     desc.replicas.retain(|member| member.replica != ReplicaId(1));
-    let note = members_message(&GroupRecord::new(desc, ReplicaId(2)), ReplicaId(1));
-    vec![ShardMessage::Deliver { from: StoreId(2), envelopes: vec![note] }]
+    let says = |id| {
+        let note = members_message(&GroupRecord::new(desc.clone(), ReplicaId(id)), ReplicaId(1));
+        ShardMessage::Deliver { from: StoreId(id), envelopes: vec![note] }
+    };
+    vec![says(2), says(3)]
 }
 
 /// Otherwise the end of that fetch would delete blocks that the replica's successor is fetching.
