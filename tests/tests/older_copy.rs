@@ -110,7 +110,16 @@ async fn nothing_acknowledged_is_lost(taken_while_it_runs: bool) {
     // A new replica replaces the old one and is a full voter: the group then works without store 0.
     let due = Instant::now() + WAIT_MAX;
     let starts = cluster.store_dir(2).join("starts");
-    while std::fs::read_to_string(&starts).expect("the file is there").contains("outdated") {
+    // The file is not outdated yet while the copy waits to be let in, so the members count, too.
+    let rebuilt = async || {
+        let regions = client.routes().await.expect("routes").regions;
+        let replaced = regions.first().is_some_and(|region| {
+            region.epoch.unwrap_or_default().members > 1
+                && region.replicas.iter().all(|replica| replica.role == "voter")
+        });
+        replaced && !std::fs::read_to_string(&starts).expect("a file").contains("outdated")
+    };
+    while !rebuilt().await {
         assert!(Instant::now() < due, "its replica was not rebuilt\n{}", cluster.log_tails());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
