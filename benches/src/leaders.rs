@@ -136,6 +136,7 @@ mod tests {
         let store = |store| Store { store, ..Store::default() };
         let region = |(region, leader_store)| Region { region, leader_store, ..Region::default() };
         let routes = RoutesResponse {
+            more: false,
             stores: (1..=3).map(store).collect(),
             regions: (1..).zip([1, 2, 2, 3]).map(region).collect(),
             ..RoutesResponse::default()

@@ -126,7 +126,7 @@ impl Directory {
             store_route(info.clone(), led.count() as u64, held.count() as u64)
         });
         let stores = stores.collect();
-        pb::RoutesResponse { cluster: self.cluster.to_string(), regions, stores }
+        pb::RoutesResponse { cluster: self.cluster.to_string(), regions, stores, more: false }
     }
 }
 

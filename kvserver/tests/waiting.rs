@@ -104,7 +104,7 @@ async fn it_answers_says_what_it_waits_for_and_outlives_its_log_and_hang_ups() {
     let error = answer.error.unwrap();
     assert_eq!((answer.id, error.kind()), (7, Kind::Closed));
     assert!(error.message.contains("waiting for placement"), "{}", error.message);
-    let routes = client.routes(RoutesRequest {}).await.unwrap_err();
+    let routes = client.routes(RoutesRequest::default()).await.unwrap_err();
     assert_eq!(routes.code(), tonic::Code::Unavailable);
     assert_eq!(routes.metadata().get("flotilla-phase").unwrap(), "waiting");
     store.signal(Signal::TERM);

@@ -100,7 +100,7 @@ async fn ask(address: &str) -> Result<(Option<pb::IdentifyResponse>, kv::RoutesR
         let channel = endpoint.connect_with_connector(Dialer::new(TIMEOUT)).await;
         let channel = channel.map_err(|e| e.to_string())?;
         let mut client = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let routes = client.routes(kv::RoutesRequest {}).await;
+        let routes = client.routes(kv::RoutesRequest::default()).await;
         routes.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
     };
     let late = || Err(format!("no answer within {} s", TIMEOUT.as_secs()));
@@ -238,7 +238,7 @@ mod tests {
             ..kv::Store::default()
         };
         let stores = vec![store(1, "up"), store(2, "up"), store(7, "lost")];
-        kv::RoutesResponse { cluster: ClusterId(cluster).to_string(), regions, stores }
+        kv::RoutesResponse { cluster: ClusterId(cluster).to_string(), regions, stores, more: false }
     }
 
     fn reports(all: Vec<Vec<kv::Region>>) -> Result<RecoveredState, RecoverError> {

@@ -74,7 +74,7 @@ impl Member {
 
     async fn routes(&self) -> kv::RoutesResponse {
         let mut client = KvClient::connect(format!("http://{}", self.address)).await.unwrap();
-        client.routes(kv::RoutesRequest {}).await.unwrap().into_inner()
+        client.routes(kv::RoutesRequest::default()).await.unwrap().into_inner()
     }
 }
 

@@ -273,7 +273,7 @@ impl Cluster {
 /// When the store, or a replica, does not answer in time.
 pub async fn replica_contents(address: &str) -> BTreeMap<u64, Vec<Record>> {
     let mut client = KvClient::connect(format!("http://{address}")).await.expect("a store");
-    let routes = client.routes(RoutesRequest {}).await.expect("routes").into_inner();
+    let routes = client.routes(RoutesRequest::default()).await.expect("routes").into_inner();
     let own = routes.stores.iter().find(|store| store.address == address && store.state == "up");
     let own = own.expect("it knows itself");
     let mut contents = BTreeMap::new();

@@ -311,7 +311,7 @@ mod tests {
             assert_eq!(link.stream.peer_addr().unwrap(), here);
             let endpoint = Endpoint::from_static("http://name:1");
             let channel = endpoint.connect_with_connector(Ready(Some(link))).await.unwrap();
-            let routes = KvClient::new(channel).routes(pb::RoutesRequest {}).await.unwrap();
+            let routes = KvClient::new(channel).routes(pb::RoutesRequest::default()).await.unwrap();
             assert_eq!(routes.into_inner().cluster, "here");
         }
     }

@@ -87,7 +87,7 @@ async fn query_with_timeout(context: &ClientContext, address: String) -> QuerySt
 async fn query(context: &ClientContext, address: &str) -> Result<RouteAnswer, RouteError> {
     let unreachable = |text| RouteError { text, other_cluster: false };
     let mut client = connection::connect(address).await.map_err(unreachable)?;
-    match client.routes(context.request(pb::RoutesRequest {})).await {
+    match client.routes(context.request(pb::RoutesRequest::default())).await {
         Ok(routes) => Ok(RouteAnswer { address: address.to_owned(), routes: routes.into_inner() }),
         Err(status) => Err(RouteError {
             text: format!("{address} gives no routes: {}", status.message()),

@@ -362,6 +362,7 @@ impl Kv for Service {
         self.check_cluster(&request)?;
         let state = self.state.lock().unwrap();
         Ok(Response::new(pb::RoutesResponse {
+            more: false,
             cluster: state.cluster.clone(),
             regions: state.regions.clone(),
             stores: state.stores.clone(),

@@ -86,6 +86,7 @@ impl Kv for Service {
         let (address, state) = (self.address.clone(), "up".to_owned());
         let store = pb::Store { store: 1, address, state, ..Default::default() };
         Ok(Response::new(pb::RoutesResponse {
+            more: false,
             cluster: "00112233445566778899aabbccddeeff".to_owned(),
             regions: vec![region],
             stores: vec![store],

@@ -30,9 +30,10 @@ fn changes(order: &pb::Repair, desc: &GroupDesc) -> Option<Vec<Change>> {
     if order.members != MEMBERS_AS_CREATED + desc.membership.version {
         return None;
     }
+    let new = ReplicaId(desc.replica_max().0.saturating_add(1));
     Some(match order.change? {
+        repair::Change::Add(to) => vec![Change::AddVoter { replica: new, store: StoreId(to) }],
         repair::Change::Replace(pb::Replacement { replica, to_store }) => {
-            let new = ReplicaId(desc.replica_max().0.saturating_add(1));
             let add = Change::AddVoter { replica: new, store: StoreId(to_store) };
             vec![add, Change::Remove(ReplicaId(replica))]
         }

@@ -107,7 +107,7 @@ async fn routes(address: &str) -> Result<pb::RoutesResponse, String> {
         .connect()
         .await
         .map_err(|_| format!("does not answer on {address}"))?;
-    let answer = KvClient::new(channel).routes(pb::RoutesRequest {}).await;
+    let answer = KvClient::new(channel).routes(pb::RoutesRequest::default()).await;
     answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
 }
 

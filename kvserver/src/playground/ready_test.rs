@@ -4,6 +4,7 @@ use super::*;
 
 fn routes(leaders: &[u64], up: &[u64]) -> pb::RoutesResponse {
     pb::RoutesResponse {
+        more: false,
         cluster: String::new(),
         regions: leaders
             .iter()

@@ -388,7 +388,7 @@ async fn a_request_for_another_cluster_is_refused_naming_both() {
     let fixture = Fixture::start();
     let service = fixture.service();
     let with = |cluster: &str| {
-        let mut request = Request::new(pb::RoutesRequest {});
+        let mut request = Request::new(pb::RoutesRequest::default());
         request.metadata_mut().insert("flotilla-cluster", cluster.parse().unwrap());
         request
     };

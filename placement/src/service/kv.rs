@@ -111,7 +111,12 @@ pub(crate) fn routes(shared: &MemberState, map: &ClusterMap) -> RoutesResponse {
             [&leaders, &replicas].map(|of| *of.get(&info.store).unwrap_or(&0));
         store_route(info, leaders, replicas)
     });
-    RoutesResponse { cluster: shared.cluster.to_string(), stores: stores.collect(), regions }
+    RoutesResponse {
+        cluster: shared.cluster.to_string(),
+        stores: stores.collect(),
+        regions,
+        more: false,
+    }
 }
 
 fn route(region: &Region, leader_store: u64) -> pb::Region {

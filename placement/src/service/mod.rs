@@ -202,6 +202,8 @@ impl MemberState {
             term,
         };
         HeartbeatResponse {
+            splits: Vec::new(),
+            merges: Vec::new(),
             stores: observed.store_infos(map, now),
             create: map.regions.values().filter(missing).map(region_to_pb).collect(),
             transfers,

@@ -139,7 +139,7 @@ async fn services(channel: Channel) -> std::result::Result<(), tonic::Status> {
     is::<pb::Response>(kv.call(pb::Request::default()).await?.into_inner());
     let frames = futures::stream::iter([pb::RequestFrame { requests: Vec::new() }]);
     is::<tonic::Streaming<pb::ResponseFrame>>(kv.stream(frames).await?.into_inner());
-    is::<pb::RoutesResponse>(kv.routes(pb::RoutesRequest {}).await?.into_inner());
+    is::<pb::RoutesResponse>(kv.routes(pb::RoutesRequest::default()).await?.into_inner());
     let mut admin = AdminClient::new(channel.clone());
     is::<pb::DescribeResponse>(
         admin.describe(pb::DescribeRequest { group: 0 }).await?.into_inner(),

@@ -160,6 +160,7 @@ mod tests {
         let store = |store| Store { store, ..Store::default() };
         let region = |region| Region { region, leader_store: region % 3 + 1, ..Region::default() };
         let routes = RoutesResponse {
+            more: false,
             stores: (1..=3).map(store).collect(),
             regions: (0..1_000).map(region).collect(),
             ..RoutesResponse::default()

@@ -141,6 +141,17 @@ pub struct GroupChanges {
     pub changes: Vec<Change>,
 }
 
+/// The `Data` records of a key range belong to another group from now on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangeMove {
+    /// The group that has them.
+    pub from: GroupId,
+    /// The group that gets them. It may be new, and has no record in the range.
+    pub to: GroupId,
+    /// Their keys.
+    pub range: KeyRange,
+}
+
 /// A record seen by a scan.
 pub type Pair = (Bytes, Bytes);
 
@@ -170,6 +181,14 @@ pub trait Engine: Send + Sync {
     /// Applies the changes; visible to later views when it returns, durable after the next
     /// `sync`. At most one element per group; one caller per group at a time.
     fn write(&self, batch: &[GroupChanges]) -> Result<(), Fatal>;
+
+    /// A [`write`](Self::write) followed by `moves`, in their order, as one step for views, pins and
+    /// crashes: the groups that `moves` name recover together, all from before it or all from after
+    /// it. No record is rewritten. Default: `write`, for an engine with one key space that writes a
+    /// whole batch atomically.
+    fn write_and_move(&self, batch: &[GroupChanges], _moves: &[RangeMove]) -> Result<(), Fatal> {
+        self.write(batch)
+    }
 
     /// Makes all earlier writes durable. Blocks on the disk; runs beside `write`.
     fn sync(&self) -> Result<(), Fatal>;
