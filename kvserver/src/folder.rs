@@ -18,15 +18,15 @@ use crate::config::Storage;
 use crate::starts::StartsFile;
 use flotilla_placement::server::folder::{DataFolder, FolderError, FolderKind};
 use flotilla_raftstore::log::LogEngine;
-use flotilla_raftstore::{ClusterId, StoreId};
+use flotilla_raftstore::{ClusterId, FEATURE_LEVEL, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-/// Version of the folder's layout that this program reads and writes. Format 2 is as 1, and its log and data may hold
-/// what belongs to feature level 1: programs that know format 1 only would refuse or misread it.
-pub const FORMAT: u32 = 2;
+/// The newest format that this program reads. The layout is the same in all: each feature level that the folder is
+/// prepared for adds one, so that programs which would misread its content refuse it.
+pub const FORMAT: u32 = FORMAT_FIRST + FEATURE_LEVEL;
 /// What a folder has until its cluster prepares for feature level 1: programs of level 0 read it.
 const FORMAT_FIRST: u32 = 1;
 
@@ -177,8 +177,9 @@ impl Folder {
     /// Makes programs below feature `level` refuse this folder, durably. Returns the level for
     /// which it is prepared.
     pub fn prepare(&mut self, level: u32) -> Result<u32, FolderError> {
-        if level > 0 && self.identity.format < FORMAT {
-            let identity = Identity { format: FORMAT, ..self.identity.clone() };
+        let format = FORMAT_FIRST + level.min(FEATURE_LEVEL);
+        if self.identity.format < format {
+            let identity = Identity { format, ..self.identity.clone() };
             self.files.write_toml(IDENTITY, &identity)?;
             self.identity = identity;
         }

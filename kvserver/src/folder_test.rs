@@ -121,8 +121,18 @@ fn a_newer_format_and_damage_are_told_apart() {
     drop(Folder::open(dir.path(), None, None).unwrap());
     fs::write(dir.path().join(IDENTITY), "format = 9\nwhat = 'ever'\n").unwrap();
     let error = refused(dir.path(), None);
-    assert!(error.contains("format 9") && error.contains("up to 2"), "{error}");
+    assert!(error.contains("format 9") && error.contains("up to 3"), "{error}");
     fs::write(dir.path().join(IDENTITY), "format = 1\n").unwrap();
     let error = refused(dir.path(), None);
     assert!(error.contains("'identity' is damaged"), "{error}");
+}
+
+#[test]
+fn a_folder_is_prepared_for_the_level_that_is_asked_and_never_for_less_again() {
+    let dir = tempfile::tempdir().unwrap();
+    for (asked, prepared) in [(0, 0), (1, 1), (2, 2), (1, 2), (u32::MAX, FEATURE_LEVEL)] {
+        let mut folder = Folder::open(dir.path(), None, None).unwrap();
+        assert_eq!(folder.prepare(asked).unwrap(), prepared);
+        assert_eq!(folder.identity().format, prepared + 1);
+    }
 }

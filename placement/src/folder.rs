@@ -13,15 +13,15 @@
 
 use crate::server::folder::{DataFolder, FolderError, FolderKind};
 use crate::state::cluster_text;
-use flotilla_raftstore::ClusterId;
+use flotilla_raftstore::{ClusterId, FEATURE_LEVEL};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// Version of the folder's layout that this program reads and writes. Format 2 is as 1, and its log may hold what
-/// belongs to feature level 1, which programs that know format 1 only would refuse or skip.
-pub const FORMAT: u32 = 2;
+/// The newest format that this program reads. The layout is the same in all: each feature level that the folder is
+/// prepared for adds one, so that programs which would misread its content refuse it.
+pub const FORMAT: u32 = FORMAT_FIRST + FEATURE_LEVEL;
 /// What a new folder has: programs of feature level 0 read it.
 const FORMAT_FIRST: u32 = 1;
 const MEMBER: &str = "member";
@@ -142,12 +142,13 @@ impl FormatFile {
         Ok(())
     }
 
-    /// Makes programs of feature level 0 refuse the folder, durably, before anything is written
+    /// Makes programs below feature `level` refuse the folder, durably, before anything is written
     /// that they do not know.
-    pub fn refuse_older_programs(&self) -> Result<(), FolderError> {
+    pub fn prepare(&self, level: u32) -> Result<(), FolderError> {
         let mut identity = self.identity.lock();
-        if identity.format < FORMAT {
-            let raised = Identity { format: FORMAT, ..*identity };
+        let format = FORMAT_FIRST + level.min(FEATURE_LEVEL);
+        if identity.format < format {
+            let raised = Identity { format, ..*identity };
             self.files.write_toml(MEMBER, &raised)?;
             *identity = raised;
         }
@@ -181,7 +182,7 @@ mod tests {
         );
         let folder = Folder::open(&path, ClusterId(7), false).unwrap();
         assert_eq!(folder.identity(), first);
-        folder.format_file().refuse_older_programs().unwrap();
+        folder.format_file().prepare(1).unwrap();
         drop(folder);
         let raised = Folder::open(&path, ClusterId(7), false).unwrap().identity();
         assert_eq!(raised, Identity { format: 2, ..first });
@@ -207,8 +208,8 @@ mod tests {
         fs::remove_file(&file).unwrap();
 
         let member = dir.path().join(MEMBER);
-        fs::write(&member, "format = 3\nwings = true\n").unwrap();
-        assert!(refused(dir.path()).contains("format 3"));
+        fs::write(&member, "format = 99\nwings = true\n").unwrap();
+        assert!(refused(dir.path()).contains("format 99"));
         for text in ["", "format = 1", "format = 1\ncluster = \"xyz\"\nmember = 1", "{", "\u{1}"] {
             fs::write(&member, text).unwrap();
             assert!(refused(dir.path()).contains("its file 'member' is damaged"), "{text}");

@@ -94,15 +94,20 @@ impl MemberState {
     }
 
     pub(crate) async fn raise_level(&self, level: u32) -> Result<(), Status> {
-        self.execute_gated(&Command::RaiseLevel { level }).await?;
+        self.prepare(level)?;
+        self.replicated.execute(&Command::RaiseLevel { level }).await?;
         tracing::info!(level, "the feature level of the cluster has risen");
         Ok(())
+    }
+
+    fn prepare(&self, level: u32) -> Result<(), Status> {
+        self.format.prepare(level).map_err(|e| Status::unavailable(e.to_string()))
     }
 
     /// Executes a command that placement programs of feature level 0 do not know: they must never read the log
     /// that it is in.
     pub(crate) async fn execute_gated(&self, command: &Command) -> Result<CommandResult, Status> {
-        self.format.refuse_older_programs().map_err(|e| Status::unavailable(e.to_string()))?;
+        self.prepare(1)?;
         Ok(self.replicated.execute(command).await?)
     }
 }
