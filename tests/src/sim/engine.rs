@@ -2,16 +2,16 @@
 //!
 //! Writes are visible at once and durable after a sync. A crash keeps, for each group separately, a
 //! random prefix of its unsynced writes. That is harsher than one write-ahead log for all, but it
-//! is all that the trait [`Engine`] promises.
+//! is all that the trait [`Engine`] promises. The groups of a move keep or lose it together.
 
 use super::disk::NO_SPACE;
 use bytes::Bytes;
-use flotilla_kvserver::kv::engine::{Change, Column, Engine, GroupChanges, Pair, View};
+use flotilla_kvserver::kv::engine::{Change, Column, Engine, GroupChanges, Pair, RangeMove, View};
 use flotilla_raftstore::{Fatal, GroupId};
 use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::SmallRng;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 type Map = BTreeMap<(Column, Bytes), Bytes>;
@@ -25,6 +25,8 @@ pub struct SimEngine {
 #[derive(Default)]
 struct Inner {
     groups: BTreeMap<GroupId, Group>,
+    /// For each write with moves that may not be durable: its number in each group that they name.
+    links: Vec<BTreeMap<GroupId, u64>>,
     /// Syncs take simulated time: `sync` only begins one, and the event loop completes it.
     slow_sync: bool,
     fail_next: bool,
@@ -50,6 +52,10 @@ struct Group {
 }
 
 impl Group {
+    fn writes(&self) -> u64 {
+        self.durable_writes + self.pending.len() as u64
+    }
+
     fn make_durable(&mut self, count: usize) {
         for changes in self.pending.drain(..count) {
             change(&mut self.durable, &changes);
@@ -95,11 +101,46 @@ impl SimEngine {
         inner.groups.values_mut().for_each(|g| g.make_durable(g.syncing));
     }
 
-    /// Makes all writes of `group` durable at once, whatever sync is running.
+    /// Makes all writes of `group` durable at once, whatever sync is running, and with them the
+    /// other side of its moves.
     pub fn make_group_durable(&self, group: GroupId) {
-        if let Some(group) = self.inner.lock().groups.get_mut(&group) {
+        let Inner { groups, links, .. } = &mut *self.inner.lock();
+        if let Some(group) = groups.get_mut(&group) {
             group.make_durable(group.pending.len());
         }
+        // A move can only draw earlier ones after it.
+        for link in links.iter().rev() {
+            if link.iter().any(|(id, write)| groups[id].durable_writes >= *write) {
+                for (id, write) in link {
+                    let group = groups.entry(*id).or_default();
+                    group.make_durable(write.saturating_sub(group.durable_writes) as usize);
+                }
+            }
+        }
+    }
+
+    /// One write of each group that is named: the moves `before`, `batch`, and the moves `after`.
+    pub fn write_between(
+        &self,
+        before: &[RangeMove],
+        batch: &[GroupChanges],
+        after: &[RangeMove],
+    ) -> Result<(), Fatal> {
+        let mut inner = self.inner.lock();
+        inner.check_fence();
+        if inner.full {
+            return inner.fail("engine write", NO_SPACE);
+        }
+        let named = before.iter().chain(after).flat_map(|step| [step.from, step.to]);
+        let all: BTreeSet<GroupId> = batch.iter().map(|of| of.group).chain(named.clone()).collect();
+        all.into_iter().for_each(|id| inner.groups.entry(id).or_default().pending.push(Vec::new()));
+        before.iter().try_for_each(|step| inner.move_records(step))?;
+        batch.iter().for_each(|of| inner.extend_write(of.group, &of.changes));
+        after.iter().try_for_each(|step| inner.move_records(step))?;
+        let Inner { groups, links, .. } = &mut *inner;
+        links.push(named.map(|id| (id, groups[&id].writes())).collect());
+        links.retain(|link| link.iter().any(|(id, write)| groups[id].durable_writes < *write));
+        Ok(())
     }
 
     /// Counts a checkpoint by the table above.
@@ -136,10 +177,7 @@ impl SimEngine {
     #[must_use]
     pub fn writes(&self, group: GroupId) -> (u64, u64) {
         let inner = self.inner.lock();
-        inner
-            .groups
-            .get(&group)
-            .map_or((0, 0), |g| (g.durable_writes + g.pending.len() as u64, g.durable_writes))
+        inner.groups.get(&group).map_or((0, 0), |g| (g.writes(), g.durable_writes))
     }
 
     /// The process dies, but the machine does not: the next start finds every write, and makes it
@@ -154,9 +192,19 @@ impl SimEngine {
     /// of lost writes.
     pub fn crash(&self, rng: &mut SmallRng) -> usize {
         let mut inner = self.inner.lock();
+        let mut draw = |g: &Group| g.durable_writes + rng.random_range(0..=g.pending.len()) as u64;
+        let mut last: BTreeMap<_, _> = inner.groups.iter().map(|(id, g)| (*id, draw(g))).collect();
+        // A move that is lost can only take later ones with it.
+        for link in &inner.links {
+            if link.iter().any(|(id, write)| last[id] < *write) {
+                for (id, write) in link {
+                    last.insert(*id, last[id].min(write - 1));
+                }
+            }
+        }
         let mut lost = 0;
-        for group in inner.groups.values_mut() {
-            let kept = rng.random_range(0..=group.pending.len());
+        for (id, group) in &mut inner.groups {
+            let kept = (last[id] - group.durable_writes) as usize;
             lost += group.pending.len() - kept;
             group.make_durable(kept);
             group.pending.clear();
@@ -168,7 +216,33 @@ impl SimEngine {
 }
 
 impl Inner {
+    /// Adds `changes` to the last write of `group`.
+    fn extend_write(&mut self, group: GroupId, changes: &[Change]) {
+        let group = self.groups.entry(group).or_default();
+        change(Arc::make_mut(&mut group.visible), changes);
+        group.pending.last_mut().expect("the write has begun").extend_from_slice(changes);
+    }
+
+    fn move_records(&mut self, RangeMove { from, to, range }: &RangeMove) -> Result<(), Fatal> {
+        let records = |group| {
+            let view = SimView(Arc::clone(&self.groups[group].visible));
+            view.scan(Column::Data, &range.0, &range.1, usize::MAX, usize::MAX)
+        };
+        let ((moved, _), (in_the_way, _)) = (records(from)?, records(to)?);
+        if !in_the_way.is_empty() {
+            self.violations
+                .push(format!("engine: group {to} gets {range:?}, and has records there"));
+        }
+        for (key, value) in moved {
+            let delete = Change { column: Column::Data, key, value: None };
+            self.extend_write(*to, &[Change { value: Some(value), ..delete.clone() }]);
+            self.extend_write(*from, &[delete]);
+        }
+        Ok(())
+    }
+
     fn forget_process(&mut self) {
+        self.links.clear();
         self.groups.values_mut().for_each(|g| g.syncing = 0);
         self.slow_sync = false;
         self.fail_next = false;
@@ -190,17 +264,11 @@ impl Inner {
 
 impl Engine for SimEngine {
     fn write(&self, batch: &[GroupChanges]) -> Result<(), Fatal> {
-        let mut inner = self.inner.lock();
-        inner.check_fence();
-        if inner.full {
-            return inner.fail("engine write", NO_SPACE);
-        }
-        for changes in batch {
-            let group = inner.groups.entry(changes.group).or_default();
-            change(Arc::make_mut(&mut group.visible), &changes.changes);
-            group.pending.push(changes.changes.clone());
-        }
-        Ok(())
+        self.write_between(&[], batch, &[])
+    }
+
+    fn write_and_move(&self, batch: &[GroupChanges], moves: &[RangeMove]) -> Result<(), Fatal> {
+        self.write_between(&[], batch, moves)
     }
 
     fn sync(&self) -> Result<(), Fatal> {
@@ -274,7 +342,6 @@ impl View for SimView {
 mod tests {
     use super::*;
     use rand::SeedableRng;
-    use std::collections::BTreeSet;
 
     fn put(engine: &SimEngine, group: u64, key: &'static str) {
         let change = Change {
@@ -313,6 +380,30 @@ mod tests {
         engine.kill();
         put(&engine, 1, "after");
         assert!(engine.take_violations().is_empty() && has(&engine, 1, "after"));
+    }
+
+    #[test]
+    fn a_record_that_moves_is_in_one_group_after_a_crash() {
+        let mut outcomes = BTreeSet::new();
+        for seed in 0..200 {
+            let engine = SimEngine::default();
+            put(&engine, 1, "key");
+            engine.sync().unwrap();
+            for [from, to] in [[1, 2], [2, 3]].map(|groups| groups.map(GroupId)) {
+                engine
+                    .write_and_move(&[], &[RangeMove { from, to, range: Default::default() }])
+                    .unwrap();
+            }
+            let durable = seed % 10 == 0;
+            if durable {
+                engine.make_group_durable(GroupId(3));
+            }
+            engine.crash(&mut SmallRng::seed_from_u64(seed));
+            let holders: Vec<u64> = (1..=3).filter(|group| has(&engine, *group, "key")).collect();
+            assert!(!durable || holders == [3]);
+            outcomes.insert(holders);
+        }
+        assert!(outcomes.into_iter().eq([[1], [2], [3]]));
     }
 
     #[test]

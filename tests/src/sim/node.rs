@@ -290,7 +290,7 @@ impl Node {
         let engine = Arc::clone(&self.engine);
         match self.table_bytes_max {
             0 => engine,
-            most => Arc::new(MemtableEngine::new(Box::new(SimBase(engine)), most)),
+            most => Arc::new(MemtableEngine::new(Box::new(SimBase::new(engine)), most)),
         }
     }
 

@@ -2,18 +2,32 @@
 
 use super::engine::SimEngine;
 use bytes::Bytes;
+use flotilla_kvserver::kv::engine::moves::{RangeMove, origin, origins};
 use flotilla_kvserver::kv::engine::table::{Base, GroupCheckpoint, Throttle};
 use flotilla_kvserver::kv::engine::{Change, Column, Engine, GroupChanges, View};
 use flotilla_raftstore::{Fatal, GroupId};
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// A checkpoint is one write of each group and a sync, which may be slow or fail.
-pub struct SimBase(pub Arc<SimEngine>);
+pub struct SimBase {
+    engine: Arc<SimEngine>,
+    /// Those that no checkpoint has carried out yet.
+    moves: Mutex<Vec<RangeMove>>,
+}
+
+impl SimBase {
+    /// The base of a process that starts on `engine`.
+    pub fn new(engine: Arc<SimEngine>) -> SimBase {
+        SimBase { engine, moves: Mutex::default() }
+    }
+}
 
 impl Base for SimBase {
     fn checkpoint(
         &self,
         groups: &[GroupCheckpoint<'_>],
+        moves: &[RangeMove],
         _throttle: &Throttle<'_>,
     ) -> Result<(), Fatal> {
         let changes = groups.iter().map(|group| {
@@ -30,13 +44,22 @@ impl Base for SimBase {
             });
             GroupChanges { group: group.group, changes: changes.collect() }
         });
-        self.0.count_checkpoint();
-        self.0.write(&changes.collect::<Vec<_>>())?;
-        self.0.sync()
+        self.engine.count_checkpoint();
+        self.engine.write_between(moves, &changes.collect::<Vec<_>>(), &[])?;
+        self.moves.lock().drain(..moves.len());
+        self.engine.sync()
+    }
+
+    fn note_moves(&self, moves: &[RangeMove]) {
+        self.moves.lock().extend_from_slice(moves);
     }
 
     fn get(&self, group: GroupId, column: Column, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
-        self.0.view(group).get(column, key)
+        let holder = match column {
+            Column::Data => origin(&self.moves.lock(), group, key),
+            Column::System => Some(group),
+        };
+        holder.map_or(Ok(None), |group| self.engine.view(group).get(column, key))
     }
 
     fn scan(
@@ -47,16 +70,26 @@ impl Base for SimBase {
         end: &[u8],
         take: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), Fatal> {
-        let (all, _) = self.0.view(group).scan(column, start, end, usize::MAX, usize::MAX)?;
-        let _ = all.iter().all(|(key, value)| take(key, value));
+        let range = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+        let parts = match column {
+            Column::Data => origins(&self.moves.lock(), group, range),
+            Column::System => vec![(group, range)],
+        };
+        for (group, (start, end)) in parts {
+            let (all, _) =
+                self.engine.view(group).scan(column, &start, &end, usize::MAX, usize::MAX)?;
+            if !all.iter().all(|(key, value)| take(key, value)) {
+                break;
+            }
+        }
         Ok(())
     }
 
     fn pin(&self, group: GroupId) -> Result<Box<dyn View + '_>, Fatal> {
-        Ok(self.0.view(group))
+        Ok(self.engine.view(group))
     }
 
     fn groups(&self) -> Result<Vec<GroupId>, Fatal> {
-        self.0.groups()
+        self.engine.groups()
     }
 }

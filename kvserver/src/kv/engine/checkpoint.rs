@@ -18,9 +18,10 @@
 //! One thread at a time makes a checkpoint; any thread may read.
 
 use super::rocks::RocksView;
-use super::table::{Base, GroupCheckpoint, Sorted, Throttle};
+use super::table::{Base, GroupCheckpoint, Merged, Throttle};
 use super::{
-    Column, KeyRange, OpenError, PageBuilder, Pair, RangeStats, RecordIter, RocksEngine, View,
+    Column, KeyRange, OpenError, PageBuilder, Pair, RangeMove, RangeStats, RecordIter, RocksEngine,
+    View,
 };
 use crate::kv::keys;
 use bytes::{Buf, Bytes};
@@ -86,7 +87,7 @@ impl RocksBase {
     fn write_file(
         &self,
         system: &[u8],
-        groups: Vec<Sorted<'_>>,
+        groups: Vec<Merged<'_>>,
         throttle: &Throttle<'_>,
     ) -> Result<(), Fatal> {
         let fatal = |e: &dyn std::fmt::Display| {
@@ -131,7 +132,7 @@ impl RocksBase {
     fn write_to_wal(
         &self,
         groups: &[GroupCheckpoint<'_>],
-        data: Vec<Sorted<'_>>,
+        data: Vec<Merged<'_>>,
     ) -> Result<(), Fatal> {
         let mut changed = self.changed.lock();
         let mut batch = WriteBatch::default();
@@ -154,7 +155,7 @@ impl RocksBase {
     fn make_file(
         &self,
         groups: &[GroupCheckpoint<'_>],
-        data: Vec<Sorted<'_>>,
+        data: Vec<Merged<'_>>,
         throttle: &Throttle<'_>,
     ) -> Result<(), Fatal> {
         let mut changed = self.changed.lock();
@@ -167,6 +168,10 @@ impl RocksBase {
                     .map(|(key, value)| (copy(key), value.map(copy))),
             );
         }
+        // Under steady load every checkpoint is a file: groups that came and went must not pile up.
+        let stored = self.engine.pinned();
+        changed.retain(|key, value| value.is_some() || stored.get(Column::System, key) != Ok(None));
+        drop(stored);
         self.engine.wait_for_compactions(LEVEL_0_FILES_MAX)?;
         self.write_file(&encode(&changed), data, throttle)
     }
@@ -176,11 +181,12 @@ impl Base for RocksBase {
     fn checkpoint(
         &self,
         groups: &[GroupCheckpoint<'_>],
+        _moves: &[RangeMove],
         throttle: &Throttle<'_>,
     ) -> Result<(), Fatal> {
         let data = sort_groups(groups, throttle)?;
-        let bytes = |group: &GroupCheckpoint<'_>| group.data.bytes() + group.system.bytes();
-        if groups.iter().map(bytes).sum::<usize>() > self.wal_bytes_max {
+        let system = groups.iter().map(|group| group.system.sorted(&Throttle::off()).bytes());
+        if data.iter().map(Merged::bytes).chain(system).sum::<usize>() > self.wal_bytes_max {
             self.make_file(groups, data, throttle)?;
             self.engine.ingest_file(&self.file, "add a checkpoint to the KV database")?;
         } else {
@@ -310,7 +316,7 @@ impl View for PinnedView<'_> {
 fn sort_groups<'a>(
     groups: &[GroupCheckpoint<'a>],
     throttle: &Throttle<'_>,
-) -> Result<Vec<Sorted<'a>>, Fatal> {
+) -> Result<Vec<Merged<'a>>, Fatal> {
     let sort = |group: &GroupCheckpoint<'a>| (group.data.sorted(throttle), group.group);
     let mut sorted: Vec<_> = groups.iter().map(sort).collect();
     sorted.retain(|(records, _)| records.bounds().is_some());

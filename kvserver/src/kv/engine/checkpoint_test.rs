@@ -1,7 +1,7 @@
 //! Crashes during a checkpoint: between any two steps, and in the middle of each write.
 
 use super::*;
-use crate::kv::engine::table::Records;
+use crate::kv::engine::table::{Layers, Records};
 use crate::kv::engine::tests::{
     copy, numbers, open_memtable_logged, read_number, write_ahead_log, write_numbers,
 };
@@ -93,10 +93,10 @@ fn a_stop_between_the_steps_of_a_checkpoint_in_a_file_leaves_the_last_one_or_thi
                 let records = if column == Column::Data { &mut data } else { &mut system };
                 records.set(&key, value.as_deref());
             }
-            (data, system)
+            (data.into(), system.into())
         })
     };
-    let with = |records: &[(Records, Records)], step: &dyn Fn(&[GroupCheckpoint<'_>])| {
+    let with = |records: &[(Layers, Layers)], step: &dyn Fn(&[GroupCheckpoint<'_>])| {
         let groups: Vec<GroupCheckpoint<'_>> = GROUPS
             .iter()
             .zip(records)

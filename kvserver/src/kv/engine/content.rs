@@ -12,12 +12,14 @@
 //!
 //! A hash index serves point reads: in a binary search every step would miss the CPU cache.
 
-use super::table::{Records, Sorted, Throttle, hash_of};
-use super::{Column, OpenError};
+use super::moves::is_before;
+use super::table::{Layers, Merged, Throttle, hash_of};
+use super::{Column, KeyRange, OpenError};
 use flotilla_raftstore::GroupId;
 use hashbrown::HashTable;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 
 /// Records between two calls of the throttle.
 const STEP: usize = 64;
@@ -51,14 +53,38 @@ impl GroupImage {
     }
 
     /// A new image: this one with the changes applied. Pauses as `throttle` says.
-    pub fn merge(&self, data: &Records, system: &Records, throttle: &Throttle<'_>) -> GroupImage {
+    pub fn merge(&self, data: &Layers, system: &Layers, throttle: &Throttle<'_>) -> GroupImage {
+        let (data, system) = (data.sorted(throttle), system.sorted(throttle));
         let capacity = self.bytes.len() + data.bytes() + system.bytes();
         let mut next = GroupImage::begin(self.group, capacity);
-        next.push_merged(self, Column::Data, data.sorted(throttle), throttle);
-        next.push_merged(self, Column::System, system.sorted(throttle), throttle);
+        next.push_merged(self, Column::Data, data, throttle);
+        next.push_merged(self, Column::System, system, throttle);
         next.finish();
         next.make_index(throttle);
         next
+    }
+
+    /// As [`Self::merge`], with the data of `parts`, which are ascending, in place of its own.
+    pub fn merge_parts(
+        &self,
+        parts: &[(Arc<GroupImage>, KeyRange)],
+        data: &Layers,
+        system: &Layers,
+        throttle: &Throttle<'_>,
+    ) -> GroupImage {
+        let mut joined = GroupImage::begin(self.group, 0);
+        for (image, range) in parts {
+            joined.push_range(image, Column::Data, image.positions(range));
+            throttle.pause_if_due();
+        }
+        joined.push_range(self, Column::System, 0..self.system.len());
+        joined.merge(data, system, throttle)
+    }
+
+    /// Which of the records of `Column::Data` are in the range.
+    fn positions(&self, (start, end): &KeyRange) -> Range<usize> {
+        let from = self.data.partition_point(|offset| self.key(*offset) < &start[..]);
+        from..self.data.partition_point(|offset| is_before(self.key(*offset), end))
     }
 
     /// Its group.
@@ -71,9 +97,14 @@ impl GroupImage {
         &self.bytes
     }
 
-    /// Whether the column has no record.
-    pub fn is_empty(&self, column: Column) -> bool {
-        self.offsets(column).is_empty()
+    /// Whether it has no record at all.
+    pub fn is_empty(&self) -> bool {
+        self.data.is_empty() && self.system.is_empty()
+    }
+
+    /// Whether it has a record in `Column::System`.
+    pub fn has_system(&self) -> bool {
+        !self.system.is_empty()
     }
 
     /// The value of `key`.
@@ -177,7 +208,7 @@ impl GroupImage {
         &mut self,
         old: &GroupImage,
         column: Column,
-        changes: Sorted<'_>,
+        changes: Merged<'_>,
         throttle: &Throttle<'_>,
     ) {
         let offsets = old.offsets(column);
@@ -299,6 +330,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kv::engine::table::Records;
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
     use std::collections::BTreeMap;
@@ -339,7 +371,8 @@ mod tests {
                         None => model.remove(&(COLUMNS[at], key)),
                     };
                 }
-                image = image.merge(&changes[0], &changes[1], &Throttle::off());
+                let [data, system] = changes.map(Layers::from);
+                image = image.merge(&data, &system, &Throttle::off());
                 assert_eq!(all(&image), model);
                 assert_eq!(all(&parse(image.bytes.clone()).unwrap()), model);
                 for column in COLUMNS {
@@ -370,7 +403,7 @@ mod tests {
         assert_eq!((data, system), (vec![&b"a"[..], b"b"], vec![&b"b"[..], b"c"]));
         assert_eq!(
             image.bytes,
-            image.merge(&Records::default(), &Records::default(), &Throttle::off()).bytes
+            image.merge(&Layers::default(), &Layers::default(), &Throttle::off()).bytes
         );
 
         let mut twice = GroupImage::begin(GROUP, 0);

@@ -5,15 +5,18 @@
 //!    state alike, so that they are durable together.
 //! 2. It writes the image to the group's dump file (`dump.rs`) and then replaces the old one. So
 //!    only one group at a time needs memory for two images.
-//! 3. After the last group it syncs the folder. Then the memtable drops the changes.
+//! 3. Groups between which keys have moved get their new images together, on disk and in memory.
+//!    Until then their records are read from the old images (`moves.rs`).
+//! 4. After the last group it syncs the folder. Then the memtable drops the changes.
 //!
 //! After a crash each group has its last dump, with the applied index in it. The Raft log is never
 //! truncated beyond that, and replays the rest. One thread at a time makes a checkpoint; any thread
 //! may read.
 
 use super::content::GroupImage;
+use super::moves::{RangeMove, is_before, origin, origins};
 use super::table::{Base, GroupCheckpoint, Throttle};
-use super::{Column, OpenError, PageBuilder, Pair, View, dump};
+use super::{Column, KeyRange, OpenError, PageBuilder, Pair, View, dump};
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId, durable};
 use parking_lot::RwLock;
@@ -26,9 +29,34 @@ use std::sync::Arc;
 pub struct MemoryBase {
     dir: PathBuf,
     /// Held only to get one record, to look an image up or to replace it.
-    images: RwLock<BTreeMap<GroupId, Arc<GroupImage>>>,
+    images: RwLock<Images>,
     /// Keeps other processes out of the folder while it is open.
     _lock: File,
+}
+
+struct Images {
+    /// As dumped.
+    groups: BTreeMap<GroupId, Arc<GroupImage>>,
+    /// Those that no checkpoint has carried out yet.
+    moves: Vec<RangeMove>,
+}
+
+impl Images {
+    /// The moves that concern `column`.
+    fn moves(&self, column: Column) -> &[RangeMove] {
+        if column == Column::Data { &self.moves } else { &[] }
+    }
+
+    /// Where the records are that `group` has in `range` after `moves`, ascending.
+    fn parts(
+        &self,
+        moves: &[RangeMove],
+        group: GroupId,
+        range: KeyRange,
+    ) -> Vec<(Arc<GroupImage>, KeyRange)> {
+        let part = |(group, range)| Some((Arc::clone(self.groups.get(&group)?), range));
+        origins(moves, group, range).into_iter().filter_map(part).collect()
+    }
 }
 
 impl MemoryBase {
@@ -42,12 +70,28 @@ impl MemoryBase {
         durable::sync(dir).map_err(|e| OpenError::io(dir, e))?;
         let images = dump::read_all(dir)?;
         let images = images.into_iter().map(|image| (image.group(), Arc::new(image)));
-        let images = RwLock::new(images.collect());
+        let images = RwLock::new(Images { groups: images.collect(), moves: Vec::new() });
         Ok(MemoryBase { dir: dir.to_owned(), images, _lock: lock })
     }
 
-    fn image(&self, group: GroupId) -> Option<Arc<GroupImage>> {
-        self.images.read().get(&group).cloned()
+    fn image(&self, group: GroupId) -> Arc<GroupImage> {
+        let found = self.images.read().groups.get(&group).cloned();
+        found.unwrap_or_else(|| Arc::new(GroupImage::empty(group)))
+    }
+
+    /// Replaces images by `next`, in which the oldest `moves` moves are carried out. Until the folder
+    /// is synced the memtable keeps the changes, so no reader notices that they are not durable yet.
+    fn publish(&self, next: Vec<GroupImage>, moves: usize) {
+        // Freed outside of the lock.
+        let mut old = Vec::new();
+        let mut images = self.images.write();
+        images.moves.drain(..moves);
+        for image in next {
+            old.push(images.groups.remove(&image.group()));
+            if !image.is_empty() {
+                images.groups.insert(image.group(), Arc::new(image));
+            }
+        }
     }
 }
 
@@ -55,29 +99,42 @@ impl Base for MemoryBase {
     fn checkpoint(
         &self,
         groups: &[GroupCheckpoint<'_>],
+        moves: &[RangeMove],
         throttle: &Throttle<'_>,
     ) -> Result<(), Fatal> {
-        for GroupCheckpoint { group, data, system } in groups {
-            let old = self.image(*group).unwrap_or_else(|| Arc::new(GroupImage::empty(*group)));
-            let next = old.merge(data, system, throttle);
-            dump::write(&self.dir, &next).map_err(|e| {
-                Fatal::new(format!("dump group {group} to {}", self.dir.display()), e)
-            })?;
-            // Until the folder is synced the memtable keeps the changes, so no reader notices that
-            // the image is replaced before it is durable. `old` is the last reference to the
-            // replaced image: it is freed outside of the lock.
-            self.images.write().insert(*group, Arc::new(next));
-            drop(old);
+        let dir = self.dir.display();
+        let mut staged = Vec::new();
+        for &GroupCheckpoint { group, data, system } in groups {
+            let failed = |e| Fatal::new(format!("dump group {group} to {dir}"), e);
+            if moves.iter().any(|step| step.names(group)) {
+                let parts = self.images.read().parts(moves, group, KeyRange::default());
+                let next = self.image(group).merge_parts(&parts, data, system, throttle);
+                dump::stage(&self.dir, &next).map_err(failed)?;
+                staged.push(next);
+            } else {
+                let next = self.image(group).merge(data, system, throttle);
+                dump::write(&self.dir, &next).map_err(failed)?;
+                self.publish(vec![next], 0);
+            }
             throttle.pause_if_due();
         }
-        durable::sync(&self.dir)
-            .map_err(|e| Fatal::new(format!("sync the folder {}", self.dir.display()), e))
+        if !staged.is_empty() {
+            dump::commit(&self.dir, &staged)
+                .map_err(|e| Fatal::new(format!("replace the dumps in {dir}"), e))?;
+            self.publish(staged, moves.len());
+        }
+        durable::sync(&self.dir).map_err(|e| Fatal::new(format!("sync the folder {dir}"), e))
+    }
+
+    fn note_moves(&self, moves: &[RangeMove]) {
+        self.images.write().moves.extend_from_slice(moves);
     }
 
     fn get(&self, group: GroupId, column: Column, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
         let images = self.images.read();
+        let holder = origin(images.moves(column), group, key);
+        let found = holder.and_then(|group| images.groups.get(&group)?.get(column, key));
         // Copied: a slice of the image would keep all of it in memory.
-        let found = images.get(&group).and_then(|image| image.get(column, key));
         Ok(found.map(Bytes::copy_from_slice))
     }
 
@@ -89,24 +146,27 @@ impl Base for MemoryBase {
         end: &[u8],
         take: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), Fatal> {
-        if let Some(image) = self.image(group) {
-            for (key, value) in image.scan(column, start) {
-                if !(end.is_empty() || key < end) || !take(key, value) {
-                    break;
-                }
+        let range = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+        let images = self.images.read();
+        let parts = images.parts(images.moves(column), group, range);
+        drop(images);
+        for (image, (start, end)) in parts {
+            let mut records =
+                image.scan(column, &start).take_while(|(key, _)| is_before(key, &end));
+            if !records.all(|(key, value)| take(key, value)) {
+                break;
             }
         }
         Ok(())
     }
 
     fn pin(&self, group: GroupId) -> Result<Box<dyn View + '_>, Fatal> {
-        let image = self.image(group).unwrap_or_else(|| Arc::new(GroupImage::empty(group)));
-        Ok(Box::new(ImageView(image)))
+        Ok(Box::new(ImageView(self.image(group))))
     }
 
     fn groups(&self) -> Result<Vec<GroupId>, Fatal> {
         let images = self.images.read();
-        let with_system = images.values().filter(|image| !image.is_empty(Column::System));
+        let with_system = images.groups.values().filter(|image| image.has_system());
         Ok(with_system.map(|image| image.group()).collect())
     }
 }

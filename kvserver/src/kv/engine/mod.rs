@@ -1,12 +1,13 @@
 //! The interface to the storage of the data: RocksDB, memory, or the simulator's disk.
 //!
-//! One key space shared by all regions, so a later split moves no data. An engine knows columns
+//! One key space shared by all regions, so a split moves no data. An engine knows columns
 //! and bytes; records, revisions and regions belong to the state machine above it.
 //!
 //! - `table`: a bounded memtable over a base, which gets checkpoints.
 //! - `rocks.rs`: one RocksDB for all groups; below a memtable with `checkpoint.rs`.
 //! - `memory.rs`: a base in memory, one sorted image for each group (`content.rs`), dumped to files
 //!   (`dump.rs`).
+//! - `moves.rs`: key ranges that pass from one group to another.
 //! - `ingest.rs`: SST files with the records of one region, which RocksDB ingests.
 
 mod checkpoint;
@@ -14,11 +15,13 @@ mod content;
 mod dump;
 mod ingest;
 mod memory;
+pub mod moves;
 mod rocks;
 pub mod table;
 
 pub use checkpoint::RocksBase;
 pub use memory::MemoryBase;
+pub use moves::RangeMove;
 pub(super) use rocks::COMPACTION_BYTES_MAX;
 pub use rocks::RocksEngine;
 pub use table::MemtableEngine;
@@ -141,17 +144,6 @@ pub struct GroupChanges {
     pub changes: Vec<Change>,
 }
 
-/// The `Data` records of a key range belong to another group from now on.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RangeMove {
-    /// The group that has them.
-    pub from: GroupId,
-    /// The group that gets them. It may be new, and has no record in the range.
-    pub to: GroupId,
-    /// Their keys.
-    pub range: KeyRange,
-}
-
 /// A record seen by a scan.
 pub type Pair = (Bytes, Bytes);
 
@@ -207,9 +199,9 @@ pub trait Engine: Send + Sync {
     fn pin(&self, group: GroupId) -> Result<Box<dyn View + '_>, Fatal>;
 
     /// Deletes every record of `[start, end)` (`end` empty = to the end) in `Data`, also unreadable
-    /// ones. The caller sees to it that nobody else uses the group meanwhile. Durable after the
-    /// next `sync`. Blocks on the disk. Default: scans and deletes, for an engine whose records are
-    /// always readable.
+    /// ones. The caller sees to it that nobody else uses the group meanwhile. Afterwards another
+    /// group may use the range. Durable after the next `sync`. Blocks on the disk. Default: scans and
+    /// deletes, for an engine whose records are always readable.
     fn delete_range(&self, group: GroupId, start: &[u8], end: &[u8]) -> Result<(), Fatal> {
         delete_range_by_scan(self, group, start, end, &mut || {})
     }

@@ -1,8 +1,8 @@
 //! The storage below a memtable: it takes checkpoints and serves reads.
 
-use super::records::Records;
+use super::layers::Layers;
 use super::throttle::Throttle;
-use crate::kv::engine::{Column, KeyRange, RangeStats, RecordIter, View};
+use crate::kv::engine::{Column, KeyRange, RangeMove, RangeStats, RecordIter, View};
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId};
 
@@ -11,14 +11,22 @@ use flotilla_raftstore::{Fatal, GroupId};
 /// To be correct, an implementation must apply the records of each group atomically, for readers
 /// and for crashes, and recover after a crash to a state that holds, of every group, all
 /// checkpoints up to some one and none after it, the last one that returned included.
+/// The groups that the moves of a checkpoint name all have that checkpoint, or none has it.
 pub trait Base: Send + Sync {
-    /// Applies the changes of all `groups`, durable when it returns. Blocks on the disk, and pauses
-    /// as `throttle` says. One caller at a time. Not called again after it failed.
+    /// Carries out `moves`, the oldest of those noted, and then applies the changes of all `groups`,
+    /// among which are all that the moves name. Durable when it returns. Blocks on the disk, and
+    /// pauses as `throttle` says. One caller at a time. Not called again after it failed.
     fn checkpoint(
         &self,
         groups: &[GroupCheckpoint<'_>],
+        moves: &[RangeMove],
         throttle: &Throttle<'_>,
     ) -> Result<(), Fatal>;
+
+    /// From now on `get` and `scan` show the groups as they are after `moves`; `pin` does once a
+    /// checkpoint has carried them out. Never waits for the disk or a running checkpoint. Default:
+    /// nothing, for a base with one key space.
+    fn note_moves(&self, _moves: &[RangeMove]) {}
 
     /// The value of `key`, if any. Blocks on the disk.
     fn get(&self, group: GroupId, column: Column, key: &[u8]) -> Result<Option<Bytes>, Fatal>;
@@ -79,7 +87,7 @@ pub struct GroupCheckpoint<'a> {
     /// The group.
     pub group: GroupId,
     /// `Column::Data`.
-    pub data: &'a Records,
+    pub data: &'a Layers,
     /// `Column::System`.
-    pub system: &'a Records,
+    pub system: &'a Layers,
 }

@@ -22,28 +22,34 @@
 //! checkpoint comes first, so that no older record in the memtable hides them. The base then works
 //! in parallel to later checkpoints.
 //!
-//! Whatever moves keys from one group to another has to sync first, so that no two groups of a
-//! memtable have changes of the same key.
+//! A move divides the records of a group by key range, sealed ones too (`layers.rs`). It comes
+//! wholly before a seal or after it, so that one checkpoint has all of its groups. No two groups
+//! have changes of the same key: keys pass to another group only by a move, or after
+//! `delete_range`, which ends with a checkpoint.
 
 mod base;
+mod group;
+mod layers;
 mod metrics;
 mod records;
 mod throttle;
 mod view;
 
 pub use base::{Base, GroupCheckpoint};
+pub use layers::{Layers, Merged};
 pub(super) use records::hash_of;
 pub use records::{Records, Sorted};
 pub use throttle::{IdleDetector, Throttle, ThrottleLevel};
 
 use super::{
-    Change, Column, Engine, GroupChanges, KeyRange, RangeStats, RecordIter, View,
+    Change, Column, Engine, GroupChanges, KeyRange, RangeMove, RangeStats, RecordIter, View,
     delete_range_by_scan, ingest_by_writing,
 };
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId, planted};
+use group::{Columns, GroupMemtable};
 use metrics::Metrics;
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,25 +65,8 @@ const STRIPES: usize = 256;
 
 type Stripe = BTreeMap<GroupId, GroupMemtable>;
 
-/// One group's changes.
-#[derive(Default)]
-struct Columns {
-    data: Records,
-    system: Records,
-}
-
-#[derive(Default)]
-struct GroupMemtable {
-    /// Written since the last seal.
-    active: Columns,
-    /// In the running checkpoint, or in one that failed.
-    sealed: Option<Arc<Columns>>,
-    /// The emptied records of the last checkpoint, to be used again by the next one. Allocating
-    /// memory for all groups at once would delay writers by tens of milliseconds.
-    spare: Option<Columns>,
-    /// Changes in `active`.
-    changes: u64,
-}
+/// What a checkpoint has of each group.
+type Sealed = Vec<(GroupId, Columns<Layers>)>;
 
 /// What checkpoints share. Locked for the whole duration of one, so that there is one at a time.
 #[derive(Default)]
@@ -104,6 +93,9 @@ struct Flusher {
 struct Memtable {
     base: Box<dyn Base>,
     stripes: Box<[RwLock<Stripe>]>,
+    /// Those since the last seal. Locked before any stripe, by a move and by whoever must not meet
+    /// half of one while going through the stripes.
+    moves: Mutex<Vec<RangeMove>>,
     bytes_max: usize,
     /// Memory of all records, active and sealed, and what running writes have reserved.
     bytes: AtomicUsize,
@@ -130,6 +122,7 @@ impl MemtableEngine {
         let memtable = Memtable {
             base,
             stripes: (0..STRIPES).map(|_| RwLock::default()).collect(),
+            moves: Mutex::default(),
             bytes_max,
             bytes: AtomicUsize::new(0),
             sealed_bytes: AtomicUsize::new(0),
@@ -192,7 +185,11 @@ impl Drop for Flusher {
 
 impl Engine for MemtableEngine {
     fn write(&self, batch: &[GroupChanges]) -> Result<(), Fatal> {
-        self.memtable.write(batch)?;
+        self.write_and_move(batch, &[])
+    }
+
+    fn write_and_move(&self, batch: &[GroupChanges], moves: &[RangeMove]) -> Result<(), Fatal> {
+        self.memtable.write(batch, moves)?;
         if let Some(Flusher { wake: Some(wake), .. }) = &self.flusher
             && self.memtable.half_full()
         {
@@ -239,6 +236,10 @@ impl Engine for MemtableEngine {
                 self.memtable.checkpoint(&mut state, ThrottleLevel::Light)?;
                 self.memtable.base.delete_range(start, end)
             }
+            // Its tombstones would hide nothing from the next group in the range.
+            Ok(()) if self.memtable.has_data(group) => self
+                .memtable
+                .checkpoint(&mut self.memtable.lock_checkpoints(), ThrottleLevel::Light),
             done => done,
         }
     }
@@ -297,11 +298,15 @@ impl Engine for MemtableEngine {
 
 impl Memtable {
     fn stripe(&self, group: GroupId) -> &RwLock<Stripe> {
-        &self.stripes[group.0 as usize % STRIPES]
+        &self.stripes[stripe_of(group)]
     }
 
     fn view(&self, group: GroupId) -> MemtableView<'_> {
         MemtableView { stripe: self.stripe(group).read(), group, base: &*self.base }
+    }
+
+    fn has_data(&self, group: GroupId) -> bool {
+        self.view(group).layers(Column::Data).any(|(records, _)| !records.is_empty())
     }
 
     fn half_full(&self) -> bool {
@@ -313,31 +318,42 @@ impl Memtable {
         self.bytes.load(Ordering::Relaxed) > self.bytes_max / 4 * 3
     }
 
-    fn write(&self, batch: &[GroupChanges]) -> Result<(), Fatal> {
-        let reserved = batch.iter().flat_map(|group| &group.changes).map(bytes_of).sum();
+    fn write(&self, batch: &[GroupChanges], moves: &[RangeMove]) -> Result<(), Fatal> {
+        let reserved: usize = batch.iter().flat_map(|group| &group.changes).map(bytes_of).sum();
         self.reserve(reserved)?;
         self.writes.fetch_add(1, Ordering::Relaxed);
-        let mut used = 0;
-        for GroupChanges { group, changes } in batch {
-            let mut stripe = self.stripe(*group).write();
-            let group = stripe.entry(*group).or_default();
-            let before = group.bytes();
-            for chunk in changes.chunks(records::PREFETCH_BATCH) {
-                let data = |change: &&Change| change.column == Column::Data;
-                group.active.data.prefetch(chunk.iter().filter(data).map(|change| &change.key[..]));
-                for Change { column, key, value } in chunk {
-                    let records = match column {
-                        Column::Data => &mut group.active.data,
-                        Column::System => &mut group.active.system,
-                    };
-                    records.set(key, value.as_deref());
-                }
-            }
-            group.changes += changes.len() as u64;
-            used += group.bytes() - before;
-        }
+        let write = |GroupChanges { group, changes }: &GroupChanges| {
+            self.stripe(*group).write().entry(*group).or_default().write(changes)
+        };
+        let used = match moves {
+            [] => batch.iter().map(write).sum(),
+            _ => self.write_together(batch, moves),
+        };
         self.bytes.fetch_sub(reserved - used, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Writes and moves under the locks of all groups at once. Returns the bytes that it took.
+    fn write_together(&self, batch: &[GroupChanges], moves: &[RangeMove]) -> usize {
+        fn part<'a>(
+            locked: &'a mut BTreeMap<usize, RwLockWriteGuard<'_, Stripe>>,
+            group: GroupId,
+        ) -> &'a mut GroupMemtable {
+            locked.get_mut(&stripe_of(group)).expect("all were locked").entry(group).or_default()
+        }
+        let named = moves.iter().flat_map(|step| [step.from, step.to]);
+        let stripes: BTreeSet<usize> =
+            batch.iter().map(|changes| changes.group).chain(named).map(stripe_of).collect();
+        let mut unsealed = self.moves.lock();
+        let locked = &mut stripes.into_iter().map(|at| (at, self.stripes[at].write())).collect();
+        let used = batch.iter().map(|of| part(locked, of.group).write(&of.changes)).sum();
+        for RangeMove { from, to, range } in moves {
+            let moved = part(locked, *from).split_off(range);
+            part(locked, *to).append(moved);
+        }
+        self.base.note_moves(moves);
+        unsealed.extend_from_slice(moves);
+        used
     }
 
     /// Reserves `bytes` of the allowed ones; waits for a checkpoint, or makes one, until they are
@@ -396,7 +412,7 @@ impl Memtable {
         self.metrics.bytes.set(self.bytes.load(Ordering::Relaxed) as i64);
         let at_seal = self.writes.load(Ordering::Relaxed);
         let before = std::mem::replace(&mut state.sealed_at, at_seal);
-        let sealed = self.seal();
+        let (sealed, moves) = self.seal();
         if sealed.is_empty() {
             return Ok(());
         }
@@ -427,65 +443,58 @@ impl Memtable {
             }
         };
         let throttle = if self.throttled { Throttle::new(&level) } else { Throttle::off() };
-        if let Err(why) = self.base.checkpoint(&groups, &throttle) {
+        if let Err(why) = self.base.checkpoint(&groups, &moves, &throttle) {
             *self.fence.write() = Some(why.clone());
             state.failed = Some(why.clone());
             return Err(why);
         }
-        let records: usize = sealed.iter().map(|(_, c)| c.data.len() + c.system.len()).sum();
         self.drop_sealed(sealed);
-        self.metrics.records_written.inc_by(records as u64);
         self.metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
         self.metrics.bytes.set(self.bytes.load(Ordering::Relaxed) as i64);
         Ok(())
     }
 
     /// Swaps the records of every group that was written to, and frees the memory of the others.
-    fn seal(&self) -> Vec<(GroupId, Arc<Columns>)> {
+    fn seal(&self) -> (Sealed, Vec<RangeMove>) {
         let mut sealed = Vec::new();
         // Freed outside of the locks.
         let (mut idle, mut unused) = (Vec::new(), Vec::new());
-        let (mut bytes, mut changes) = (0, 0);
+        let mut bytes = 0;
+        let mut moves = self.moves.lock();
         for stripe in &self.stripes {
             let mut stripe = stripe.write();
-            idle.extend(stripe.extract_if(.., |_, group| group.active.is_empty()));
+            idle.extend(stripe.extract_if(.., |_, group| group.is_idle()));
             for (id, group) in stripe.iter_mut() {
-                bytes += group.bytes();
-                changes += std::mem::take(&mut group.changes);
-                let next = match group.spare.take() {
-                    Some(spare) if spare.has_capacity_for(&group.active) => spare,
-                    other => {
-                        unused.extend(other);
-                        Columns::with_capacity_of(&group.active)
-                    }
-                };
-                let columns = Arc::new(std::mem::replace(&mut group.active, next));
-                group.sealed = Some(Arc::clone(&columns));
-                sealed.push((*id, columns));
+                let written = std::mem::take(&mut group.written);
+                bytes += written.bytes;
+                self.metrics.changes.inc_by(written.changes);
+                self.metrics.records_written.inc_by(written.records);
+                unused.extend(group.seal());
+                sealed.push((*id, group.sealed.clone()));
             }
         }
         self.sealed_bytes.store(bytes, Ordering::Relaxed);
-        self.metrics.changes.inc_by(changes);
-        sealed
+        (sealed, std::mem::take(&mut moves))
     }
 
     /// Drops the sealed records, which the base has now. Groups with data keep their memory, others
     /// do not.
-    fn drop_sealed(&self, sealed: Vec<(GroupId, Arc<Columns>)>) {
+    fn drop_sealed(&self, sealed: Sealed) {
+        // Later moves have given some of them to other groups. `sealed` keeps them from being freed
+        // under a lock.
+        let moves = self.moves.lock();
+        for id in sealed.iter().map(|(id, _)| *id).chain(moves.iter().map(|step| step.to)) {
+            self.stripe(id).write().entry(id).and_modify(|group| group.sealed = Columns::default());
+        }
+        drop(moves);
         // Freed outside of the locks.
         let mut idle = Vec::new();
         for (id, columns) in sealed {
+            let spare = columns.into_spare();
             let mut stripe = self.stripe(id).write();
             let Some(group) = stripe.get_mut(&id) else { continue };
-            group.sealed = None;
-            // No view has it: they hold the stripe's lock.
-            let columns = Arc::into_inner(columns).filter(|columns| !columns.data.is_empty());
-            group.spare = columns.map(|mut columns| {
-                columns.data.clear();
-                columns.system.clear();
-                columns
-            });
-            if group.spare.is_none() && group.active.is_empty() {
+            group.spare = spare;
+            if group.spare.is_none() && group.is_idle() {
                 idle.extend(stripe.remove(&id));
             }
         }
@@ -493,31 +502,8 @@ impl Memtable {
     }
 }
 
-impl Columns {
-    /// Empty records with the capacity of `other`, unless that has only an applied state.
-    fn with_capacity_of(other: &Columns) -> Columns {
-        if other.data.is_empty() {
-            return Columns::default();
-        }
-        Columns {
-            data: Records::with_capacity_of(&other.data),
-            system: Records::with_capacity_of(&other.system),
-        }
-    }
-
-    fn has_capacity_for(&self, other: &Columns) -> bool {
-        self.data.has_capacity_for(&other.data)
-    }
-
-    fn is_empty(&self) -> bool {
-        self.data.is_empty() && self.system.is_empty()
-    }
-}
-
-impl GroupMemtable {
-    fn bytes(&self) -> usize {
-        self.active.data.bytes() + self.active.system.bytes()
-    }
+fn stripe_of(group: GroupId) -> usize {
+    group.0 as usize % STRIPES
 }
 
 fn bytes_of(change: &Change) -> usize {

@@ -170,8 +170,12 @@ impl Records {
     /// Every record, ascending. Pauses as `throttle` says while it sorts.
     #[must_use]
     pub fn sorted(&self, throttle: &Throttle<'_>) -> Sorted<'_> {
-        let offsets = self.index.iter().map(|slot| slot.offset).collect();
-        Sorted { records: self, offsets: self.sort(offsets, throttle).into_iter(), prefetched: 0 }
+        Sorted::new(self, self.order(throttle))
+    }
+
+    /// Where the records are, ascending by key.
+    pub(super) fn order(&self, throttle: &Throttle<'_>) -> Vec<Offset> {
+        self.sort(self.index.iter().map(|slot| slot.offset).collect(), throttle)
     }
 
     /// Runs that together have every key, each ascending, for a scan.
@@ -276,7 +280,21 @@ pub struct Sorted<'a> {
     prefetched: usize,
 }
 
-impl Sorted<'_> {
+impl<'a> Sorted<'a> {
+    pub(super) fn new(records: &'a Records, offsets: Vec<Offset>) -> Self {
+        Sorted { records, offsets: offsets.into_iter(), prefetched: 0 }
+    }
+
+    /// The next key.
+    pub(super) fn peek(&self) -> Option<&'a [u8]> {
+        self.offsets.as_slice().first().map(|offset| self.records.key(*offset))
+    }
+
+    /// The share of the table's memory of the records that are left.
+    pub(super) fn bytes(&self) -> usize {
+        self.records.bytes() * self.offsets.len() / self.records.len().max(1)
+    }
+
     /// First and last key that are left.
     #[must_use]
     pub fn bounds(&self) -> Option<(&[u8], &[u8])> {

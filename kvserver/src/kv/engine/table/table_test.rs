@@ -71,6 +71,7 @@ impl Base for DiskBase {
     fn checkpoint(
         &self,
         groups: &[GroupCheckpoint<'_>],
+        moves: &[RangeMove],
         throttle: &Throttle<'_>,
     ) -> Result<(), Fatal> {
         assert!(!self.disk.failed.load(Ordering::Relaxed), "asked again after a failure");
@@ -83,7 +84,7 @@ impl Base for DiskBase {
             Some(Mishap::Between) => groups.len() / 2,
             Some(Mishap::After) | None => groups.len(),
         };
-        self.base.checkpoint(&groups[..durable], throttle)?;
+        self.base.checkpoint(&groups[..durable], moves, throttle)?;
         if mishap.is_some() {
             if let (DiskContent::Dumps(dir), Some(next)) = (&self.disk.content, groups.get(durable))
             {
@@ -127,6 +128,7 @@ impl Base for Arc<Maps> {
     fn checkpoint(
         &self,
         groups: &[GroupCheckpoint<'_>],
+        _moves: &[RangeMove],
         _throttle: &Throttle<'_>,
     ) -> Result<(), Fatal> {
         for GroupCheckpoint { group, data, system } in groups {

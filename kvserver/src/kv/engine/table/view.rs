@@ -4,10 +4,11 @@
 //! get the checkpoint of the sealed records meanwhile, but that changes only what they hide. So all
 //! three together are a consistent state, without a snapshot of the base.
 
+use super::Stripe;
 use super::base::Base;
 use super::records::{Offset, Records};
-use super::{GroupMemtable, Stripe};
-use crate::kv::engine::{Column, PageBuilder, Pair, View};
+use crate::kv::engine::moves::{contains, is_before};
+use crate::kv::engine::{Column, KeyRange, PageBuilder, Pair, View};
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId, planted};
 use parking_lot::RwLockReadGuard;
@@ -22,24 +23,22 @@ pub struct MemtableView<'a> {
 
 impl MemtableView<'_> {
     /// The memtable's records of a column, the newest first.
-    fn layers(&self, column: Column) -> impl Iterator<Item = &Records> {
+    pub(super) fn layers(&self, column: Column) -> impl Iterator<Item = Layer<'_>> {
         self.stripe.get(&self.group).into_iter().flat_map(move |group| group.layers(column))
     }
 }
 
-impl GroupMemtable {
-    fn layers(&self, column: Column) -> impl Iterator<Item = &Records> {
-        std::iter::once(&self.active).chain(self.sealed.as_deref()).map(move |columns| match column
-        {
-            Column::Data => &columns.data,
-            Column::System => &columns.system,
-        })
-    }
+/// A table, and the range of it that belongs to the group.
+type Layer<'a> = (&'a Records, &'a KeyRange);
+
+/// The newest change of `key`; `Some(None)`: deleted.
+fn newest<'a>(layers: impl Iterator<Item = Layer<'a>>, key: &[u8]) -> Option<Option<&'a [u8]>> {
+    layers.filter(|(_, range)| contains(range, key)).find_map(|(records, _)| records.get(key))
 }
 
 impl View for MemtableView<'_> {
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
-        let found = self.layers(column).find_map(|records| records.get(key));
+        let found = newest(self.layers(column), key);
         planted!("delete_hides_nothing", let found = found.filter(Option::is_some));
         match found {
             None => self.base.get(self.group, column, key),
@@ -70,7 +69,7 @@ impl View for MemtableView<'_> {
 
 /// The records of all layers of a range, ascending.
 struct Merge<'a> {
-    layers: Vec<&'a Records>,
+    layers: Vec<Layer<'a>>,
     cursors: Vec<Cursor<'a>>,
     end: &'a [u8],
     /// The smallest key that is left.
@@ -81,20 +80,24 @@ struct Cursor<'a> {
     records: &'a Records,
     run: Arc<[Offset]>,
     next: usize,
+    /// Where the layer ends.
+    end: &'a [u8],
 }
 
 impl<'a> Cursor<'a> {
     fn key(&self) -> Option<&'a [u8]> {
-        self.run.get(self.next).map(|offset| self.records.key(*offset))
+        let key = self.records.key(*self.run.get(self.next)?);
+        is_before(key, self.end).then_some(key)
     }
 }
 
 impl<'a> Merge<'a> {
-    fn new(layers: Vec<&'a Records>, start: &[u8], end: &'a [u8]) -> Self {
-        let cursors = layers.iter().flat_map(|records| {
-            records.runs().into_iter().map(|run| {
+    fn new(layers: Vec<Layer<'a>>, start: &[u8], end: &'a [u8]) -> Self {
+        let cursors = layers.iter().flat_map(|&(records, range)| {
+            let start = start.max(&range.0);
+            records.runs().into_iter().map(move |run| {
                 let next = run.partition_point(|offset| records.key(*offset) < start);
-                Cursor { records, run, next }
+                Cursor { records, run, next, end: &range.1 }
             })
         });
         let mut merge = Merge { cursors: cursors.collect(), layers, end, head: None };
@@ -104,7 +107,7 @@ impl<'a> Merge<'a> {
 
     fn find_head(&mut self) {
         let smallest = self.cursors.iter().filter_map(Cursor::key).min();
-        self.head = smallest.filter(|key| self.end.is_empty() || *key < self.end);
+        self.head = smallest.filter(|key| is_before(key, self.end));
     }
 
     fn advance(&mut self) {
@@ -122,7 +125,7 @@ impl<'a> Merge<'a> {
         while let Some(head) = self.head
             && key.is_none_or(|key| head <= key)
         {
-            let value = self.layers.iter().find_map(|records| records.get(head));
+            let value = newest(self.layers.iter().copied(), head);
             let value = value.expect("what is in a run is in its table");
             if let Some(value) = value
                 && !page.push(head, value)
@@ -136,6 +139,6 @@ impl<'a> Merge<'a> {
 
     /// Whether a layer has `key`, deleted or not.
     fn hides(&self, key: &[u8]) -> bool {
-        self.layers.iter().any(|records| records.get(key).is_some())
+        newest(self.layers.iter().copied(), key).is_some()
     }
 }

@@ -1,0 +1,81 @@
+//! Key ranges that pass from one group to another, and where their records were before.
+//!
+//! A base that keeps the records of each group apart carries a move out with the next checkpoint.
+//! Until then it finds a group's records by following the moves backwards.
+
+use super::KeyRange;
+use flotilla_raftstore::GroupId;
+
+/// The `Data` records of a key range belong to another group from now on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangeMove {
+    /// The group that has them.
+    pub from: GroupId,
+    /// The group that gets them. It may be new, and has no record in the range.
+    pub to: GroupId,
+    /// Their keys.
+    pub range: KeyRange,
+}
+
+impl RangeMove {
+    /// Whether `group` gives or gets the range.
+    #[must_use]
+    pub fn names(&self, group: GroupId) -> bool {
+        self.from == group || self.to == group
+    }
+}
+
+/// The group that had, before `moves`, what `group` has under `key` after them. `None`: it gave the
+/// key away.
+#[must_use]
+pub fn origin(moves: &[RangeMove], group: GroupId, key: &[u8]) -> Option<GroupId> {
+    moves.iter().rev().try_fold(group, |group, step| {
+        if step.names(group) && contains(&step.range, key) {
+            return (step.to == group).then_some(step.from);
+        }
+        Some(group)
+    })
+}
+
+/// [`origin`] of all keys of `range`, in ascending parts.
+#[must_use]
+pub fn origins(moves: &[RangeMove], group: GroupId, range: KeyRange) -> Vec<(GroupId, KeyRange)> {
+    let mut parts = vec![(group, range)];
+    for step in moves.iter().rev() {
+        let named: Vec<_> = parts.extract_if(.., |(group, _)| step.names(*group)).collect();
+        for (group, range) in named {
+            let moved = intersection(&range, &step.range).filter(|_| step.to == group);
+            parts.extend(moved.map(|range| (step.from, range)));
+            parts.extend(difference(&range, &step.range).map(|range| (group, range)));
+        }
+    }
+    parts.sort_unstable_by(|(_, a), (_, b)| a.cmp(b));
+    parts
+}
+
+pub(super) fn contains((start, end): &KeyRange, key: &[u8]) -> bool {
+    (start.is_empty() || &start[..] <= key) && is_before(key, end)
+}
+
+/// Whether `key` is before the end of a range.
+pub(super) fn is_before(key: &[u8], end: &[u8]) -> bool {
+    end.is_empty() || key < end
+}
+
+/// The keys that are in both, if there are any.
+pub(super) fn intersection(a: &KeyRange, b: &KeyRange) -> Option<KeyRange> {
+    let start = (&a.0).max(&b.0);
+    let end = if !a.1.is_empty() && is_before(&a.1, &b.1) { &a.1 } else { &b.1 };
+    is_before(start, end).then(|| (start.clone(), end.clone()))
+}
+
+/// The parts of `range` before and behind `hole`.
+pub(super) fn difference(range: &KeyRange, hole: &KeyRange) -> impl Iterator<Item = KeyRange> {
+    let before = (!hole.0.is_empty()).then(|| (range.0.clone(), hole.0.clone()));
+    let behind = (!hole.1.is_empty()).then(|| (hole.1.clone(), range.1.clone()));
+    before.into_iter().chain(behind).filter_map(|side| intersection(range, &side))
+}
+
+#[cfg(test)]
+#[path = "moves_test.rs"]
+mod tests;
