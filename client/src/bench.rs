@@ -27,7 +27,7 @@ impl Packing {
     /// For `regions`, with at most `ops_max` operations in a frame.
     #[must_use]
     pub fn new(regions: &[pb::Region], ops_max: usize) -> Self {
-        let region_cache = RegionCache::default().merge(regions);
+        let region_cache = RegionCache::default().updated(regions, None).unwrap_or_default();
         Packing { region_cache, inflight: InflightRequests::new(ops_max), waiting: Vec::new() }
     }
 

@@ -11,6 +11,7 @@ use flotilla_placement::convert::store_route;
 use flotilla_placement::pb::StoreInfo;
 use flotilla_raftstore::{ClusterId, FeatureGate, Store, StoreId};
 use parking_lot::RwLock;
+use prost::Message;
 use rustc_hash::FxHashMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,6 +30,9 @@ struct RouteCache {
     /// region → leader's store and its term.
     leaders: FxHashMap<u64, (StoreId, u64)>,
 }
+
+/// A page of routes ends after this many bytes, which long keys reach before its limit.
+const PAGE_BYTES_MAX: usize = 2 << 20;
 
 const UP: &str = "up";
 const LOST: &str = "lost";
@@ -87,6 +91,11 @@ impl Directory {
         }
     }
 
+    /// Forgets the leaders of regions that were merged away, or are on other stores.
+    pub fn forget_absent(&self, machine: &KvStateMachine) {
+        self.cache.write().leaders.retain(|region, _| machine.region(*region).is_some());
+    }
+
     /// The address of `store`, if known.
     #[must_use]
     pub fn address(&self, store: StoreId) -> Option<String> {
@@ -114,19 +123,38 @@ impl Directory {
         region_to_pb(region, self.leader(region, store))
     }
 
-    /// Every region of this store with its leader, and every known store.
+    /// This store's regions in the range of `request` with their leaders, and every known store.
     #[must_use]
-    pub fn routes(&self, machine: &KvStateMachine, store: &Store) -> pb::RoutesResponse {
-        let regions: Vec<_> =
-            machine.regions().iter().map(|region| self.route(region, store)).collect();
+    pub fn routes(
+        &self,
+        request: &pb::RoutesRequest,
+        machine: &KvStateMachine,
+        store: &Store,
+    ) -> pb::RoutesResponse {
+        let (mut regions, mut bytes, mut more) = (Vec::new(), 0, false);
+        // store → leaders and replicas, of all regions here.
+        let mut counts: FxHashMap<u64, (u64, u64)> = FxHashMap::default();
+        let limit = request.limit as usize;
+        for region in machine.regions() {
+            let leader = self.leader(&region, store);
+            leader.iter().for_each(|leader| counts.entry(leader.0).or_default().0 += 1);
+            region.replicas.iter().for_each(|r| counts.entry(r.store.0).or_default().1 += 1);
+            let asked = (region.end.is_empty() || request.start < region.end)
+                && (request.end.is_empty() || region.start < request.end);
+            more |= asked && limit > 0 && (regions.len() == limit || bytes > PAGE_BYTES_MAX);
+            if asked && !more {
+                let route = region_to_pb(&region, leader);
+                bytes += route.encoded_len();
+                regions.push(route);
+            }
+        }
         let cache = self.cache.read();
         let stores = cache.stores.values().map(|info| {
-            let led = regions.iter().filter(|region| region.leader_store == info.store);
-            let held = regions.iter().filter(|r| r.replicas.iter().any(|r| r.store == info.store));
-            store_route(info.clone(), led.count() as u64, held.count() as u64)
+            let (leaders, replicas) = counts.get(&info.store).copied().unwrap_or_default();
+            store_route(info.clone(), leaders, replicas)
         });
         let stores = stores.collect();
-        pb::RoutesResponse { cluster: self.cluster.to_string(), regions, stores, more: false }
+        pb::RoutesResponse { cluster: self.cluster.to_string(), regions, stores, more }
     }
 }
 

@@ -112,7 +112,7 @@ impl ClientBuilder {
         });
         let router = Router::new(seeds, context);
         let deadline = Instant::now() + self.timeout;
-        while let Err(error) = router.refresh(deadline).await {
+        while let Err(error) = router.refresh(&[], deadline).await {
             let again = Instant::now() + CONNECT_PAUSE;
             if again >= deadline || matches!(error, Error::Invalid { .. }) {
                 return Err(error);

@@ -175,7 +175,7 @@ impl Client {
         Pipeline::new(self.inner.clone(), self.timeout, self.consistency)
     }
 
-    /// Fetches all regions and stores from a server.
+    /// Fetches all regions and stores; see [`routes_in`](Self::routes_in).
     ///
     /// # Errors
     /// [`Error::Unavailable`] when no address answers in time.
@@ -183,8 +183,22 @@ impl Client {
         self.routes_by(Instant::now() + self.timeout).await
     }
 
+    /// Fetches the regions that have keys of `[start, end)`, in key order, and all stores. An empty
+    /// `end` means to the end of all keys. The list is read in pages, not at one moment. Its regions
+    /// never overlap, and it has a gap only where no server that answers knows a region.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] when no address answers in time.
+    pub async fn routes_in(
+        &self,
+        start: impl Into<Bytes>,
+        end: impl Into<Bytes>,
+    ) -> Result<pb::RoutesResponse> {
+        self.inner.router.fetch(&(start.into(), end.into()), Instant::now() + self.timeout).await
+    }
+
     pub(crate) async fn routes_by(&self, deadline: Instant) -> Result<pb::RoutesResponse> {
-        self.inner.router.fetch(deadline).await
+        self.inner.router.fetch(&Default::default(), deadline).await
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {

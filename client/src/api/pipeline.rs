@@ -134,6 +134,8 @@ impl Pipeline {
     /// future loses nothing: the next call continues.
     pub fn wait(&mut self, ended: &mut Vec<Ended>) -> impl Future<Output = ()> {
         self.now = None;
+        // The router has let go of a store that is gone.
+        self.staged.retain(|staged| Arc::strong_count(&staged.connection) > 1);
         for Staged { connection, jobs } in &mut self.staged {
             connection.submit_all(jobs);
         }

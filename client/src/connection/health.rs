@@ -1,10 +1,8 @@
 //! Where a store is and whether it answers.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use tokio::time::Instant;
 
 /// How long a store is suspect, unless it answers before: after a broken or refused connection,
@@ -16,7 +14,7 @@ pub(crate) const SUSPECT_AFTER_SILENCE: Duration = Duration::from_secs(2);
 /// The address of a store and whether it answers; shared by the handle and the task.
 pub(crate) struct Health {
     pub(crate) store: u64,
-    address: ArcSwap<String>,
+    pub(crate) address: String,
     created: Instant,
     /// Milliseconds since `created`; 0 = not suspect.
     suspect_until_ms: AtomicU64,
@@ -26,20 +24,9 @@ impl Health {
     pub(crate) fn new(store: u64, address: &str) -> Self {
         Health {
             store,
-            address: ArcSwap::from_pointee(address.to_owned()),
+            address: address.to_owned(),
             created: Instant::now(),
             suspect_until_ms: AtomicU64::new(0),
-        }
-    }
-
-    pub(crate) fn address(&self) -> Arc<String> {
-        self.address.load_full()
-    }
-
-    /// Takes effect with the next connection; a store that moved has closed this one.
-    pub(crate) fn set_address(&self, address: &str) {
-        if self.address.load().as_str() != address {
-            self.address.store(Arc::new(address.to_owned()));
         }
     }
 

@@ -145,7 +145,7 @@ impl ConnectionTask {
     async fn open(&mut self) -> Result<OpenStream, String> {
         let opening = tokio::time::timeout(
             CONNECT_TIMEOUT,
-            open_stream(self.health.address(), self.context.clone()),
+            open_stream(self.health.address.clone(), self.context.clone()),
         );
         tokio::pin!(opening);
         loop {
@@ -278,14 +278,11 @@ impl ConnectionTask {
     }
 
     fn name(&self) -> String {
-        format!("store {} at {}", self.health.store, self.health.address())
+        format!("store {} at {}", self.health.store, self.health.address)
     }
 }
 
-async fn open_stream(
-    address: Arc<String>,
-    context: Arc<ClientContext>,
-) -> Result<OpenStream, String> {
+async fn open_stream(address: String, context: Arc<ClientContext>) -> Result<OpenStream, String> {
     let mut client = connect(&address).await?;
     let queued = if context.ops_max > 1 { FRAMES_QUEUED_BATCHED } else { FRAMES_QUEUED_SINGLE };
     let (frames, outgoing) = mpsc::channel(queued);

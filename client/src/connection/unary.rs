@@ -38,7 +38,7 @@ impl UnaryClient {
                 return Outcome::Unsent(operation, reason.into());
             }
             Err(_) => {
-                let reason = format!("{} does not answer", health.address());
+                let reason = format!("{} does not answer", health.address);
                 return Outcome::Unsent(operation, reason.into());
             }
         };
@@ -52,7 +52,7 @@ impl UnaryClient {
                 health.mark_suspect(SUSPECT_AFTER_BREAK);
                 *self.client.lock().await = None;
                 let reason: Arc<str> =
-                    format!("{}: {}", health.address(), channel::describe(&status)).into();
+                    format!("{}: {}", health.address, channel::describe(&status)).into();
                 match was_not_accepted(&status) {
                     true => Outcome::Unsent(operation, reason),
                     false => Outcome::Lost(operation, reason),
@@ -71,7 +71,7 @@ impl UnaryClient {
         if let Some(client) = &*cached {
             return Ok(client.clone());
         }
-        let client = channel::connect(&health.address()).await?;
+        let client = channel::connect(&health.address).await?;
         *cached = Some(client.clone());
         Ok(client)
     }

@@ -3,9 +3,13 @@
 //! 1. `router` finds the store of the region's leader in the `region_cache`, which `query` fills.
 //! 2. `retry` follows the servers' hints, or pauses and asks the router again. `attempt_errors`
 //!    keeps what went wrong for the caller.
+//!
+//! `listing` fetches all regions of a range; it and the cache keep their order by `ranges`.
 
 mod attempt_errors;
+mod listing;
 mod query;
+mod ranges;
 mod region_cache;
 pub(crate) mod retry;
 mod router;

@@ -5,89 +5,185 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
 use crate::connection::{self, ClientContext, Hedged, dial};
-use crate::pb;
+use crate::{Error, Result, pb};
 
 /// Delay before the next address is asked, unless the one before has answered or failed.
 const HEDGE_DELAY: Duration = Duration::from_millis(150);
 /// Timeout of one address.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the others are asked for what the first server that answered does not know.
+const SEARCH_TIME: Duration = Duration::from_millis(500);
+/// How long to wait for the other addresses to show that they belong to the same cluster as the
+/// first that answered.
+const CLUSTER_CHECK_WAIT: Duration = Duration::from_millis(300);
+
+/// Asks `sources` in turn, and gives each answer of this client's cluster with its address to
+/// `take`, until that is content. Returns whether it is; fails when nobody answered.
+pub(super) async fn ask(
+    context: &ClientContext,
+    sources: Vec<String>,
+    request: &pb::RoutesRequest,
+    mut take: impl FnMut(&str, pb::RoutesResponse) -> bool,
+) -> Result<bool> {
+    let mut queries = RouteQueries::new(context, request, sources);
+    let mut errors: Vec<RouteError> = Vec::new();
+    // Of a cluster that is just being created, or of a placement that has lost its data: it does
+    // not decide which cluster is meant.
+    let mut without_regions = None;
+    let mut search_ends = None;
+    loop {
+        let next = match search_ends {
+            Some(end) => timeout_at(end, queries.next()).await.ok().flatten(),
+            None => queries.next().await,
+        };
+        let answer = match next {
+            None => break,
+            Some(Ok(answer)) => answer,
+            Some(Err(error)) => {
+                errors.push(error);
+                continue;
+            }
+        };
+        if context.cluster.get().is_none() {
+            if answer.routes.regions.is_empty() {
+                without_regions.get_or_insert(answer);
+                continue;
+            }
+            check_same_cluster(&answer, &mut queries).await?;
+        }
+        if let Err(text) = context.learn_cluster(&answer.routes.cluster, &answer.address) {
+            errors.push(RouteError { text, other_cluster: true });
+        } else if take(&answer.address, answer.routes) {
+            return Ok(true);
+        } else {
+            search_ends.get_or_insert_with(|| Instant::now() + SEARCH_TIME);
+        }
+    }
+    if search_ends.is_some() {
+        return Ok(false);
+    }
+    without_regions.map(|answer| take(&answer.address, answer.routes)).ok_or_else(|| {
+        let other_cluster = errors.iter().all(|error| error.other_cluster);
+        let texts: Vec<String> = errors.into_iter().map(|error| error.text).collect();
+        let message = texts.join("; ");
+        if other_cluster { Error::invalid(message) } else { Error::unavailable(message) }
+    })
+}
+
+/// Waits a moment for the other responses. Returns [`Error::Invalid`] when one comes from another
+/// cluster than `first`: operations would go to whichever cluster answers first.
+async fn check_same_cluster(first: &RouteAnswer, queries: &mut RouteQueries<'_>) -> Result<()> {
+    let until = Instant::now() + CLUSTER_CHECK_WAIT;
+    queries.send_all_now();
+    while let Ok(Some(answer)) = timeout_at(until, queries.next()).await {
+        if let Ok(other) = answer
+            && !other.routes.regions.is_empty()
+            && other.routes.cluster != first.routes.cluster
+        {
+            return Err(Error::invalid(format!(
+                "the addresses lead to two clusters: {} to {}, {} to {}; take one of them out, or \
+                 name the cluster that is meant (`--cluster-id`, `ClientBuilder::cluster`)",
+                first.address, first.routes.cluster, other.address, other.routes.cluster
+            )));
+        }
+    }
+    Ok(())
+}
+
+type Answer = std::result::Result<RouteAnswer, RouteError>;
 
 /// Route requests to several addresses, of which some are running.
-pub(crate) struct RouteQueries<'a> {
+struct RouteQueries<'a> {
     context: &'a ClientContext,
+    request: &'a pb::RoutesRequest,
     running: Hedged<BoxFuture<'a, QueryStep>>,
 }
 
 /// The routes that one server returned.
-pub(crate) struct RouteAnswer {
-    pub(crate) address: String,
-    pub(crate) routes: pb::RoutesResponse,
+struct RouteAnswer {
+    address: String,
+    routes: pb::RoutesResponse,
 }
 
 /// Why one server returned no routes.
-pub(crate) struct RouteError {
-    pub(crate) text: String,
+struct RouteError {
+    text: String,
     /// The server belongs to another cluster than this client.
-    pub(crate) other_cluster: bool,
+    other_cluster: bool,
 }
 
 enum QueryStep {
     /// The name resolves to several addresses, each of which may be another server.
     SeveralAddresses(Vec<String>),
-    Answer(Result<RouteAnswer, RouteError>),
+    Answer(Answer),
 }
 
 impl<'a> RouteQueries<'a> {
-    pub(crate) fn new(context: &'a ClientContext, addresses: Vec<String>) -> Self {
-        let running = addresses.into_iter().map(|address| query_name(context, address).boxed());
-        RouteQueries { context, running: Hedged::new(HEDGE_DELAY, running) }
+    fn new(
+        context: &'a ClientContext,
+        request: &'a pb::RoutesRequest,
+        addresses: Vec<String>,
+    ) -> Self {
+        let running =
+            addresses.into_iter().map(|address| query_name(context, request, address).boxed());
+        RouteQueries { context, request, running: Hedged::new(HEDGE_DELAY, running) }
     }
 
     /// Asks all remaining addresses at once.
-    pub(crate) fn send_all_now(&mut self) {
+    fn send_all_now(&mut self) {
         self.running.start_all_now();
     }
 
     /// The next answer; `None` after the last.
-    pub(crate) async fn next(&mut self) -> Option<Result<RouteAnswer, RouteError>> {
+    async fn next(&mut self) -> Option<Answer> {
         loop {
             match self.running.next().await? {
                 QueryStep::Answer(answer) => return Some(answer),
                 QueryStep::SeveralAddresses(addresses) => {
-                    let context = self.context;
+                    let (context, request) = (self.context, self.request);
                     let each = addresses.into_iter();
-                    self.running
-                        .prepend(each.map(|address| query_with_timeout(context, address).boxed()));
+                    self.running.prepend(
+                        each.map(|address| query_with_timeout(context, request, address).boxed()),
+                    );
                 }
             }
         }
     }
 }
 
-async fn query_name(context: &ClientContext, address: String) -> QueryStep {
+async fn query_name(
+    context: &ClientContext,
+    request: &pb::RoutesRequest,
+    address: String,
+) -> QueryStep {
     // When resolving fails or takes too long, the error of the connection reports it.
     match tokio::time::timeout(FETCH_TIMEOUT, dial::resolve(&address)).await {
         Ok(Ok(several)) if several.len() > 1 => {
             QueryStep::SeveralAddresses(several.iter().map(ToString::to_string).collect())
         }
-        _ => query_with_timeout(context, address).await,
+        _ => query_with_timeout(context, request, address).await,
     }
 }
 
-async fn query_with_timeout(context: &ClientContext, address: String) -> QueryStep {
-    let answer = tokio::time::timeout(FETCH_TIMEOUT, query(context, &address)).await;
+async fn query_with_timeout(
+    context: &ClientContext,
+    request: &pb::RoutesRequest,
+    address: String,
+) -> QueryStep {
+    let answer = tokio::time::timeout(FETCH_TIMEOUT, query(context, request, &address)).await;
     QueryStep::Answer(answer.unwrap_or_else(|_| {
         Err(RouteError { text: format!("{address} does not answer"), other_cluster: false })
     }))
 }
 
-async fn query(context: &ClientContext, address: &str) -> Result<RouteAnswer, RouteError> {
+async fn query(context: &ClientContext, request: &pb::RoutesRequest, address: &str) -> Answer {
     let unreachable = |text| RouteError { text, other_cluster: false };
     let mut client = connection::connect(address).await.map_err(unreachable)?;
-    match client.routes(context.request(pb::RoutesRequest::default())).await {
+    match client.routes(context.request(request.clone())).await {
         Ok(routes) => Ok(RouteAnswer { address: address.to_owned(), routes: routes.into_inner() }),
         Err(status) => Err(RouteError {
             text: format!("{address} gives no routes: {}", status.message()),

@@ -1,13 +1,15 @@
 //! The cached map from keys to regions: an immutable snapshot without I/O and locks.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
+use super::ranges::{self, Span};
 use crate::pb;
 
-/// Regions in key order, not overlapping. There may be gaps while a cluster is being created.
+/// Regions in key order, not overlapping. There are gaps where no key was asked for yet.
 #[derive(Default)]
 pub(crate) struct RegionCache {
     regions: Vec<Arc<Region>>,
@@ -16,7 +18,7 @@ pub(crate) struct RegionCache {
     prefixes: Vec<u64>,
 }
 
-/// A cached region. Only its leader changes in place.
+/// A cached region. Only its leader, and whether it is doubted, change in place.
 pub(crate) struct Region {
     pub(crate) region: u64,
     pub(crate) start: Bytes,
@@ -25,17 +27,22 @@ pub(crate) struct Region {
     pub(crate) epoch: pb::Epoch,
     /// The stores that hold a replica.
     pub(crate) stores: Vec<u64>,
+    /// When a store has named it in the place of another; `None` if it was looked up.
+    pub(crate) changed_at: Option<Instant>,
     leader: AtomicU64,
+    doubted: AtomicBool,
 }
 
 impl Region {
-    fn from_pb(region: &pb::Region) -> Self {
+    fn from_pb(region: &pb::Region, changed_at: Option<Instant>) -> Self {
         Region {
             region: region.region,
             start: region.start.clone(),
             end: region.end.clone(),
             epoch: region.epoch.unwrap_or_default(),
             stores: region.replicas.iter().map(|replica| replica.store).collect(),
+            changed_at,
+            doubted: AtomicBool::new(false),
             leader: AtomicU64::new(region.leader_store),
         }
     }
@@ -49,18 +56,28 @@ impl Region {
         self.leader.store(store, Ordering::Relaxed);
     }
 
+    /// Lets the next region that a server names for its keys take its place, whatever its epoch.
+    pub(crate) fn doubt(&self) {
+        self.doubted.store(true, Ordering::Relaxed);
+    }
+
     /// Forgets the leader, unless a newer one was set meanwhile.
     pub(crate) fn forget_leader(&self, store: u64) {
         let _ = self.leader.compare_exchange(store, 0, Ordering::Relaxed, Ordering::Relaxed);
     }
+}
 
-    fn contains(&self, key: &[u8]) -> bool {
-        *self.start <= *key && (self.end.is_empty() || *key < *self.end)
+impl Span for Arc<Region> {
+    fn start(&self) -> &Bytes {
+        &self.start
     }
 
-    fn overlaps(&self, other: &Region) -> bool {
-        (other.end.is_empty() || self.start < other.end)
-            && (self.end.is_empty() || other.start < self.end)
+    fn end(&self) -> &Bytes {
+        &self.end
+    }
+
+    fn epoch(&self) -> (u64, u64) {
+        (self.epoch.version, self.epoch.members)
     }
 }
 
@@ -90,44 +107,58 @@ impl RegionCache {
         region.contains(key).then_some(region)
     }
 
-    #[cfg(test)]
-    pub(crate) fn len(&self) -> usize {
-        self.regions.len()
+    /// Where the region or the gap that holds the key begins.
+    pub(crate) fn border_before(&self, key: &[u8]) -> Bytes {
+        let after = self.regions.partition_point(|region| *region.start <= *key);
+        match self.regions[..after].last() {
+            Some(region) if region.contains(key) => region.start.clone(),
+            Some(region) => region.end.clone(),
+            None => Bytes::new(),
+        }
     }
 
-    /// Returns this cache with the regions from a server merged in. Where ranges overlap, the
-    /// higher version wins, so that a server which lags behind a split or merge cannot bring back
-    /// an old region. A known leader stays: it is forgotten when it fails or refuses, while the
-    /// update may be older.
-    pub(crate) fn merge(&self, updates: &[pb::Region]) -> RegionCache {
-        let mut candidates: Vec<Arc<Region>> =
-            Vec::with_capacity(updates.len() + self.regions.len());
+    /// This cache with the regions from a server, which may have `replaced` one; `None` if none is
+    /// new, so that of many operations that are refused together only one copies the cache.
+    ///
+    /// A known leader stays: it is forgotten when it fails or refuses, while the update may be
+    /// older.
+    pub(crate) fn updated(
+        &self,
+        updates: &[pb::Region],
+        replaced: Option<&Region>,
+    ) -> Option<Self> {
+        let mut news: Vec<Arc<Region>> = Vec::new();
         for update in updates {
-            let region = Region::from_pb(update);
-            if let Some(known) = self.find(&region.start)
-                && known.region == region.region
-                && region.stores.contains(&known.leader())
-            {
-                region.set_leader(known.leader());
-            }
-            candidates.push(Arc::new(region));
-        }
-        candidates.extend(self.regions.iter().cloned());
-        // The sort is stable: with equal epochs the updates come first.
-        candidates.sort_by(|a, b| {
-            (b.epoch.version, b.epoch.members).cmp(&(a.epoch.version, a.epoch.members))
-        });
-        let mut regions: Vec<Arc<Region>> = Vec::with_capacity(updates.len());
-        for candidate in candidates {
-            let at = regions.partition_point(|region| region.start < candidate.start);
-            let free = |region: Option<&Arc<Region>>| {
-                region.is_none_or(|region| !region.overlaps(&candidate))
-            };
-            if free(regions.get(at)) && free(at.checked_sub(1).and_then(|i| regions.get(i))) {
-                regions.insert(at, candidate);
+            let old = &self.regions[ranges::overlapping(&self.regions, &update.start, &update.end)];
+            let same = old
+                .first()
+                .filter(|old| old.region == update.region && old.epoch.version == update.epoch().0);
+            let is_member = |store: &u64| update.replicas.iter().any(|r| r.store == *store);
+            let known_leader = same.map(|same| same.leader()).filter(is_member);
+            let doubted = old.iter().any(|old| old.doubted.load(Ordering::Relaxed));
+            if doubted || old.iter().all(|old| old.epoch() < update.epoch()) {
+                let region = Region::from_pb(update, replaced.map(|_| Instant::now()));
+                // The parts of a split elect their leaders where the parent has its own.
+                let inherited = replaced.filter(|_| update.leader_store == 0).map(Region::leader);
+                region.set_leader(known_leader.or(inherited).unwrap_or(update.leader_store));
+                ranges::insert(&mut news, Arc::new(region));
+            } else if let Some(same) = same.filter(|same| same.leader() == 0) {
+                same.set_leader(update.leader_store);
             }
         }
-        RegionCache::new(regions)
+        if news.is_empty() {
+            return None;
+        }
+        let mut regions = Vec::with_capacity(self.regions.len() + news.len());
+        let mut rest = &self.regions[..];
+        for new in news {
+            let old = ranges::overlapping(rest, &new.start, &new.end);
+            regions.extend_from_slice(&rest[..old.start]);
+            regions.push(new);
+            rest = &rest[old.end..];
+        }
+        regions.extend_from_slice(rest);
+        Some(RegionCache::new(regions))
     }
 }
 
@@ -146,6 +177,12 @@ mod tests {
                 .map(|store| pb::Replica { replica: store, store, role: "voter".into() })
                 .collect(),
             leader_store: leader,
+        }
+    }
+
+    impl RegionCache {
+        fn merge(&self, updates: &[pb::Region]) -> RegionCache {
+            self.updated(updates, None).unwrap_or_else(|| RegionCache::new(self.regions.clone()))
         }
     }
 
@@ -194,7 +231,19 @@ mod tests {
         let cache = RegionCache::default().merge(std::slice::from_ref(&parent)).merge(&halves);
         assert_eq!((found(&cache, "a"), found(&cache, "z")), (Some(1), Some(9)));
         let cache = cache.merge(&[parent]);
-        assert_eq!((found(&cache, "a"), found(&cache, "z"), cache.len()), (Some(1), Some(9), 2));
+        assert_eq!(
+            (found(&cache, "a"), found(&cache, "z"), cache.regions.len()),
+            (Some(1), Some(9), 2)
+        );
+    }
+
+    #[test]
+    fn a_merged_region_displaces_its_parts_and_known_routes_cost_no_copy() {
+        let parts = [region(1, "", "g", 2, 1), region(2, "g", "m", 5, 1), region(3, "m", "", 1, 1)];
+        let cache = RegionCache::default().merge(&parts).merge(&[region(1, "", "m", 6, 2)]);
+        assert_eq!((found(&cache, "h"), found(&cache, "m")), (Some(1), Some(3)));
+        assert_eq!(cache.find(b"h").unwrap().leader(), 2);
+        assert!(cache.updated(&parts, None).is_none());
     }
 
     #[test]

@@ -28,6 +28,12 @@ const PAUSE_MS: std::ops::RangeInclusive<u64> = 20..=100;
 /// The pause after the first `Busy`; doubles up to the maximum.
 const BUSY_PAUSE_MS: u64 = 5;
 const BUSY_PAUSE_MS_MAX: u64 = 250;
+/// How long after a split or merge a region is expected to serve any moment, where it was. Pauses
+/// are a quarter of its age meanwhile.
+const YOUNG_FOR: Duration = Duration::from_millis(250);
+/// After so many refusals of its epoch that name nothing newer, an earlier epoch is believed: the
+/// recovery of a lost majority may have undone a split.
+const EPOCH_REFUSALS_MAX: u32 = 6;
 
 /// The retry state of one operation.
 struct RetryState {
@@ -37,6 +43,8 @@ struct RetryState {
     /// Hints followed since the last pause.
     hints_followed: usize,
     busy_refusals: u32,
+    epoch_refusals: u32,
+    looked_up: bool,
     errors: AttemptErrors,
 }
 
@@ -50,7 +58,12 @@ enum Attempt {
 /// When to start the next attempt.
 enum NextAttempt {
     Immediately,
-    AfterPause { refresh: bool },
+    /// The route is missing or wrong. Only the first look-up goes without a pause.
+    AfterLookup,
+    After(Duration),
+    AfterPause {
+        refresh: bool,
+    },
 }
 
 /// Runs the operation until it succeeds, fails for good, has an unknown outcome, or runs out of
@@ -105,13 +118,15 @@ async fn retry_until_done(
     mut last: Attempt,
 ) -> Result<OpResponse> {
     loop {
+        let mut left_store = None;
         let (operation, next) = match last {
-            Attempt::NoRoute(operation) => (operation, NextAttempt::AfterPause { refresh: true }),
+            Attempt::NoRoute(operation) => (operation, NextAttempt::AfterLookup),
             Attempt::Finished(target, Outcome::Done(answer)) => {
                 return Ok(with_region_end(&target, answer));
             }
             Attempt::Finished(target, Outcome::Refused(operation, error)) => {
                 let next = state.on_refused(router, &target, &operation, &error)?;
+                left_store = matches!(next, NextAttempt::AfterLookup).then_some(target);
                 (operation, next)
             }
             Attempt::Finished(target, Outcome::Unsent(operation, reason)) => {
@@ -125,7 +140,11 @@ async fn retry_until_done(
                 (operation, next)
             }
         };
-        state.pause(router, next).await?;
+        state.pause(router, operation.key(), next).await?;
+        // Routes that lag behind have named the same store again.
+        if let Some(Target { region, connection }) = left_store {
+            region.forget_leader(connection.health.store);
+        }
         last = attempt(router, operation, state.attempts, state.deadline).await?;
         state.attempts += 1;
     }
@@ -216,6 +235,8 @@ impl RetryState {
             attempts: 1,
             hints_followed: 0,
             busy_refusals: 0,
+            epoch_refusals: 0,
+            looked_up: false,
             errors: AttemptErrors::default(),
         }
     }
@@ -245,7 +266,10 @@ impl RetryState {
         }
         let message = error.message.clone();
         self.errors.record(target, Error::NotApplied { kind, message });
+        let age = target.region.changed_at.map_or(YOUNG_FOR, |at| at.elapsed());
+        let soon = NextAttempt::After(Duration::from_millis(1).max(age / 4));
         let next = match kind {
+            Refusal::NotLeader if age < YOUNG_FOR && error.leader.is_none() => soon,
             Refusal::NotLeader => {
                 target.region.forget_leader(store);
                 match &error.leader {
@@ -255,12 +279,21 @@ impl RetryState {
                     _ => NextAttempt::AfterPause { refresh: self.attempts.is_multiple_of(4) },
                 }
             }
-            Refusal::EpochNotMatch if error.regions.is_empty() => {
-                NextAttempt::AfterPause { refresh: true }
-            }
             Refusal::EpochNotMatch => {
-                router.update_regions(&error.regions);
-                NextAttempt::Immediately
+                if router.follow_regions(&target.region, operation.key(), &error.regions) {
+                    (self.hints_followed, self.busy_refusals, self.epoch_refusals) = (0, 0, 0);
+                    NextAttempt::Immediately
+                } else if age < YOUNG_FOR {
+                    soon
+                } else {
+                    // The region has left this store, or the store lags behind.
+                    target.region.forget_leader(store);
+                    self.epoch_refusals += 1;
+                    if self.epoch_refusals.is_multiple_of(EPOCH_REFUSALS_MAX) {
+                        target.region.doubt();
+                    }
+                    NextAttempt::AfterLookup
+                }
             }
             Refusal::TooOld => NextAttempt::AfterPause { refresh: false },
             Refusal::Busy | Refusal::DiskFull | Refusal::Refused => {
@@ -293,8 +326,7 @@ impl RetryState {
         if !operation.is_read() {
             return Err(Error::unknown(format!(
                 "sent to store {} at {}: {reason}",
-                health.store,
-                health.address()
+                health.store, health.address
             )));
         }
         self.errors.record(target, Error::unavailable(reason));
@@ -302,22 +334,29 @@ impl RetryState {
     }
 
     /// Waits before the next attempt. `Err` when the deadline has passed.
-    async fn pause(&mut self, router: &Router, next: NextAttempt) -> Result<()> {
+    async fn pause(&mut self, router: &Router, key: &[u8], next: NextAttempt) -> Result<()> {
         let now = Instant::now();
-        let NextAttempt::AfterPause { refresh } = next else {
-            self.hints_followed += 1;
-            return if now < self.deadline { Ok(()) } else { Err(self.deadline_exceeded()) };
+        let (pause, refresh) = match next {
+            NextAttempt::Immediately => (Duration::ZERO, false),
+            NextAttempt::AfterLookup if !self.looked_up => (Duration::ZERO, true),
+            NextAttempt::AfterLookup => (self.backoff(), true),
+            NextAttempt::After(pause) => (pause, false),
+            NextAttempt::AfterPause { refresh } => (self.backoff(), refresh),
         };
-        self.hints_followed = 0;
-        let pause = self.backoff();
         if now + pause >= self.deadline {
             tokio::time::sleep_until(self.deadline).await;
             return Err(self.deadline_exceeded());
         }
-        tokio::time::sleep(pause).await;
+        if pause.is_zero() {
+            self.hints_followed += 1;
+        } else {
+            self.hints_followed = 0;
+            tokio::time::sleep(pause).await;
+        }
         if refresh {
+            self.looked_up = true;
             // If this fails, the cached routes may still be right; the next attempt will show.
-            self.errors.record_refresh(router.refresh(self.deadline).await);
+            self.errors.record_refresh(router.refresh(key, self.deadline).await);
         }
         if Instant::now() < self.deadline { Ok(()) } else { Err(self.deadline_exceeded()) }
     }

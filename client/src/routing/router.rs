@@ -1,35 +1,40 @@
 //! Finds the store for an operation: the cached regions, the connections to all stores, and how
 //! both are refreshed.
 //!
-//! A refresh asks the given addresses and every known store, each a little after the one before it,
-//! and uses the first response that names regions. Concurrent callers share one refresh. Between
-//! refreshes the hints of the servers (`NOT_LEADER`, `EPOCH_NOT_MATCH`) keep the cache up to date.
+//! A refresh is for one key. It asks the given addresses and the known stores, each a little after
+//! the one before it, until one knows the key's region. Callers whose regions were in an answer
+//! share it. Between refreshes the hints of the servers (`NOT_LEADER`, `EPOCH_NOT_MATCH`) keep the
+//! cache up to date.
 //!
 //! The first response decides which cluster this client belongs to, unless the caller has named it.
 //! Before that, all servers that were asked have a moment to answer, and addresses of two clusters
 //! are refused.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use bytes::Bytes;
+use rand::seq::SliceRandom;
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout_at};
 
-use super::query::{RouteAnswer, RouteError, RouteQueries};
+use super::ranges::Span;
 use super::region_cache::{Region, RegionCache};
+use super::{listing, query};
 use crate::connection::{ClientContext, StoreConnection};
 use crate::operation::Operation;
 use crate::{Error, Result, pb};
 
-/// How long to wait for the other addresses to show that they belong to the same cluster as the
-/// first that answered.
-const CLUSTER_CHECK_WAIT: Duration = Duration::from_millis(300);
+/// Regions that a refresh asks for: that of its key, and those after it.
+const REFRESH_REGIONS: u32 = 1024;
 
 /// Routes younger than this are not fetched again, because thousands of operations may fail
 /// together.
 const ROUTES_FRESH_FOR: Duration = Duration::from_millis(50);
+/// How long a refresh is remembered for the callers that queued up during it.
+const REFRESH_KEPT_FOR: Duration = Duration::from_secs(5);
 
 /// The routing state of one client.
 pub(crate) struct Router {
@@ -40,11 +45,8 @@ pub(crate) struct Router {
     connections: ArcSwap<FxHashMap<u64, Arc<StoreConnection>>>,
     /// Serializes changes of `region_cache` and `connections`; readers never take it.
     update_lock: parking_lot::Mutex<()>,
-    refresh_lock: tokio::sync::Mutex<()>,
-    /// Counts finished refreshes.
-    refresh_count: AtomicU64,
-    /// Time of the last refresh.
-    refreshed_at: parking_lot::Mutex<Option<Instant>>,
+    /// Held during a refresh. When regions and gaps were refreshed lately, by their start keys.
+    refreshed: tokio::sync::Mutex<FxHashMap<Bytes, Instant>>,
     /// The source that the next refresh asks first, so that one server with outdated routes is not
     /// always first.
     next_source: AtomicUsize,
@@ -66,9 +68,7 @@ impl Router {
             region_cache: ArcSwap::default(),
             connections: ArcSwap::default(),
             update_lock: parking_lot::Mutex::new(()),
-            refresh_lock: tokio::sync::Mutex::new(()),
-            refresh_count: AtomicU64::new(0),
-            refreshed_at: parking_lot::Mutex::new(None),
+            refreshed: tokio::sync::Mutex::default(),
             next_source: AtomicUsize::new(0),
             next_follower: AtomicUsize::new(0),
         }
@@ -134,146 +134,120 @@ impl Router {
         !suspect
     }
 
-    /// Merges regions from a server into the cache.
-    pub(crate) fn update_regions(&self, regions: &[pb::Region]) {
-        let _guard = self.update_lock.lock();
-        self.region_cache.store(Arc::new(self.region_cache.load().merge(regions)));
+    /// Takes the regions that a store has named in the place of `old`. Returns whether `key` has
+    /// another route now.
+    pub(crate) fn follow_regions(&self, old: &Region, key: &[u8], regions: &[pb::Region]) -> bool {
+        self.update_cache(regions, Some(old));
+        let cache = self.region_cache.load();
+        cache.find(key).is_none_or(|new| (new.region, new.epoch) != (old.region, old.epoch))
     }
 
+    fn update_cache(&self, regions: &[pb::Region], replaced: Option<&Region>) {
+        let _guard = self.update_lock.lock();
+        if let Some(changed) = self.region_cache.load().updated(regions, replaced) {
+            self.region_cache.store(Arc::new(changed));
+        }
+    }
+
+    /// A store that has moved gets a new connection: the old one may lead to another store by now.
     fn add_stores(&self, stores: &[(u64, &str)]) {
-        let current = self.connections.load();
-        let new = stores.iter().any(|(store, _)| !current.contains_key(store));
-        if new {
+        let is_news = |(store, address): &&(u64, &str)| {
+            self.connections.load().get(store).is_none_or(|to| to.health.address != *address)
+        };
+        if stores.iter().any(|store| is_news(&store)) {
             let _guard = self.update_lock.lock();
             let mut connections = FxHashMap::clone(&self.connections.load());
-            for (store, address) in stores {
-                connections
-                    .entry(*store)
-                    .or_insert_with(|| StoreConnection::start(*store, address, &self.context));
+            for (store, address) in stores.iter().filter(is_news) {
+                connections.insert(*store, StoreConnection::start(*store, address, &self.context));
             }
             self.connections.store(Arc::new(connections));
         }
-        let connections = self.connections.load();
-        for (store, address) in stores {
-            connections[store].health.set_address(address);
+    }
+
+    fn remove_store(&self, store: u64) {
+        if self.connections.load().contains_key(&store) {
+            let _guard = self.update_lock.lock();
+            let mut connections = FxHashMap::clone(&self.connections.load());
+            connections.remove(&store);
+            self.connections.store(Arc::new(connections));
         }
     }
 
-    /// Refreshes the routes, or waits for a refresh that is running. Fails when no address answered
+    /// Refreshes the route of `key`, unless another caller just has. Fails when no address answered
     /// before the deadline; the message names the error of each.
-    pub(crate) async fn refresh(&self, deadline: Instant) -> Result<()> {
-        let before = self.refresh_count.load(Ordering::Acquire);
+    pub(crate) async fn refresh(&self, key: &[u8], deadline: Instant) -> Result<()> {
+        let called = Instant::now();
         let refresh = async {
-            let _guard = self.refresh_lock.lock().await;
-            let fresh =
-                self.refreshed_at.lock().is_some_and(|since| since.elapsed() < ROUTES_FRESH_FOR);
-            if fresh || self.refresh_count.load(Ordering::Acquire) != before {
+            let mut refreshed = self.refreshed.lock().await;
+            let border = || self.region_cache.load().border_before(key);
+            if refreshed.get(&border()).is_some_and(|at| *at + ROUTES_FRESH_FOR > called) {
                 return Ok(());
             }
-            let sources = self.sources(self.next_source.fetch_add(1, Ordering::Relaxed));
-            let routes = self.first_routes(sources).await?;
-            self.apply_routes(&routes);
-            self.refresh_count.fetch_add(1, Ordering::Release);
-            *self.refreshed_at.lock() = Some(Instant::now());
+            refreshed.retain(|_, at| at.elapsed() < REFRESH_KEPT_FOR);
+            let start = Bytes::copy_from_slice(key);
+            let request = pb::RoutesRequest { start, end: Bytes::new(), limit: REFRESH_REGIONS };
+            let asked = query::ask(&self.context, self.sources_for(key), &request, |_, routes| {
+                self.apply_routes(&routes);
+                let now = Instant::now();
+                refreshed.extend(routes.regions.iter().map(|region| (region.start.clone(), now)));
+                routes.regions.iter().any(|region| region.contains(key))
+                    && self.region_cache.load().find(key).is_some()
+            });
+            asked.await?;
+            refreshed.insert(border(), Instant::now());
             Ok(())
         };
-        match timeout_at(deadline, refresh).await {
-            Ok(result) => result,
-            Err(_) => {
-                let seeds = self.seeds.join(", ");
-                Err(Error::unavailable(format!("no routes in time from {seeds}")))
-            }
-        }
+        timeout_at(deadline, refresh).await.map_err(|_| self.no_routes_in_time())?
     }
 
-    /// Fetches routes from the first address that answers, in the order given by the caller.
-    pub(crate) async fn fetch(&self, deadline: Instant) -> Result<pb::RoutesResponse> {
-        let fetch = self.first_routes(self.sources(0));
-        let routes = timeout_at(deadline, fetch).await.map_err(|_| {
-            let seeds = self.seeds.join(", ");
-            Error::unavailable(format!("no routes in time from {seeds}"))
-        })??;
+    /// Fetches the regions of `[start, end)`, from the caller's addresses first.
+    pub(crate) async fn fetch(
+        &self,
+        (start, end): &(Bytes, Bytes),
+        deadline: Instant,
+    ) -> Result<pb::RoutesResponse> {
+        let list = listing::list(&self.context, self.sources(&[]), start, end);
+        let routes = timeout_at(deadline, list).await.map_err(|_| self.no_routes_in_time())??;
         self.apply_routes(&routes);
         Ok(routes)
     }
 
-    fn apply_routes(&self, routes: &pb::RoutesResponse) {
-        let stores: Vec<(u64, &str)> = routes
-            .stores
-            .iter()
-            .filter(|store| store.store != 0 && !store.address.is_empty())
-            .map(|store| (store.store, store.address.as_str()))
-            .collect();
-        self.add_stores(&stores);
-        self.update_regions(&routes.regions);
+    fn no_routes_in_time(&self) -> Error {
+        Error::unavailable(format!("no routes in time from {}", self.seeds.join(", ")))
     }
 
-    /// All addresses that can return routes: the given ones, then the stores, starting with number
-    /// `first`.
-    fn sources(&self, first: usize) -> Vec<String> {
-        let mut sources = self.seeds.clone();
-        for connection in self.connections.load().values() {
-            let address = connection.health.address();
-            if !sources.contains(&address) {
-                sources.push(String::clone(&address));
+    fn apply_routes(&self, routes: &pb::RoutesResponse) {
+        let mut stores = Vec::with_capacity(routes.stores.len());
+        for store in &routes.stores {
+            if store.state == "lost" && store.replicas == 0 {
+                self.remove_store(store.store);
+            } else if store.store != 0 && !store.address.is_empty() {
+                stores.push((store.store, store.address.as_str()));
             }
         }
-        let count = sources.len();
-        sources.rotate_left(first % count);
+        self.add_stores(&stores);
+        self.update_cache(&routes.regions, None);
+    }
+
+    /// All addresses that can return routes: the given ones, the stores `first`, and the others in
+    /// random order.
+    fn sources(&self, first: &[u64]) -> Vec<String> {
+        let connections = self.connections.load();
+        let mut stores: Vec<_> = connections.values().map(|to| &to.health).collect();
+        stores.shuffle(&mut rand::rng());
+        stores.sort_by_key(|health| !first.contains(&health.store));
+        let stores = stores.iter().map(|health| health.address.clone());
+        self.seeds.iter().cloned().chain(stores.filter(|at| !self.seeds.contains(at))).collect()
+    }
+
+    /// The same for a refresh. Those that should know the key take turns at being first, and with
+    /// them one other store, to which the region may have moved without their knowledge.
+    fn sources_for(&self, key: &[u8]) -> Vec<String> {
+        let cache = self.region_cache.load();
+        let Some(region) = cache.find(key) else { return self.sources(&[]) };
+        let mut sources = self.sources(&region.stores);
+        let likely = sources.len().min(self.seeds.len() + region.stores.len() + 1);
+        sources[..likely].rotate_left(self.next_source.fetch_add(1, Ordering::Relaxed) % likely);
         sources
     }
-
-    async fn first_routes(&self, sources: Vec<String>) -> Result<pb::RoutesResponse> {
-        let mut queries = RouteQueries::new(&self.context, sources);
-        let mut errors: Vec<RouteError> = Vec::new();
-        // Returned by a cluster that is just being created, or by a placement that has lost its
-        // data.
-        let mut without_regions = None;
-        while let Some(answer) = queries.next().await {
-            let answer = match answer {
-                Ok(answer) if answer.routes.regions.is_empty() => {
-                    without_regions.get_or_insert(answer.routes);
-                    continue;
-                }
-                Ok(answer) => answer,
-                Err(error) => {
-                    errors.push(error);
-                    continue;
-                }
-            };
-            if self.context.cluster.get().is_none() {
-                check_same_cluster(&answer, &mut queries).await?;
-            }
-            match self.context.learn_cluster(&answer.routes.cluster, &answer.address) {
-                Ok(()) => return Ok(answer.routes),
-                Err(text) => errors.push(RouteError { text, other_cluster: true }),
-            }
-        }
-        without_regions.ok_or_else(|| {
-            let other_cluster = errors.iter().all(|error| error.other_cluster);
-            let texts: Vec<String> = errors.into_iter().map(|error| error.text).collect();
-            let message = texts.join("; ");
-            if other_cluster { Error::invalid(message) } else { Error::unavailable(message) }
-        })
-    }
-}
-
-/// Waits a moment for the other responses. Returns [`Error::Invalid`] when one comes from another
-/// cluster than `first`: operations would go to whichever cluster answers first.
-async fn check_same_cluster(first: &RouteAnswer, queries: &mut RouteQueries<'_>) -> Result<()> {
-    let until = Instant::now() + CLUSTER_CHECK_WAIT;
-    queries.send_all_now();
-    while let Ok(Some(answer)) = timeout_at(until, queries.next()).await {
-        if let Ok(other) = answer
-            && !other.routes.regions.is_empty()
-            && other.routes.cluster != first.routes.cluster
-        {
-            return Err(Error::invalid(format!(
-                "the addresses lead to two clusters: {} to {}, {} to {}; take one of them out, or \
-                 name the cluster that is meant (`--cluster-id`, `ClientBuilder::cluster`)",
-                first.address, first.routes.cluster, other.address, other.routes.cluster
-            )));
-        }
-    }
-    Ok(())
 }

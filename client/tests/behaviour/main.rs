@@ -1,6 +1,7 @@
 //! Tests of the client against scripted servers: routing, batching, outcomes.
 
 mod batching;
+mod changes;
 mod cli;
 mod clusters;
 mod outcomes;

@@ -9,7 +9,7 @@ use flotilla_client::{Client, Done, Ended, Error, Pipeline, Refusal, Rpc};
 use crate::server::{FakeCluster, Fault, refusal};
 
 /// Waits until nothing is in flight; results by tag, each tag once.
-async fn wait_for_all(pipeline: &mut Pipeline) -> BTreeMap<u64, Result<Done, Error>> {
+pub async fn wait_for_all(pipeline: &mut Pipeline) -> BTreeMap<u64, Result<Done, Error>> {
     let mut ended = Vec::new();
     while pipeline.in_flight() > 0 {
         pipeline.wait(&mut ended).await;

@@ -126,6 +126,7 @@ async fn cluster_without_quorum() -> FakeCluster {
         place.store = store;
     }
     fake.set(|state| {
+        state.regions[1].end = gone.start.clone();
         state.regions.push(gone);
         state.replicas = vec![
             replica(1, 1, 7, ""),

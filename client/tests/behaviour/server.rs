@@ -63,6 +63,13 @@ pub struct ClusterState {
     /// Operations in every frame that came.
     pub frame_ops: Vec<usize>,
     pub scan_page: usize,
+    /// Regions in a page of routes; `None` = range and limit are ignored, as in the first release.
+    pub routes_page: Option<usize>,
+    /// The routes of stores that know less than `regions`, or older ones.
+    pub known: HashMap<u64, Vec<pb::Region>>,
+    pub lookups: u64,
+    /// Runs after every request that was served, and before every look-up.
+    pub change: Option<fn(&mut ClusterState)>,
     pub cluster_header: Option<String>,
     pub cluster: String,
     /// Replicas as each store describes them.
@@ -360,11 +367,22 @@ impl Kv for Service {
         request: Request<pb::RoutesRequest>,
     ) -> Result<Response<pb::RoutesResponse>, Status> {
         self.check_cluster(&request)?;
-        let state = self.state.lock().unwrap();
+        let mut state = self.state.lock().unwrap();
+        state.lookups += 1;
+        state.change.into_iter().for_each(|change| change(&mut state));
+        let mut regions = state.known.get(&self.store).unwrap_or(&state.regions).clone();
+        let mut more = false;
+        if let Some(page) = state.routes_page {
+            let pb::RoutesRequest { start, end, .. } = request.into_inner();
+            regions.retain(|region| region.end.is_empty() || start < region.end);
+            regions.retain(|region| end.is_empty() || region.start < end);
+            more = regions.len() > page;
+            regions.truncate(page);
+        }
         Ok(Response::new(pb::RoutesResponse {
-            more: false,
+            more,
             cluster: state.cluster.clone(),
-            regions: state.regions.clone(),
+            regions,
             stores: state.stores.clone(),
         }))
     }
@@ -426,6 +444,10 @@ impl ClusterState {
             let regions = self.regions.clone();
             return refuse(pb::Error { regions, ..refusal(Kind::EpochNotMatch) });
         }
+        let gets = request.gets.iter().flat_map(|gets| &gets.keys);
+        for key in writes.iter().map(|write| &write.key).chain(gets).filter(|key| !key.is_empty()) {
+            assert!(region.start <= key && (region.end.is_empty() || *key < region.end));
+        }
         let leader = self.leaders[&request.region];
         if leader != store {
             let hint = (self.hints && leader != 0).then(|| pb::Leader {
@@ -436,7 +458,9 @@ impl ClusterState {
             return refuse(pb::Error { leader: hint, ..refusal(Kind::NotLeader) });
         }
         self.record_writes(store, &writes);
-        Reply::Answer(self.serve(&request, writes))
+        let response = self.serve(&request, writes);
+        self.change.into_iter().for_each(|change| change(self));
+        Reply::Answer(response)
     }
 
     fn record_writes(&mut self, store: u64, writes: &[pb::Write]) {

@@ -365,6 +365,9 @@ impl PlacementAgent {
         while create.peek().is_some() {
             self.create(create.by_ref().take(CREATE_BATCH)).await?;
         }
+        if !response.leaders.is_empty() {
+            self.context.directory.forget_absent(&self.context.machine);
+        }
         for order in response.transfers {
             self.transfer(&order);
         }

@@ -84,7 +84,8 @@ impl Kv for KvService {
         request: Request<pb::RoutesRequest>,
     ) -> Result<Response<pb::RoutesResponse>, Status> {
         self.core.check_cluster(request.metadata())?;
-        Ok(Response::new(self.core.directory.routes(&self.core.machine, &self.core.store)))
+        let Core { directory, machine, store, .. } = &*self.core;
+        Ok(Response::new(directory.routes(request.get_ref(), machine, store)))
     }
 }
 

@@ -384,6 +384,21 @@ async fn a_broken_stream_ends_and_later_outcomes_go_nowhere() {
 }
 
 #[tokio::test]
+async fn routes_are_given_by_range_and_page() {
+    let fixture = Fixture::start();
+    let page = |start: &'static str, end: &'static str, limit| {
+        let request = pb::RoutesRequest { start: start.into(), end: end.into(), limit };
+        let routes = fixture.directory.routes(&request, &fixture.machine, &fixture.store);
+        assert_eq!(routes.stores[0].replicas, 2, "counted over all regions");
+        (routes.regions.iter().map(|region| region.region).collect::<Vec<_>>(), routes.more)
+    };
+    assert_eq!(page("a", "", 1), (vec![1], true));
+    assert_eq!(page("m", "", 1), (vec![2], false));
+    assert_eq!(page("", "m", 1), (vec![1], false));
+    assert_eq!(page("a", "z", 0), (vec![1, 2], false));
+}
+
+#[tokio::test]
 async fn a_request_for_another_cluster_is_refused_naming_both() {
     let fixture = Fixture::start();
     let service = fixture.service();
