@@ -40,6 +40,9 @@ struct StartsRecord {
     outdated: Option<String>,
     /// The replicas of an outdated folder are still to be marked in its log.
     unmarked: bool,
+    /// It was an older copy once, so replicas may have left no trace in it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    incomplete: bool,
     /// It must never start again, for this reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     retired: Option<String>,
@@ -109,6 +112,7 @@ impl StartsFile {
             record.vouched = false;
             record.place = place;
             record.unmarked |= outdated.is_some();
+            record.incomplete |= outdated.is_some();
             record.outdated = outdated.or(record.outdated.take());
         })
     }
@@ -136,6 +140,12 @@ impl StartsFile {
     #[must_use]
     pub fn outdated(&self) -> Option<&str> {
         self.record.outdated.as_deref()
+    }
+
+    /// Whether the folder has a trace of every replica that its store ever had.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        !self.record.incomplete && self.record.outdated.is_none()
     }
 
     /// All replicas of an outdated folder were rebuilt: it is as good as any other.

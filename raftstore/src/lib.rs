@@ -123,6 +123,7 @@
 //! - **Reads**: [`Store::read_barrier`], then read the state. The log itself: [`Store::read_log`].
 //! - **Members**: [`Store::change_members`] (also priorities), [`Store::transfer_leader`],
 //!   [`Store::recover`] after the loss of a majority, [`Store::snapshot`] on demand.
+//! - **Groups that split and merge**: [`reshape`].
 //! - **Stop**: [`Store::evict_leaders`] moves the leaderships away, then [`Store::shutdown`].
 //! - **Monitoring**: [`Store::describe`], [`Store::metrics`], and `tracing` events.
 //!
@@ -172,6 +173,7 @@ pub mod feature;
 pub mod members;
 pub mod mutant;
 pub mod page_cache;
+pub mod reshape;
 pub mod status;
 mod types;
 #[doc(hidden)]

@@ -37,6 +37,7 @@ fn region(group: u64) -> RegionMeta {
         end: bound(group + 1),
         epoch: EPOCH,
         replicas: Vec::new(),
+        lineage: Default::default(),
     }
 }
 

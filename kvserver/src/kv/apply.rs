@@ -7,10 +7,11 @@ use super::keys;
 use super::reader::PAGE_BYTES_MAX;
 use super::record::{GroupState, RECORD_OVERHEAD, Record};
 use super::region::RegionMeta;
+use super::reshape::{NotApplied, Region, ReshapeCommand, Reshaped};
 use super::update::{self, Effect};
 use bytes::{Bytes, BytesMut};
 use flotilla_client::pb;
-use flotilla_raftstore::{Fatal, GroupApply, planted};
+use flotilla_raftstore::{Fatal, GroupApply, GroupId, LogPosition, planted};
 use prost::Message;
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
@@ -23,19 +24,26 @@ pub struct ApplyOutput {
     pub state: GroupState,
     /// Its region, if that has changed.
     pub meta: Option<Arc<RegionMeta>>,
+    /// Set if the last applied entry has changed its shape. Later ones are left for the next call.
+    pub reshaped: Option<Reshaped>,
 }
 
-/// Applies `task` on top of `state`, and fills in the results for the callers. Only updates read
-/// `engine`, which has everything that was applied before.
+/// Applies `task`, without its first `skip` entries, on top of `state`, and fills in the results for
+/// the callers. Only updates read `engine`, which has everything that was applied before; only splits
+/// and merges look for another `local` region.
 pub fn apply(
     engine: &dyn Engine,
+    local: &dyn Fn(GroupId) -> Option<Region>,
     meta: Arc<RegionMeta>,
     state: GroupState,
     task: &mut GroupApply,
+    skip: usize,
 ) -> Result<ApplyOutput, Fatal> {
     let before = Arc::clone(&meta);
     let mut context = ApplyContext {
         engine,
+        local,
+        reshaped: None,
         meta,
         state,
         changes: Vec::new(),
@@ -51,14 +59,14 @@ pub fn apply(
     let group = task.group;
     let fatal = |reason: String| Fatal::new(format!("apply to group {group}"), reason);
     let mut damage = None;
-    for entry in &task.entries {
+    for entry in &task.entries[skip..] {
         let index = entry.position.index;
         if index != context.state.applied + 1 {
             return Err(fatal(format!("entry {index} after {}", context.state.applied)));
         }
         let begun = context.position();
         let applied = entry.commands.iter().try_for_each(|command| {
-            let answer = context.command(command)?;
+            let answer = context.command(command, entry.position)?;
             if task.answer {
                 answer.put(&mut answers);
                 answers.extend_from_slice(&context.found);
@@ -68,9 +76,9 @@ pub fn apply(
         });
         match applied {
             Ok(()) => {}
-            Err(Fatal { damage: true, reason, .. }) => {
+            Err(Fatal { damage: true, what, reason }) => {
                 context.roll_back(begun);
-                damage = Some((index, reason));
+                damage = Some((index, format!("{what}: {reason}")));
                 break;
             }
             Err(fatal) => return Err(fatal),
@@ -80,9 +88,12 @@ pub fn apply(
             context.state.epoch = context.meta.epoch;
         }
         context.state.applied = index;
+        if context.reshaped.is_some() {
+            break;
+        }
     }
     if let Some((index, reason)) = damage {
-        task.fail(index, format!("a record is damaged: {reason}; have the replica rebuilt"));
+        task.fail(index, format!("its state is damaged: {reason}; have the replica rebuilt"));
     }
     if task.commit.index < context.state.applied {
         let (applied, commit) = (context.state.applied, task.commit.index);
@@ -98,6 +109,7 @@ pub fn apply(
         changes: GroupChanges { group, changes: context.changes },
         state: context.state,
         meta,
+        reshaped: context.reshaped,
     })
 }
 
@@ -118,6 +130,9 @@ fn records_capacity(task: &GroupApply) -> usize {
 
 struct ApplyContext<'a> {
     engine: &'a dyn Engine,
+    local: &'a dyn Fn(GroupId) -> Option<Region>,
+    /// Once it is set, the rest of the entry is refused: it was meant for the old shape.
+    reshaped: Option<Reshaped>,
     meta: Arc<RegionMeta>,
     state: GroupState,
     changes: Vec<Change>,
@@ -151,17 +166,40 @@ impl From<Fatal> for Failure {
 impl ApplyContext<'_> {
     /// All of the command's writes, or none of them and a refusal. After an error the caller rolls
     /// back the entry.
-    fn command(&mut self, bytes: &Bytes) -> Result<ApplyResult, Fatal> {
+    fn command(&mut self, bytes: &Bytes, entry: LogPosition) -> Result<ApplyResult, Fatal> {
         let before = self.position();
         self.found.clear();
         match self.write(bytes) {
             Ok(()) => Ok(ApplyResult::Written(self.state.revision)),
             Err(Failure::Refused(refusal)) => {
+                if let Some(command) = ReshapeCommand::decode(bytes) {
+                    return self.reshape(command, entry);
+                }
                 self.roll_back(before);
                 self.found.clear();
                 Ok(ApplyResult::Refused(refusal))
             }
             Err(Failure::Fatal(fatal)) => Err(fatal),
+        }
+    }
+
+    #[cold]
+    fn reshape(
+        &mut self,
+        command: ReshapeCommand,
+        entry: LogPosition,
+    ) -> Result<ApplyResult, Fatal> {
+        let refused = Ok(ApplyResult::Refused(Refusal::EpochNotMatch));
+        if self.reshaped.is_some() {
+            return refused;
+        }
+        match command.apply((RegionMeta::clone(&self.meta), self.state), entry, self.local) {
+            Ok(((meta, state), reshaped)) => {
+                (self.meta, self.state, self.reshaped) = (Arc::new(meta), state, Some(reshaped));
+                Ok(ApplyResult::Written(state.revision))
+            }
+            Err(NotApplied::Refused) => refused,
+            Err(NotApplied::Damaged(reason)) => Err(Fatal::damage("split or merge", reason)),
         }
     }
 
@@ -184,7 +222,7 @@ impl ApplyContext<'_> {
         let Command { region, epoch, batch } = Command::decode(bytes).map_err(malformed)?;
         let meant = (region, epoch.version) == (self.meta.region, self.meta.epoch.version);
         planted!("epoch_unchecked_at_apply", let meant = true);
-        if !meant {
+        if !meant || self.meta.is_frozen() || self.reshaped.is_some() {
             return Err(Refusal::EpochNotMatch.into());
         }
         for (number, write) in command::writes(&batch).enumerate() {

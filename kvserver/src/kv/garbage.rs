@@ -139,6 +139,7 @@ mod tests {
             end: Bytes::from(end),
             epoch: Epoch { version: 1, members: 1 },
             replicas: Vec::new(),
+            lineage: Default::default(),
         }
     }
 

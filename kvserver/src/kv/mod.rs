@@ -10,11 +10,13 @@
 //! 5. Regions that an earlier run found damaged are emptied at the next start, and rebuilt by their
 //!    groups (`salvage.rs`).
 //! 6. The space of deleted records is reclaimed while the disk is nearly full (`garbage.rs`).
+//! 7. Regions split and merge (`reshape`); `catalog.rs` keeps those of a store from overlapping.
 //!
 //! Layouts of keys and records are in `keys.rs` and `record.rs`; `hash.rs` compares replicas.
 
 pub mod answer;
 mod apply;
+mod catalog;
 pub mod command;
 pub mod engine;
 mod garbage;
@@ -23,12 +25,15 @@ pub mod keys;
 pub mod reader;
 pub mod record;
 mod region;
+mod region_map;
+pub mod reshape;
 mod salvage;
 mod snapshot;
 mod state_machine;
 mod update;
 
+pub use catalog::SyncPoint;
 pub use reader::Reader;
-pub use region::{Epoch, RegionMeta};
+pub use region::{Epoch, Freeze, Lineage, MergeState, RegionMeta};
 pub use salvage::salvage;
 pub use state_machine::KvStateMachine;

@@ -189,7 +189,7 @@ impl<'a> RegionView<'a> {
     }
 
     fn check(&self, epoch: Epoch) -> Result<(), ReadError> {
-        if epoch.version == self.state.epoch.version {
+        if epoch.version == self.state.epoch.version && !self.meta.is_frozen() {
             return Ok(());
         }
         Err(ReadError::Refused(Refusal::EpochNotMatch))

@@ -64,6 +64,12 @@ pub struct GroupState {
 }
 
 impl GroupState {
+    /// The state of a region that has applied nothing.
+    #[must_use]
+    pub fn empty(epoch: Epoch) -> Self {
+        GroupState { epoch, ..GroupState::default() }
+    }
+
     /// What the consensus library asks for at start.
     #[must_use]
     pub fn recovered(&self) -> AppliedState {

@@ -1,7 +1,7 @@
 //! A region: a key range with an epoch, served by one group.
 
 use bytes::Bytes;
-use flotilla_raftstore::{Fatal, GroupDesc, GroupId, ReplicaDesc};
+use flotilla_raftstore::{Fatal, GroupDesc, GroupId, Membership, ReplicaDesc};
 use serde::{Deserialize, Serialize};
 
 /// The version of a region that a request was made for. A request with another `version` is
@@ -38,9 +38,88 @@ pub struct RegionMeta {
     pub epoch: Epoch,
     /// The members.
     pub replicas: Vec<ReplicaDesc>,
+    /// What splits and merges have done to it.
+    #[serde(default, skip_serializing_if = "Lineage::is_empty")]
+    pub lineage: Lineage,
+}
+
+/// What splits and merges have done to a region; nothing below feature level 2.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lineage {
+    /// The version with which a split made the border at its end; 0 = with the cluster.
+    pub end_since: u64,
+    /// The membership that its group began with, if a split has made it.
+    pub birth: Option<Box<Membership>>,
+    /// How far its merge into its left neighbour has come.
+    pub merge: Option<MergeState>,
+}
+
+impl Lineage {
+    fn is_empty(&self) -> bool {
+        *self == Lineage::default()
+    }
+}
+
+/// The stages of a merge, as its right region goes through them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MergeState {
+    /// It may be thawed at any time.
+    Frozen(Freeze),
+    /// The left region decides.
+    Sealed(Freeze),
+    /// On this store its keys are another region's. Its group is about to end.
+    Merged,
+}
+
+/// One attempt at a merge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Freeze {
+    /// The entry that began it.
+    pub index: u64,
+    /// [`Epoch::members`] then, when both regions were on the same stores.
+    pub members: u64,
+    /// The group of the left region.
+    pub left: GroupId,
+    /// The only epoch in which that may take this one over.
+    pub left_epoch: Epoch,
 }
 
 impl RegionMeta {
+    /// Whether it serves nothing, because of a merge.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        self.lineage.merge.is_some()
+    }
+
+    /// Whether its keys are another region's by now.
+    #[must_use]
+    pub fn is_merged(&self) -> bool {
+        self.lineage.merge == Some(MergeState::Merged)
+    }
+
+    /// Whether it has taken part in a split or a merge.
+    pub(super) fn is_reshaped(&self) -> bool {
+        self.epoch.version > 1
+    }
+
+    /// Whether this region proves that `other` was merged: no region outlives the loss of its start key.
+    pub(super) fn supersedes(&self, other: &RegionMeta) -> bool {
+        self.contains(&other.start) && self.epoch.version > other.epoch.version
+    }
+
+    /// Moves the end to that of `other`, if that is later.
+    pub(super) fn extend_over(&mut self, other: &RegionMeta) {
+        if !self.end.is_empty() && other.contains(&self.end) {
+            self.end = other.end.clone();
+        }
+    }
+
+    /// Start and end.
+    pub(super) fn range(&self) -> (Bytes, Bytes) {
+        (self.start.clone(), self.end.clone())
+    }
+
     /// Whether `key` is inside the range.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
@@ -82,7 +161,7 @@ impl RegionMeta {
 }
 
 /// Bytes as hexadecimal text, so that a stored record stays readable.
-mod hex {
+pub(super) mod hex {
     use bytes::Bytes;
     use serde::de::{Deserialize, Deserializer, Error};
     use serde::ser::Serializer;
@@ -122,6 +201,7 @@ mod tests {
             end: Bytes::from_static(end),
             epoch: Epoch { version: 1, members: 2 },
             replicas: Vec::new(),
+            lineage: Default::default(),
         }
     }
 

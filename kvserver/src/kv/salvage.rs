@@ -66,6 +66,9 @@ fn scan_regions(engine: &RocksEngine) -> Result<RegionScan, Fatal> {
             return Err(Fatal::new(format!("read group {group}"), "its region is missing"));
         };
         let meta = RegionMeta::decode(group, &text)?;
+        if meta.is_merged() {
+            continue;
+        }
         match engine.read_through(&meta.start, &meta.end) {
             Ok(bytes) => {
                 scan.bytes += bytes;
@@ -106,7 +109,7 @@ fn drop_damaged(engine: &mut RocksEngine, scan: RegionScan) -> Result<Vec<GroupI
 
 /// The region with applied index 0.
 fn reset_region(meta: &RegionMeta) -> GroupChanges {
-    let state = GroupState { epoch: meta.epoch, ..GroupState::default() };
+    let state = GroupState::empty(meta.epoch);
     let value: Option<Bytes> = Some(state.encode());
     let change = Change { column: Column::System, key: keys::state(meta.group), value };
     GroupChanges { group: meta.group, changes: vec![change] }

@@ -25,6 +25,7 @@ fn region(number: u64) -> RegionMeta {
         end: Bytes::copy_from_slice(bounds[at]),
         epoch: Epoch { version: 1, members: 1 },
         replicas: Vec::new(),
+        lineage: Default::default(),
     }
 }
 

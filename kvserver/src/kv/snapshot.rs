@@ -27,12 +27,15 @@ const PART_BYTES_MAX: u32 = 64 << 20;
 const STEP_BYTES: usize = 1 << 20;
 
 /// Writes the group's region as it is in `view`. Returns its applied index, or `None` if there is
-/// no region yet.
+/// no region yet, or any more.
 pub fn save(view: &dyn View, group: GroupId, out: &mut dyn Write) -> Result<Option<u64>, Fatal> {
     let meta = view.get(Column::System, &keys::meta(group))?;
     let state = view.get(Column::System, &keys::state(group))?;
     let (Some(text), Some(state)) = (meta, state) else { return Ok(None) };
     let meta = RegionMeta::decode(group, &text)?;
+    if meta.is_merged() {
+        return Ok(None);
+    }
     let fatal = |e: io::Error| Fatal::new(format!("write a snapshot of group {group}"), e);
     let mut head = Vec::with_capacity(text.len() + 64);
     head.extend_from_slice(MAGIC);

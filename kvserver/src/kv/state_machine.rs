@@ -2,66 +2,52 @@
 //!
 //! Owned by the apply threads (one at a time per group); readers and the service share it. The
 //! applied state of every group is kept in memory and written with the data, never read back
-//! while running; a region's meta changes by creation, destruction and snapshots here, and by applied
-//! entries that change the members.
+//! while running. A region changes by applied entries, by creation, and by snapshots and destruction
+//! (`install.rs`).
 
-use super::engine::{Change, Column, Engine, GroupChanges, KeyRange};
+mod install;
+
+use super::apply::{self, ApplyOutput};
+use super::catalog::{SharedCatalog, SyncPoint};
+use super::engine::{Change, Column, Engine, GroupChanges, KeyRange, RangeMove};
 use super::garbage::{self, GarbageTracker};
 use super::record::GroupState;
-use super::region::{Epoch, RegionMeta};
-use super::{apply, hash, keys, snapshot};
-use bytes::Bytes;
+use super::region::{Epoch, MergeState, RegionMeta};
+use super::region_map::{Group, RegionMap};
+use super::reshape::{Region, Reshaped};
+use super::{hash, keys, snapshot};
+use flotilla_raftstore::reshape::Reshape;
 use flotilla_raftstore::{
     AppliedState, Fatal, GroupApply, GroupId, LogPosition, StateMachine, planted,
 };
-use parking_lot::{Mutex, RwLock};
-use rustc_hash::FxHashMap;
-use std::collections::{BTreeMap, BTreeSet};
+use parking_lot::Mutex;
 use std::io::{Read, Write};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 /// The KV state machine of a store. See [`StateMachine`] for what it promises.
 pub struct KvStateMachine {
     engine: Arc<dyn Engine>,
-    region_map: RwLock<RegionMap>,
+    catalog: SharedCatalog,
     /// Creations, one at a time: they write and sync between check and publication.
     create_lock: Mutex<()>,
-    /// Counts the regions that were added, removed or changed.
-    changes: AtomicU64,
+    /// Held during an apply, which may split or merge. Others take it briefly, after `create_lock`, to
+    /// see or change regions that are not theirs alone.
+    apply_lock: Mutex<()>,
     /// Deletes whose disk space was not reclaimed yet.
     garbage: Mutex<GarbageTracker>,
-    quarantined: Mutex<BTreeSet<GroupId>>,
 }
 
-/// The regions of this store by group, id and start key.
-#[derive(Default)]
-struct RegionMap {
-    groups: FxHashMap<GroupId, Arc<Group>>,
-    /// region → its group.
-    regions: FxHashMap<u64, Arc<Group>>,
-    /// Start key → group. Regions do not overlap.
-    by_start: BTreeMap<Bytes, GroupId>,
-    /// Regions whose snapshot is being loaded: their key range is taken, and nobody reads them yet.
-    loading: FxHashMap<GroupId, RegionMeta>,
-}
-
-struct Group {
-    meta: RwLock<Arc<RegionMeta>>,
-    state: Mutex<GroupState>,
-}
-
-impl Group {
-    fn meta(&self) -> Arc<RegionMeta> {
-        self.meta.read().clone()
-    }
+/// What has been applied and is not written yet.
+struct ApplyBatch {
+    changes: Vec<GroupChanges>,
+    states: Vec<(Arc<Group>, Option<Arc<RegionMeta>>, GroupState)>,
 }
 
 impl KvStateMachine {
     /// Loads regions and applied states from the engine's `System` column.
     pub fn new(engine: Arc<dyn Engine>) -> Result<Arc<Self>, Fatal> {
-        let mut region_map = RegionMap::default();
+        let catalog = SharedCatalog::default();
         for group in engine.groups()? {
             let view = engine.view(group);
             let meta = view.get(Column::System, &keys::meta(group))?;
@@ -70,26 +56,24 @@ impl KvStateMachine {
                 let reason = "its region or its applied state is missing";
                 return Err(Fatal::new(format!("load group {group}"), reason));
             };
-            let meta = RegionMeta::decode(group, &meta)?;
-            region_map.check_overlap(&meta)?;
-            region_map.insert(meta, GroupState::decode(&state)?);
+            let (meta, state) = (RegionMeta::decode(group, &meta)?, GroupState::decode(&state)?);
+            catalog.read().regions.check_overlap(&meta)?;
+            catalog.change(|catalog| catalog.insert_durable(Arc::new(meta), state));
         }
-        let region_map = RwLock::new(region_map);
-        let (create_lock, changes, quarantined) = Default::default();
+        let (create_lock, apply_lock) = Default::default();
         let garbage = Mutex::new(GarbageTracker::new(Instant::now()));
-        Ok(Arc::new(KvStateMachine {
-            engine,
-            region_map,
-            create_lock,
-            changes,
-            garbage,
-            quarantined,
-        }))
+        Ok(Arc::new(KvStateMachine { engine, catalog, create_lock, apply_lock, garbage }))
+    }
+
+    /// Says whether the store's folder has a trace of every replica that it ever had. Until then it is
+    /// taken not to. See [`Reshape::is_complete`].
+    pub fn set_complete(&self, complete: bool) {
+        self.catalog.change(|catalog| catalog.complete = complete);
     }
 
     /// The groups whose replica here is quarantined, or has stopped at an entry.
     pub fn quarantined(&self) -> Vec<GroupId> {
-        self.quarantined.lock().iter().copied().collect()
+        self.catalog.read().quarantined.iter().copied().collect()
     }
 
     /// Creates one region, as [`Self::create_regions`] does.
@@ -102,47 +86,27 @@ impl KvStateMachine {
     /// created. Blocks on the disk, once for all of them.
     pub fn create_regions(&self, metas: &[RegionMeta]) -> Result<(), Fatal> {
         let _one_at_a_time = self.create_lock.lock();
-        let new: Vec<&RegionMeta> = {
-            let region_map = self.region_map.read();
-            let known = |meta: &RegionMeta| {
-                region_map.meta(meta.group).is_some_and(|known| known.region == meta.region)
-            };
-            metas.iter().filter(|meta| !known(meta)).collect()
+        let known = |meta: &RegionMeta| {
+            self.region_of(meta.group).is_some_and(|known| known.region == meta.region)
         };
+        let empty = |meta: &RegionMeta| (Arc::new(meta.clone()), GroupState::empty(meta.epoch));
+        let new: Vec<_> = metas.iter().filter(|meta| !known(meta)).map(empty).collect();
         let mut together = RegionMap::default();
-        for meta in &new {
-            self.region_map.read().check_overlap(meta)?;
+        for (meta, state) in &new {
+            self.catalog.read().regions.check_overlap(meta)?;
             together.check_overlap(meta)?;
-            together.insert((*meta).clone(), GroupState::default());
+            together.insert(Arc::clone(meta), *state);
         }
         if new.is_empty() {
             return Ok(());
         }
-        let state = |meta: &RegionMeta| GroupState { epoch: meta.epoch, ..GroupState::default() };
-        let regions: Vec<_> = new.into_iter().map(|meta| (meta, state(meta))).collect();
-        self.write_regions(&regions)?;
+        let batch: Vec<_> = new.iter().map(|(meta, state)| region_changes(meta, state)).collect();
+        self.engine.write(&batch)?;
         self.engine.sync()?;
-        self.change(|region_map| {
-            regions.into_iter().for_each(|(meta, state)| region_map.insert(meta.clone(), state));
+        self.catalog.change(|catalog| {
+            new.into_iter().for_each(|(meta, state)| catalog.regions.insert(meta, state));
         });
         Ok(())
-    }
-
-    /// Deletes a region with all its records, durably: the records first, so that nothing is left
-    /// of a region that is not there any more. It is called again after a crash in the middle.
-    fn destroy_region(&self, meta: &RegionMeta) -> Result<(), Fatal> {
-        self.delete_records(meta)?;
-        let system = [keys::state(meta.group), keys::meta(meta.group)];
-        let delete = |key| Change { column: Column::System, key, value: None };
-        let changes = system.map(delete).into();
-        self.engine.write(&[GroupChanges { group: meta.group, changes }])?;
-        self.engine.sync()
-    }
-
-    fn delete_records(&self, meta: &RegionMeta) -> Result<(), Fatal> {
-        // The new tombstones will be counted in the engine's files.
-        self.garbage.lock().forget_group(meta.group);
-        self.engine.delete_range(meta.group, &meta.start, &meta.end)
     }
 
     /// Reclaims the disk space of deleted records, of one key range a call, if that is worthwhile
@@ -170,59 +134,80 @@ impl KvStateMachine {
         self.engine.close();
     }
 
-    /// Writes each region together with its state; readers do not see them yet.
-    fn write_regions(&self, regions: &[(&RegionMeta, GroupState)]) -> Result<(), Fatal> {
-        let system = |key, value| Change { column: Column::System, key, value: Some(value) };
-        let changes = |(meta, state): &(&RegionMeta, GroupState)| GroupChanges {
-            group: meta.group,
-            changes: vec![
-                system(keys::meta(meta.group), meta.encode()),
-                system(keys::state(meta.group), state.encode()),
-            ],
-        };
-        self.engine.write(&regions.iter().map(changes).collect::<Vec<_>>())
+    /// To be called before the engine is synced: the splits and merges that this makes durable, if any.
+    #[must_use]
+    pub fn begin_sync(&self) -> Option<SyncPoint> {
+        self.catalog.read().sync_point()
     }
 
-    /// The region as the engine has it, visible to readers or not.
-    fn stored(&self, group: GroupId) -> Result<Option<RegionMeta>, Fatal> {
-        let text = self.engine.view(group).get(Column::System, &keys::meta(group))?;
-        text.map(|text| RegionMeta::decode(group, &text)).transpose()
+    /// The sync that [`Self::begin_sync`] came before is done.
+    pub fn end_sync(&self, point: Option<SyncPoint>) {
+        if let Some(point) = point {
+            self.catalog.change(|catalog| catalog.on_synced(point));
+        }
+    }
+
+    /// A sync that somebody waits for.
+    fn sync_now(&self) -> Result<(), Fatal> {
+        let point = self.begin_sync();
+        self.engine.sync().map(|()| self.end_sync(point))
     }
 
     /// Every region of this store, also one whose snapshot is being loaded, ascending by start key.
     #[must_use]
     pub fn regions(&self) -> Vec<RegionMeta> {
-        let region_map = self.region_map.read();
-        region_map.by_start.values().filter_map(|group| region_map.meta(*group)).collect()
+        self.regions_in(b"", b"", usize::MAX).into_iter().map(Arc::unwrap_or_clone).collect()
     }
 
-    /// Group, id and epoch of each of [`Self::regions`], in no order: cheaper than all of it.
+    /// The first `limit` of [`Self::regions`] that share a key with `[start, end)`.
+    #[must_use]
+    pub fn regions_in(&self, start: &[u8], end: &[u8], limit: usize) -> Vec<Arc<RegionMeta>> {
+        self.catalog.read().regions.overlapping(start, end).take(limit).cloned().collect()
+    }
+
+    /// `meta`, and the first `limit` regions here that were split off it since `version`.
+    #[must_use]
+    pub fn parts_since(
+        &self,
+        meta: &Arc<RegionMeta>,
+        version: u64,
+        limit: usize,
+    ) -> Vec<Arc<RegionMeta>> {
+        let catalog = self.catalog.read();
+        let next = |part: &Arc<RegionMeta>| {
+            let next = catalog.regions.overlapping(&part.end, b"").next()?;
+            (part.lineage.end_since > version && next.start == part.end).then(|| Arc::clone(next))
+        };
+        std::iter::successors(Some(Arc::clone(meta)), next).take(limit + 1).collect()
+    }
+
+    /// Group, id and epoch of each of [`Self::regions`]: cheaper than all of it.
     #[must_use]
     pub fn epochs(&self) -> Vec<(GroupId, u64, Epoch)> {
-        let region_map = self.region_map.read();
-        let entry = |meta: &RegionMeta| (meta.group, meta.region, meta.epoch);
-        let visible = region_map.groups.values().map(|group| entry(&group.meta.read()));
-        let loading =
-            region_map.loading.values().filter(|meta| !region_map.groups.contains_key(&meta.group));
-        visible.chain(loading.map(entry)).collect()
+        let catalog = self.catalog.read();
+        catalog
+            .regions
+            .overlapping(b"", b"")
+            .map(|meta| (meta.group, meta.region, meta.epoch))
+            .collect()
     }
 
     /// Grows with every change of [`Self::regions`].
     #[must_use]
     pub fn changes(&self) -> u64 {
-        self.changes.load(Ordering::Acquire)
-    }
-
-    /// Changes the region map.
-    fn change(&self, change: impl FnOnce(&mut RegionMap)) {
-        change(&mut self.region_map.write());
-        self.changes.fetch_add(1, Ordering::AcqRel);
+        self.catalog.changes()
     }
 
     /// One region, unless its snapshot is still being loaded.
     #[must_use]
     pub fn region(&self, region: u64) -> Option<Arc<RegionMeta>> {
-        self.region_map.read().regions.get(&region).map(|group| group.meta())
+        self.catalog.read().regions.readable(region).cloned()
+    }
+
+    /// The region of `group`, also one that is being loaded or was merged.
+    #[must_use]
+    pub fn region_of(&self, group: GroupId) -> Option<Arc<RegionMeta>> {
+        self.catalog.read().regions.meta(group).cloned()
     }
 
     /// The revision of `group` after its last finished apply.
@@ -237,7 +222,7 @@ impl KvStateMachine {
         let Some(known) = self.group(group) else {
             return Err(Fatal::new("hash a group's content", format!("no group {group} here")));
         };
-        hash::content(&*self.engine.view(group), &known.meta())
+        hash::content(&*self.engine.view(group), &known.meta)
     }
 
     /// The engine's metrics.
@@ -252,77 +237,52 @@ impl KvStateMachine {
     }
 
     fn group(&self, group: GroupId) -> Option<Arc<Group>> {
-        self.region_map.read().groups.get(&group).cloned()
-    }
-}
-
-impl RegionMap {
-    /// The region of a group, visible or being loaded.
-    fn meta(&self, group: GroupId) -> Option<RegionMeta> {
-        let visible = self.groups.get(&group).map(|group| (*group.meta()).clone());
-        visible.or_else(|| self.loading.get(&group).cloned())
+        self.catalog.read().regions.group(group).cloned()
     }
 
-    /// Refuses `meta` if another region has its id, its group or some of its keys.
-    fn check_overlap(&self, meta: &RegionMeta) -> Result<(), Fatal> {
-        let same_id = self.regions.get(&meta.region).map(|group| (*group.meta()).clone());
-        let before = self.by_start.range(..=meta.start.clone()).next_back();
-        let behind = self.by_start.range(meta.start.clone()..).next();
-        let neighbours = before.into_iter().chain(behind);
-        let overlapping = neighbours
-            .filter_map(|(_, group)| self.meta(*group))
-            .find(|known| known.overlaps(&meta.start, &meta.end));
-        let known = self.meta(meta.group).or(same_id).or(overlapping);
-        let Some(known) = known else { return Ok(()) };
-        Err(Fatal::new(
-            format!("place region {} of group {}", meta.region, meta.group),
-            format!("region {} of group {} is in its place", known.region, known.group),
-        ))
+    fn region_with_state(&self, group: GroupId) -> Option<Region> {
+        self.group(group).map(|group| (RegionMeta::clone(&group.meta), *group.state.lock()))
     }
 
-    /// Reserves the key range of a region whose snapshot is being loaded.
-    fn begin_loading(&mut self, meta: RegionMeta) {
-        self.by_start.insert(meta.start.clone(), meta.group);
-        self.loading.insert(meta.group, meta);
-    }
-
-    fn remove(&mut self, group: GroupId) {
-        if let Some(meta) = self.meta(group) {
-            self.by_start.remove(&meta.start);
-            self.regions.remove(&meta.region);
-        }
-        self.loading.remove(&group);
-        self.groups.remove(&group);
-    }
-
-    fn insert(&mut self, meta: RegionMeta, state: GroupState) {
-        let (group, region, start) = (meta.group, meta.region, meta.start.clone());
-        let entry = Arc::new(Group { meta: RwLock::new(Arc::new(meta)), state: Mutex::new(state) });
-        self.by_start.insert(start, group);
-        self.regions.insert(region, entry.clone());
-        self.groups.insert(group, entry);
-        self.loading.remove(&group);
-    }
-}
-
-impl StateMachine for KvStateMachine {
-    fn recovered(&self, group: GroupId) -> AppliedState {
-        self.group(group).map_or_else(AppliedState::default, |g| g.state.lock().recovered())
-    }
-
-    fn apply(&self, batch: &mut [GroupApply]) -> Result<(), Fatal> {
-        let mut changes = Vec::with_capacity(batch.len());
-        let mut states = Vec::with_capacity(batch.len());
-        for task in batch {
+    /// Applies the entries of one group into `batch`. A split or a step of a merge is written at once,
+    /// behind all that came before it.
+    fn apply_group(&self, task: &mut GroupApply, batch: &mut ApplyBatch) -> Result<(), Fatal> {
+        let mut skip = 0;
+        while let Some(first) = task.entries.get(skip).map(|entry| entry.position.index) {
             let Some(group) = self.group(task.group) else {
-                let first = task.entries.first().expect("a group has entries to apply").position;
-                task.fail(first.index, "this store has no region for it: have the replica rebuilt");
-                continue;
+                task.fail(first, "this store has no region for it: have the replica rebuilt");
+                return Ok(());
             };
             let before = *group.state.lock();
-            let done = apply::apply(&*self.engine, group.meta(), before, task)?;
-            changes.push(done.changes);
-            states.push((group, done.meta, done.state));
+            if before.applied == 0 && group.meta.is_reshaped() {
+                task.fail(
+                    first,
+                    "its state is lost, and its log was written for another key range",
+                );
+                break;
+            }
+            let (local, meta) = (|group| self.region_with_state(group), Arc::clone(&group.meta));
+            let mut done = apply::apply(&*self.engine, &local, meta, before, task, skip)?;
+            let Some(reshaped) = done.reshaped.take() else {
+                batch.changes.push(done.changes);
+                batch.states.push((group, done.meta, done.state));
+                break;
+            };
+            skip += (done.state.applied - before.applied) as usize;
+            self.write(batch)?;
+            self.write_reshaped(done, reshaped, task.answer)?;
+        }
+        if let Some(failure) = &task.failure {
+            self.catalog.change(|catalog| catalog.report_damage(task.group, failure.to_string()));
+        }
+        Ok(())
+    }
+
+    /// Writes `batch`, and empties it.
+    fn write(&self, batch: &mut ApplyBatch) -> Result<(), Fatal> {
+        let mut changes = std::mem::take(&mut batch.changes);
+        if changes.is_empty() {
+            return Ok(());
         }
         planted!("applied_apart_from_data", {
             let states = changes.iter_mut().map(apply::split_state).collect::<Vec<_>>();
@@ -330,12 +290,11 @@ impl StateMachine for KvStateMachine {
             changes = states;
         });
         self.engine.write(&changes)?;
-        for (group, meta, state) in states {
-            if let Some(meta) = meta {
-                *group.meta.write() = meta;
-                self.changes.fetch_add(1, Ordering::AcqRel);
+        for (group, meta, state) in batch.states.drain(..) {
+            match meta {
+                Some(meta) => self.catalog.change(|catalog| catalog.regions.insert(meta, state)),
+                None => *group.state.lock() = state,
             }
-            *group.state.lock() = state;
         }
         let mut deletes = changes.iter().filter(|changes| garbage::has_deletes(changes)).peekable();
         if deletes.peek().is_some() {
@@ -344,63 +303,106 @@ impl StateMachine for KvStateMachine {
         Ok(())
     }
 
+    /// Writes and publishes all regions that one entry has changed, as one step.
+    fn write_reshaped(
+        &self,
+        done: ApplyOutput,
+        reshaped: Reshaped,
+        proposed_here: bool,
+    ) -> Result<(), Fatal> {
+        let own = done.meta.expect("a change of shape changes the region");
+        let group = own.group;
+        let others = match reshaped {
+            Reshaped::Alone => Vec::new(),
+            Reshaped::Split(children) => children,
+            Reshaped::Absorbed(right) => {
+                let (meta, state) = self.region_with_state(right).expect("it was just taken over");
+                vec![merged(&meta, state)]
+            }
+        };
+        let (mut batch, mut moves) = (vec![done.changes], Vec::new());
+        for (meta, state) in &others {
+            let (from, to) =
+                if meta.is_merged() { (meta.group, group) } else { (group, meta.group) };
+            batch.push(region_changes(meta, state));
+            moves.push(RangeMove { from, to, range: meta.range() });
+        }
+        self.engine.write_and_move(&batch, &moves)?;
+        let (epoch, merge) = (own.epoch, own.lineage.merge);
+        let with: Vec<u64> = others.iter().map(|(meta, _)| meta.region).collect();
+        tracing::info!(region = own.region, %epoch, ?with, ?merge, "region reshaped");
+        self.catalog.change(|catalog| {
+            catalog.insert_reshaped(own, done.state, group, proposed_here);
+            for (meta, state) in others {
+                catalog.insert_reshaped(Arc::new(meta), state, group, proposed_here);
+            }
+        });
+        Ok(())
+    }
+}
+
+/// The changes that store a region with its state.
+fn region_changes(meta: &RegionMeta, state: &GroupState) -> GroupChanges {
+    let system = |key, value| Change { column: Column::System, key, value: Some(value) };
+    let group = meta.group;
+    let changes =
+        vec![system(keys::meta(group), meta.encode()), system(keys::state(group), state.encode())];
+    GroupChanges { group, changes }
+}
+
+/// What stays of a region whose keys another one has taken. By the new version readers notice it.
+fn merged(meta: &RegionMeta, mut state: GroupState) -> Region {
+    let mut meta = meta.clone();
+    meta.lineage.merge = Some(MergeState::Merged);
+    meta.epoch.version += 1;
+    state.epoch = meta.epoch;
+    (meta, state)
+}
+
+impl StateMachine for KvStateMachine {
+    fn recovered(&self, group: GroupId) -> AppliedState {
+        self.group(group).map_or_else(AppliedState::default, |g| g.state.lock().recovered())
+    }
+
+    fn apply(&self, tasks: &mut [GroupApply]) -> Result<(), Fatal> {
+        let _applying = self.apply_lock.lock();
+        let (changes, states) = (Vec::with_capacity(tasks.len()), Vec::with_capacity(tasks.len()));
+        let mut batch = ApplyBatch { changes, states };
+        tasks.iter_mut().try_for_each(|task| self.apply_group(task, &mut batch))?;
+        self.write(&mut batch)
+    }
+
     fn sync(&self) -> Result<(), Fatal> {
-        self.engine.sync_in_background()
+        if self.catalog.awaits_sync() {
+            return self.sync_now();
+        }
+        let point = self.begin_sync();
+        self.engine.sync_in_background().map(|()| self.end_sync(point))
     }
 
     fn destroy(&self, group: GroupId) -> Result<(), Fatal> {
-        let _one_at_a_time = self.create_lock.lock();
-        // Readers find no region from here on.
-        self.change(|region_map| region_map.remove(group));
-        self.quarantined.lock().remove(&group);
-        // A region that a snapshot was to replace is not visible, but may still be stored.
-        self.stored(group)?.map_or(Ok(()), |meta| self.destroy_region(&meta))
+        self.destroy_region(group)
     }
 
     fn snapshot_save(&self, group: GroupId, out: &mut dyn Write) -> Result<Option<u64>, Fatal> {
         snapshot::save(&*self.engine.pin(group)?, group, out)
     }
 
-    /// First the old region is deleted. Then the new region is written with applied index 0, so
-    /// that [`Self::destroy`] knows its key range after a crash; then the records, and the applied
-    /// state last.
     fn snapshot_load(
         &self,
         group: GroupId,
         position: LogPosition,
         from: &mut dyn Read,
     ) -> Result<(), Fatal> {
-        let mut reader = snapshot::SnapshotReader::begin(group, from)?;
-        let (meta, state) = (reader.meta.clone(), reader.state);
-        if (meta.group, state.recovered().applied) != (group, position.index) {
-            let what = format!("load a snapshot of group {group} at {}", position.index);
-            let reason = format!("it is of {meta:?} at {}", state.recovered().applied);
-            return Err(Fatal::new(what, reason));
-        }
-        let state = GroupState { commit: position, ..state };
-        let empty = GroupState { epoch: meta.epoch, ..GroupState::default() };
-        {
-            let _one_at_a_time = self.create_lock.lock();
-            // Readers find no region from here on.
-            self.change(|region_map| region_map.remove(group));
-            self.region_map.read().check_overlap(&meta)?;
-            self.change(|region_map| region_map.begin_loading(meta.clone()));
-        }
-        if let Some(before) = self.stored(group)? {
-            self.delete_records(&before)?;
-        }
-        planted!("install_state_first", let empty = state);
-        self.write_regions(&[(&meta, empty)])?;
-        self.delete_records(&meta)?;
-        reader.copy_records(&*self.engine)?;
-        self.write_regions(&[(&meta, state)])?;
-        self.engine.sync()?;
-        self.change(|region_map| region_map.insert(meta, state));
-        Ok(())
+        self.install(group, position, from)
+    }
+
+    fn reshape(&self) -> Option<&dyn Reshape> {
+        Some(&self.catalog)
     }
 
     fn on_error(&self, group: GroupId, _error: &flotilla_raftstore::Error) {
-        self.quarantined.lock().insert(group);
+        self.catalog.change(|catalog| catalog.quarantined.insert(group));
     }
 
     fn may_wait(&self) -> bool {

@@ -6,6 +6,7 @@ use crate::kv::answer::{self, ApplyResult, Refusal};
 use crate::kv::command::Command;
 use crate::kv::engine::{self, RocksEngine, View, open_rocks};
 use crate::kv::reader::{ReadError, Reader, ScanRange};
+use bytes::Bytes;
 use flotilla_client::pb;
 use flotilla_raftstore::{
     ApplyEntry, GroupDesc, LogPosition, ReplicaDesc, ReplicaId, ReplicaRole, StoreId,
@@ -29,6 +30,7 @@ fn region(number: u64, start: &'static [u8], end: &'static [u8]) -> RegionMeta {
             store: StoreId(1),
             role: ReplicaRole::Voter,
         }],
+        lineage: Default::default(),
     }
 }
 

@@ -56,6 +56,7 @@ impl RunningStore {
         {
             transport.set_start(start.number);
         }
+        machine.set_complete(folder.starts().is_complete());
         let builder = StoreBuilder {
             config: settings.raft.clone(),
             store: member.store,

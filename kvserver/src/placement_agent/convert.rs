@@ -20,6 +20,7 @@ pub fn region_from_pb(region: pb::Region) -> Result<RegionMeta, String> {
         end: region.end,
         epoch: Epoch { version: epoch.version, members: epoch.members },
         replicas,
+        lineage: Default::default(),
     })
 }
 

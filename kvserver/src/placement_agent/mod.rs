@@ -6,7 +6,7 @@
 //!    and hosts: all of it after a start or an error, then what has changed (`report.rs`), so that many
 //!    idle regions cost nothing.
 //! 3. The response is carried out: addresses and leaders are stored, missing replicas created
-//!    (`convert.rs`), leaderships transferred, lost replicas replaced (`repair.rs`). Where the
+//!    (`convert.rs`), leaderships transferred, regions moved, split and merged (`execute.rs`). Where the
 //!    members of a region that is led here have changed,
 //!    placement asks for the region, and the next heartbeat has it.
 //!
@@ -14,9 +14,10 @@
 //! each time up to a limit.
 
 mod convert;
+mod execute;
 mod identity;
+pub mod orders;
 mod register;
-mod repair;
 mod report;
 
 pub use identity::IdentityService;
@@ -25,8 +26,9 @@ pub use register::{ConfirmContext, StartStatus, confirm_start};
 use crate::config::Address;
 use crate::directory::Directory;
 use crate::folder::{Folder, Member};
-use crate::kv::KvStateMachine;
+use crate::kv::{KvStateMachine, reshape};
 use convert::region_from_pb;
+use execute::Executor;
 use flotilla_placement::client::{PlacementClient, PlacementError};
 use flotilla_placement::pb;
 use flotilla_placement::server::folder::FolderError;
@@ -40,6 +42,7 @@ use report::{RegionReport, RegionVersion};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -124,6 +127,8 @@ pub struct PlacementAgent {
     reported: Option<Arc<RegionReport>>,
     /// Placement has said that others do not reach this store.
     unreachable: bool,
+    /// Carries out the splits whose keys this store has to find.
+    key_search: Option<JoinHandle<()>>,
 }
 
 impl PlacementAgent {
@@ -149,6 +154,7 @@ impl PlacementAgent {
             version: None,
             reported: None,
             unreachable: false,
+            key_search: None,
         }
     }
 
@@ -335,6 +341,7 @@ impl PlacementAgent {
             prepared: folder.prepared(),
             start: folder.starts().current().map(Into::into),
             log_end,
+            group_max: self.context.store.group_max().0,
             store_max: self.peers.keys().next_back().map_or(0, |store| store.0),
             unreachable: self.unconnected_stores(),
             nonce: folder.identity().nonce.clone(),
@@ -371,8 +378,19 @@ impl PlacementAgent {
         for order in response.transfers {
             self.transfer(&order);
         }
-        for order in &response.repairs {
-            repair::carry_out(order, &self.context.store, &self.context.machine);
+        let AgentContext { store, machine, transport, .. } = &self.context;
+        let executor = Executor { store: store.clone(), machine: Arc::clone(machine) };
+        response.repairs.iter().for_each(|order| executor.repair(order));
+        if transport.features().allows(reshape::LEVEL) {
+            response.merges.iter().for_each(|order| executor.merge(order));
+            // Heartbeats do not wait for the search for keys. Placement repeats what is left out.
+            let (search, cut): (Vec<_>, _) =
+                response.splits.into_iter().partition(|order| order.keys.is_empty());
+            cut.into_iter().for_each(|order| executor.split(order));
+            if !search.is_empty() && self.key_search.as_ref().is_none_or(JoinHandle::is_finished) {
+                let split = move || search.into_iter().for_each(|order| executor.split(order));
+                self.key_search = Some(tokio::task::spawn_blocking(split));
+            }
         }
         self.to_describe = response.describe.into_iter().collect();
         Ok(())

@@ -9,7 +9,7 @@ use super::routes::epoch_of;
 use crate::directory::Directory;
 use crate::kv::answer::{ApplyResult, records};
 use crate::kv::command::{
-    BATCH_BYTES_MAX, BatchNeeds, Command, KEY_BYTES_MAX, check_batch, check_key,
+    BATCH_BYTES_MAX, BatchNeeds, Command, KEY_BYTES_MAX, check_batch, check_key, writes,
 };
 use crate::kv::reader::{Gets, ReadError, Reader, RegionView, ScanPage, ScanRange};
 use crate::kv::{Epoch, KvStateMachine};
@@ -154,10 +154,10 @@ impl Core {
         let epoch = epoch_of(request.epoch);
         let invalid = |message: String| Box::new(error(Kind::Invalid, message));
         let Some(meta) = self.machine.region(region) else {
-            return Err(Box::new(self.no_region(region)));
+            return Err(Box::new(self.region_gone(region, epoch, first_key(&request))));
         };
-        if meta.epoch.version != epoch.version {
-            return Err(Box::new(self.epoch_not_match(region)));
+        if meta.epoch.version != epoch.version || meta.is_frozen() {
+            return Err(Box::new(self.epoch_not_match(region, epoch)));
         }
         let mode = read_mode(request.consistency, request.staleness_ms_max).map_err(invalid)?;
         let (operation, raft_request, bytes) = match (request.gets, request.scan) {
@@ -209,7 +209,9 @@ impl Core {
                     }
                     None => error(Kind::Unknown, UNREADABLE),
                 },
-                Some(ApplyResult::Refused(refusal)) => self.refusal(inflight.region, refusal),
+                Some(ApplyResult::Refused(refusal)) => {
+                    self.refusal(inflight.region, inflight.epoch, refusal)
+                }
                 None => error(Kind::Unknown, UNREADABLE),
             },
             Ok(Answer::Accepted | Answer::SnapshotMade { .. }) => {
@@ -234,11 +236,21 @@ impl Core {
                 };
                 done(match response {
                     Ok(response) => pb::Response { id: inflight.id, ..response },
-                    Err(cause) => refused(inflight.id, self.read_error(region, cause)),
+                    Err(cause) => {
+                        refused(inflight.id, self.read_error(region, inflight.epoch, cause))
+                    }
                 });
             }
         }
     }
+}
+
+/// A key that the request is about; empty if it shows none.
+fn first_key(request: &pb::Request) -> &[u8] {
+    let write = writes(&request.writes).flatten().next().map(|write| &request.writes[write.key]);
+    let get = request.gets.as_ref().and_then(|gets| gets.keys.first());
+    let read = get.or(request.scan.as_ref().map(|scan| &scan.start));
+    write.or(read.map(|key| &key[..])).unwrap_or_default()
 }
 
 fn read_one(view: &RegionView<'_>, inflight: &InflightRequest) -> Result<pb::Response, ReadError> {

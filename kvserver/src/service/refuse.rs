@@ -1,8 +1,10 @@
 //! Converts refusals and errors to those of the public API.
 
 use super::core::Core;
+use crate::kv::Epoch;
 use crate::kv::answer::Refusal;
 use crate::kv::reader::ReadError;
+use crate::kv::reshape::CHILDREN_MAX;
 use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;
 use flotilla_raftstore::{Error, ReplicaDesc, TransferRefusal};
@@ -32,6 +34,13 @@ impl Core {
             Error::DiskFull { .. } => error(Kind::DiskFull, message),
             Error::Unknown { .. } | Error::Failed { .. } => error(Kind::Unknown, message),
             Error::TooOld { .. } => error(Kind::TooOld, message),
+            // A split has made the region a moment ago.
+            Error::NoGroup { group }
+                if self.store.removed(*group).is_none()
+                    && self.machine.region(region).is_some() =>
+            {
+                error(Kind::NotLeader, message)
+            }
             Error::NoGroup { .. } => self.no_region(region),
             Error::Invalid { .. } => error(Kind::Invalid, message),
             // A client that repeats the request after a lost response sees by the hint that it is
@@ -49,9 +58,9 @@ impl Core {
     }
 
     /// The same for a refusal by the state machine.
-    pub(super) fn refusal(&self, region: u64, cause: Refusal) -> pb::Error {
+    pub(super) fn refusal(&self, region: u64, asked: Epoch, cause: Refusal) -> pb::Error {
         match cause {
-            Refusal::EpochNotMatch => self.epoch_not_match(region),
+            Refusal::EpochNotMatch => self.epoch_not_match(region, asked),
             Refusal::KeyNotInRegion(number) => {
                 let message = format!("key {number} of the request is not in region {region}");
                 error(Kind::Invalid, message)
@@ -68,10 +77,10 @@ impl Core {
 
     /// The same for a read. A store whose engine fails cannot serve: others can. A region whose data is
     /// damaged here has its replica quarantined.
-    pub(super) fn read_error(&self, region: u64, cause: ReadError) -> pb::Error {
+    pub(super) fn read_error(&self, region: u64, asked: Epoch, cause: ReadError) -> pb::Error {
         match cause {
             ReadError::NoRegion => self.no_region(region),
-            ReadError::Refused(refusal) => self.refusal(region, refusal),
+            ReadError::Refused(refusal) => self.refusal(region, asked, refusal),
             ReadError::Fatal(fatal) if fatal.damage => {
                 let damage = format!("{}: {}", fatal.what, fatal.reason);
                 if let Some(meta) = self.machine.region(region) {
@@ -87,15 +96,35 @@ impl Core {
         }
     }
 
-    /// The region is there with another epoch: tell which.
-    pub(super) fn epoch_not_match(&self, region: u64) -> pb::Error {
+    /// The region does not serve the epoch that was `asked` for: tell which regions have its keys now.
+    pub(super) fn epoch_not_match(&self, region: u64, asked: Epoch) -> pb::Error {
         let Some(meta) = self.machine.region(region) else {
             return self.no_region(region);
         };
-        pb::Error {
-            regions: vec![self.directory.route(&meta, &self.store)],
-            ..error(Kind::EpochNotMatch, format!("region {region} has epoch {}", meta.epoch))
+        if meta.is_frozen() && meta.epoch.version == asked.version {
+            return error(Kind::Busy, format!("region {region} is being merged"));
         }
+        let parts = self.machine.parts_since(&meta, asked.version, CHILDREN_MAX);
+        let mut regions: Vec<_> =
+            parts.iter().map(|part| self.directory.route(part, &self.store)).collect();
+        // A new child is about to be led where its parent is.
+        let parent = regions[0].leader_store;
+        regions
+            .iter_mut()
+            .filter(|part| part.leader_store == 0)
+            .for_each(|part| part.leader_store = parent);
+        let message = format!("region {region} has epoch {}", meta.epoch);
+        pb::Error { regions, ..error(Kind::EpochNotMatch, message) }
+    }
+
+    /// The region is not here. If it was merged, tell which one has `key` now.
+    pub(super) fn region_gone(&self, region: u64, asked: Epoch, key: &[u8]) -> pb::Error {
+        let mut found = self.machine.regions_in(key, b"", 1);
+        found.retain(|meta| {
+            meta.region != region && meta.contains(key) && meta.epoch.version > asked.version
+        });
+        let regions = found.iter().map(|meta| self.directory.route(meta, &self.store)).collect();
+        pb::Error { regions, ..self.no_region(region) }
     }
 
     /// The client's route is wrong and this store knows no better one.

@@ -94,6 +94,7 @@ impl Fixture {
             end: Bytes::from_static(end),
             epoch: EPOCH,
             replicas: vec![ReplicaDesc { replica, store: STORE, role }],
+            lineage: Default::default(),
         };
         self.machine.create_region(&meta).unwrap();
         let (sender, receiver) = std::sync::mpsc::channel();

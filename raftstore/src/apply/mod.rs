@@ -19,6 +19,7 @@ pub use files::StateFiles;
 
 use crate::error::{Error, Fatal};
 use crate::members::GroupDesc;
+use crate::reshape::Reshape;
 use crate::types::{GroupId, LogPosition, ReplicaId};
 use std::io::{Read, Write};
 
@@ -149,6 +150,12 @@ pub trait StateMachine: Send + Sync {
     /// false.
     fn may_wait(&self) -> bool {
         false
+    }
+
+    /// What shards must know if groups split and merge. `recovered` then has to count entries that
+    /// are applied and not synced yet. Default: they do neither.
+    fn reshape(&self) -> Option<&dyn Reshape> {
+        None
     }
 
     /// This store's replica of `group` has become the leader of `term` and has applied everything

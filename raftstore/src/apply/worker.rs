@@ -5,6 +5,7 @@ use super::task::{Applied, ApplyTask, Committed, Notice, NotifiedRole};
 use super::{ApplyEntry, ApplyError, GroupApply, LeaderStop, StateMachine};
 use crate::completion::{Answer, Outcome, Reply};
 use crate::error::{Error, Fatal};
+use crate::reshape::Reshape;
 use crate::types::{GroupId, ReplicaId};
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
@@ -57,6 +58,11 @@ impl ApplyWorker {
     #[must_use]
     pub fn may_wait(&self) -> bool {
         self.state_machine.may_wait()
+    }
+
+    /// See [`StateMachine::reshape`].
+    pub(crate) fn reshape(&self) -> Option<&dyn Reshape> {
+        self.state_machine.reshape()
     }
 
     /// Applies `tasks` in order as one batch. The caller destroys the states of removed replicas.

@@ -211,7 +211,7 @@ pub struct PendingChange {
 pub struct Membership {
     /// The number of membership entries so far; 0 = as created.
     pub version: u64,
-    /// The position of the last membership entry.
+    /// The position of the last membership entry, or of the split that made the group.
     pub position: LogPosition,
     /// The largest replica id ever used in the group; new ones must be larger.
     pub replica_max: ReplicaId,
@@ -260,6 +260,25 @@ impl GroupDesc {
         let role = ReplicaRole::Voter;
         let voter = |store: StoreId| ReplicaDesc { replica: ReplicaId(store.0), store, role };
         GroupDesc::new(group, stores.into_iter().map(voter).collect())
+    }
+
+    /// A group that was merged into another one: all members have left, and no later ones can come.
+    pub(crate) fn dissolved(group: GroupId) -> Self {
+        let (version, replica_max) = (u64::MAX, ReplicaId(u64::MAX));
+        let membership = Membership { version, replica_max, ..Membership::default() };
+        GroupDesc { group, replicas: Vec::new(), membership }
+    }
+
+    /// Whether the group was merged into another one. Only tombstones say so.
+    #[must_use]
+    pub fn is_dissolved(&self) -> bool {
+        self.membership.version == u64::MAX
+    }
+
+    /// Whether these are the first members of a group that began empty. Any other replica has to
+    /// begin with a state.
+    pub(crate) fn begins_empty(&self) -> bool {
+        self.membership.version == 0 && self.membership.position.index == 0
     }
 
     /// The member on `store`, if any.

@@ -1,8 +1,9 @@
 //! Recovery at the start of a store: compares each group's log with its state machine.
 
 pub(crate) mod offline;
+mod split;
 
-use crate::apply::StateMachine;
+use crate::apply::{AppliedState, StateMachine};
 use crate::error::StartError;
 use crate::log::{GroupLog, GroupWrite, LogStore};
 use crate::members::{Quarantine, codec};
@@ -56,7 +57,7 @@ fn is_marked(group: &GroupLog) -> bool {
     Quarantine::marked_by(group.hard_state).is_some()
 }
 
-/// Reads all groups, finishes interrupted installs of snapshots, deletes snapshots that nobody
+/// Reads all groups, replays splits, finishes interrupted installs of snapshots, deletes snapshots that nobody
 /// needs, and checks each group against invariants I4 and I5: raft-rs panics on a state that
 /// violates them.
 pub fn recover_groups(
@@ -65,7 +66,9 @@ pub fn recover_groups(
     snapshots: &SnapshotWorker,
 ) -> Result<Vec<RecoveredGroup>, StartError> {
     let (mut groups, mut repairs) = (Vec::new(), Vec::new());
-    for group in log.load()? {
+    let logs = log.load()?;
+    split::replay_splits(&logs, log, state_machine)?;
+    for group in logs {
         if group.record.removed {
             // The store may have stopped after writing the tombstone and before destroying the
             // state.
@@ -179,7 +182,12 @@ fn recover_membership(group: &mut RecoveredGroup, log: &dyn LogStore) -> Result<
 }
 
 fn check(log: GroupLog, state_machine: &dyn StateMachine) -> RecoveredGroup {
-    let state = state_machine.recovered(log.group);
+    let mut state = state_machine.recovered(log.group);
+    let born = state.applied <= log.record.desc.membership.position.index;
+    if log.last_index == 0 && born && state_machine.reshape().is_some() {
+        // A split has made the state after the replica was created empty: it has applied nothing.
+        state = AppliedState::default();
+    }
     let applied = state.applied;
     // The members also come from a committed entry.
     let members = log.record.desc.membership.position.index;
@@ -205,7 +213,7 @@ fn check(log: GroupLog, state_machine: &dyn StateMachine) -> RecoveredGroup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apply::{AppliedState, GroupApply};
+    use crate::apply::GroupApply;
     use crate::error::Fatal;
     use crate::log::Install;
     use crate::log::{GroupWrite, MemoryLog};

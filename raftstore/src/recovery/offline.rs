@@ -74,7 +74,7 @@ pub fn groups_without_quorum(
                 group.installing.map(|id| format!("snapshot {id} is installed in part"));
             let term = group.terms.last().map_or(group.truncated.term, |(_, term)| *term);
             let last = LogPosition { index: group.last_index, term };
-            let invited = group.record.desc.membership.version > 0;
+            let invited = !group.record.desc.begins_empty();
             let empty = (invited && group.last_index == 0)
                 .then(|| "it never got its first snapshot, so it has nothing".to_owned());
             let damage = group.damage.clone().or(damage).or(unfinished).or(empty);

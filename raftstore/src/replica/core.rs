@@ -28,6 +28,8 @@ pub(crate) struct Core {
     pub(super) ticks: u64,
     /// This replica has applied its own removal.
     pub(super) removed: bool,
+    /// Another group is about to take its state over, on each of its stores.
+    pub(crate) frozen: bool,
     /// The leader's commit index at the last tick.
     pub(super) commit_at_last_tick: Option<u64>,
     /// The last term in which this leader had raft-rs transfer its leadership.
@@ -61,6 +63,7 @@ impl Core {
             config: Arc::clone(parts.config),
             ticks: 0,
             removed: false,
+            frozen: false,
             commit_at_last_tick: None,
             transfer_term: 0,
             leader_missing_at: None,
@@ -148,11 +151,10 @@ impl Core {
         self.record.desc.never_leads(self.me.replica)
     }
 
-    /// A member that was added later has an empty log. The others' logs do not contain how their
+    /// A member that was invited has an empty log. The others' logs do not contain how their
     /// state began, so it needs a snapshot first.
     pub(super) fn needs_initial_snapshot(&self) -> bool {
-        let invited = self.record.desc.membership.version > 0;
-        invited && self.raw.store().terms().last_index() == 0
+        self.raw.store().terms().last_index() == 0 && !self.record.desc.begins_empty()
     }
 
     /// Whether no membership change may be proposed yet. This leader may not have applied the

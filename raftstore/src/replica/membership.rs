@@ -309,6 +309,9 @@ impl Replica {
 fn check_change(core: &mut Core, request: &ChangeRequest) -> Result<ChangeOutcome, Error> {
     let group = core.group();
     core.check_may_propose()?;
+    if core.frozen {
+        return Err(core.busy("it is being merged into another group"));
+    }
     crate::planted!("second_change_while_pending", core.raw.raft.pending_conf_index = 0);
     if core.is_change_blocked() {
         let what = "an earlier membership change may not be applied here yet";

@@ -19,7 +19,7 @@
 //! 1. `step.rs` checks messages from other replicas and gives them to raft-rs. Ticks are here.
 //! 2. `ready.rs` takes messages, log writes and committed entries out of raft-rs.
 //! 3. `apply.rs` schedules those entries for apply.
-//! 4. `membership.rs` and `recover.rs` replace the members, `snapshot.rs` the state.
+//! 4. `membership.rs` and `recover.rs` replace the members, `snapshot.rs` and `split.rs` the state.
 //! 5. `status.rs` reports on all parts.
 //!
 //! A put goes through `propose.rs`, `ready.rs` and `apply.rs`.
@@ -56,6 +56,7 @@ mod role;
 mod snapshot;
 mod snapshot_install;
 mod snapshot_offer;
+mod split;
 mod status;
 mod step;
 mod storage;
@@ -148,7 +149,8 @@ impl Replica {
             || invalid(format!("its record names no replica of store {}", parts.store)),
         )?;
         let hard_state = HardState { commit, ..log.hard_state };
-        let applied = applied.max(log.truncated.index);
+        // The state of a new child is at the start of its log, and not durable yet.
+        let (durable, applied) = (applied, applied.max(log.truncated.index));
         let terms = Terms::new(log.truncated, &log.terms, log.last_index);
         let storage = ReplicaStorage::new(desc, hard_state, terms, Arc::clone(parts.log));
         let raft_config = new_raft_config(parts.config, me.replica, applied);
@@ -167,7 +169,7 @@ impl Replica {
             reads: Reads::new(seed),
             log_writes: LogWrites::new(hard_state),
             outbox: Outbox::default(),
-            truncation: Truncation::new(applied),
+            truncation: Truncation::new(durable),
             transfers: LeaderTransfers::default(),
             offers: Offers::new(seed),
             installs: Installs::default(),
@@ -273,6 +275,7 @@ impl Replica {
         let sole = self.core.raw.raft.prs().is_singleton();
         let votes = self.core.me.role.votes() || self.core.me.role.votes_in_old_config();
         let able = votes
+            && !self.core.needs_initial_snapshot()
             && self.core.may_read_inline(lag)
             && !self.installs.installing()
             && !self.recovery.in_progress()
@@ -283,6 +286,7 @@ impl Replica {
     /// Nothing of this replica is in progress.
     fn is_quiescent(&self) -> bool {
         self.log_writes.all_persisted()
+            && !self.core.frozen
             && self.apply.is_caught_up()
             && self.proposals.waiting() == 0
             && self.reads.waiting() == 0

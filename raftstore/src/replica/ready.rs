@@ -117,14 +117,19 @@ impl Replica {
     /// grown since the ready was made.
     pub(crate) fn handle_readies(&mut self, time: Time, apply_full: bool, round: &mut Round) {
         for _ in 0..READIES_MAX {
-            // Nothing may be written behind the write that begins a snapshot's install before that
-            // is durable.
-            if !self.core.raw.has_ready() || self.core.removed || self.installs.writing() {
+            if !self.core.raw.has_ready() || self.core.removed || self.is_log_start_unpersisted() {
                 break;
             }
             self.handle_ready(time, apply_full, round);
         }
         self.outbox.request_fetches(&mut self.core, round);
+    }
+
+    /// An install, and the creation of a child, move the start of the log. Nothing may be written
+    /// behind such a write before it is durable.
+    fn is_log_start_unpersisted(&self) -> bool {
+        let creating = self.log_writes.unpersisted.front() == Some(&0);
+        self.installs.writing() || (creating && self.core.log().first_index() > 1)
     }
 
     fn handle_ready(&mut self, time: Time, apply_full: bool, round: &mut Round) {

@@ -6,11 +6,17 @@ use super::snapshot_offer::withdraw;
 use crate::effects::Round;
 use crate::log::{GroupWrite, Install};
 use crate::message::{SnapshotEvent, SnapshotNote, SnapshotTask};
+use crate::reshape::Reshape;
 use crate::snapshot::{Manifest, SnapshotId};
 
 impl Replica {
     /// Does what is due for snapshots. Called in each round before the ready is handled.
-    pub(crate) fn drive_snapshots(&mut self, space_left: Option<u64>, round: &mut Round) {
+    pub(crate) fn drive_snapshots<'a>(
+        &mut self,
+        space_left: Option<u64>,
+        reshape: impl FnOnce() -> Option<&'a dyn Reshape>,
+        round: &mut Round,
+    ) {
         let Replica { core, installs, apply, .. } = self;
         let applied = (!installs.installing()).then_some(apply.applied());
         self.offers.drive(core, applied, self.truncation.durable_applied(), round);
@@ -18,7 +24,7 @@ impl Replica {
         installs.drive(core, space_left, round);
         // Earlier writes and applies would otherwise change a state that the snapshot has replaced.
         if installs.awaits_install() && self.log_writes.all_persisted() && apply.is_caught_up() {
-            installs.begin(core);
+            installs.begin(core, reshape());
         }
         if !core.obsolete_snapshots.is_empty() {
             round.snapshots.extend(core.obsolete_snapshots.drain(..).map(SnapshotTask::Remove));

@@ -5,6 +5,7 @@ use super::core::Core;
 use crate::disk::snapshot_disk_space;
 use crate::effects::Round;
 use crate::message::{SnapshotEvent, SnapshotNote, SnapshotTask};
+use crate::reshape::Reshape;
 use crate::snapshot::{Manifest, SnapshotId};
 use crate::transport::Payload;
 use crate::types::{LogPosition, ReplicaId, StoreId};
@@ -283,12 +284,18 @@ impl Installs {
         }
     }
 
-    /// Passes the received snapshot to raft-rs.
-    pub(super) fn begin(&mut self, core: &mut Core) {
+    /// Passes the received snapshot to raft-rs, unless it has to wait for other groups.
+    pub(super) fn begin(&mut self, core: &mut Core, reshape: Option<&dyn Reshape>) {
         let incoming = self.incoming.as_mut().expect("it is here");
         if incoming.manifest.desc.membership.version < core.record.desc.membership.version {
             // The log has brought later members meanwhile.
             return self.discard_incoming(core);
+        }
+        let (group, index) = (core.group(), incoming.manifest.position.index);
+        // One that the log has overtaken is only answered.
+        let reshape = reshape.filter(|_| index > core.log().committed);
+        if reshape.is_some_and(|reshape| !reshape.admit_snapshot(group, index)) {
+            return;
         }
         if let Some(message) = incoming.message.take() {
             // An error means that the snapshot is not needed.
@@ -296,6 +303,7 @@ impl Installs {
         }
         if core.raw.snap().is_none() {
             self.discard_incoming(core);
+            reshape.inspect(|reshape| reshape.cancel_snapshot(group));
         }
     }
 

@@ -35,6 +35,9 @@ pub(crate) struct Offers {
     waiting: Vec<u64>,
     /// After a failed attempt, none is made for followers before this tick.
     backoff_until: u64,
+    /// A snapshot from before this index has another shape than the group, and may never fit between
+    /// the receiver's other groups.
+    reshaped_at: u64,
     /// Callers that wait for the snapshot.
     callers: Vec<Reply>,
     /// The configured interval has passed, so one is due.
@@ -93,6 +96,14 @@ impl Offers {
     pub(super) fn discard_all(&mut self, core: &mut Core) {
         core.obsolete_snapshots.extend(self.making.take());
         withdraw(core);
+    }
+
+    /// The group was split or merged at `index`.
+    pub(super) fn outdate_before(&mut self, core: &mut Core, index: u64) {
+        self.reshaped_at = index;
+        if core.raw.store().offer().is_some_and(|offer| offer.manifest().position.index < index) {
+            withdraw(core);
+        }
     }
 
     /// Handles an operator's request for a snapshot. It is refused while a live follower is
@@ -176,6 +187,9 @@ impl Offers {
         if core.record.desc.membership.position.index > index {
             return Err("the members have changed meanwhile".to_owned());
         }
+        if self.reshaped_at > index {
+            return Err("the group was split or merged meanwhile".to_owned());
+        }
         let desc = GroupDesc::clone(&core.record.desc);
         let position = LogPosition { index, term };
         let manifest = Manifest { id, desc, position, content };
@@ -209,13 +223,13 @@ impl Offers {
         }
         // A snapshot from before the last membership change would not include the members that
         // joined by it.
-        let members = core.record.desc.membership.position.index;
-        let may_make = applied.is_some_and(|applied| applied >= members);
+        let oldest = core.record.desc.membership.position.index.max(self.reshaped_at);
+        let may_make = applied.is_some_and(|applied| applied >= oldest);
         if may_make && self.should_make(core.ticks, self.is_being_received(core)) {
             let id = self.next_id();
             self.making = Some(id);
             let asker = core.asker(round);
-            let sync = durable < members;
+            let sync = durable < oldest;
             round.snapshots.push(SnapshotTask::Make { asker, id, sync });
         }
     }

@@ -49,6 +49,17 @@ impl Truncation {
         self.own
     }
 
+    /// The last index that `peer` has reported, or 0.
+    pub(super) fn of_peer(&self, peer: ReplicaId) -> u64 {
+        self.peers.get(peer).copied().unwrap_or(0)
+    }
+
+    /// The index up to which every member has durably applied.
+    pub(crate) fn durable_on_all(&self, core: &Core) -> u64 {
+        let others = core.record.desc.replicas.iter().filter(|r| r.replica != core.me.replica);
+        others.map(|r| self.of_peer(r.replica)).fold(self.own, u64::min)
+    }
+
     /// Everything up to `index` is durable here, and the others have been informed.
     pub(super) fn has_sent(&self, index: u64) -> bool {
         self.own >= index && self.last_sent_index == self.own
@@ -129,14 +140,7 @@ impl Truncation {
         installs: &Installs,
         round: &mut Round,
     ) {
-        let everywhere = core.record.desc.replicas.iter().map(|r| {
-            if r.replica == core.me.replica {
-                self.own
-            } else {
-                self.peers.get(r.replica).copied().unwrap_or(0)
-            }
-        });
-        let index = everywhere.min().unwrap_or(0).min(self.own);
+        let index = self.durable_on_all(core);
         crate::planted!("truncate_past_durable", let index = core.log().applied);
         let truncated = core.raw.store().terms().truncated();
         let (allowed, urgent) = self.forced_truncation(core);

@@ -26,6 +26,8 @@ pub(crate) struct Router {
     pub(crate) changes: AtomicU64,
     /// The last replica that was removed here of a group that has no replica here now.
     pub(crate) tombstones: RwLock<FxHashMap<GroupId, ReplicaId>>,
+    /// The largest group in `views` or `tombstones`.
+    pub(crate) group_max: AtomicU64,
     /// The shortage of disk space that was last reported.
     pub(crate) shortage: Mutex<Option<Shortage>>,
     pub(crate) disk_budget: Arc<DiskBudget>,
@@ -56,6 +58,7 @@ impl Router {
             views,
             changes,
             tombstones,
+            group_max: AtomicU64::new(0),
             shortage,
             disk_budget,
             log,
@@ -197,6 +200,7 @@ impl Router {
         let mut views = self.views.write();
         self.changes.fetch_add(1, Ordering::Release);
         for view in changed {
+            self.group_max.fetch_max(view.record.desc.group.0, Ordering::Relaxed);
             self.tombstones.write().remove(&view.record.desc.group);
             let before = views.get(&view.record.desc.group).is_some_and(|v| v.leading);
             self.metrics.role_changes.inc();
@@ -215,6 +219,7 @@ impl Router {
         let mut views = self.views.write();
         self.changes.fetch_add(1, Ordering::Release);
         for (group, _) in gone {
+            self.group_max.fetch_max(group.0, Ordering::Relaxed);
             let before = views.remove(group).is_some_and(|view| view.leading);
             self.metrics.leading.sub(i64::from(before));
         }

@@ -203,7 +203,7 @@ impl SnapshotThread {
         let id = manifest.id;
         self.registry.check(id)?;
         self.registry.reserve(id, manifest.content.bytes)?;
-        let mut receiver = SnapshotReceiver::resume(self.worker.store(), manifest)?;
+        let mut receiver = SnapshotReceiver::resume(self.worker.store(), manifest.clone())?;
         let mut failures = 0;
         while let Some(first) = receiver.next() {
             let Err(error) = self.fetch_from(from, id, first, &mut receiver) else { continue };
@@ -219,7 +219,8 @@ impl SnapshotThread {
             tracing::debug!(snapshot = %id, %error, "snapshot stream ended, goes on");
             self.wait(ATTEMPT_INTERVAL * failures)?;
         }
-        receiver.finish()
+        receiver.finish()?;
+        self.worker.inspect(&manifest)
     }
 
     /// Reads one stream of blocks, from `first` on.

@@ -21,7 +21,7 @@ use crate::shard::{Shard, ShardConfig};
 use crate::snapshot::{RateLimiter, SnapshotRegistry, SnapshotStore, SnapshotWorker};
 use crate::transport::Transport;
 use crate::types::StoreId;
-use crossbeam::channel::{Receiver, Sender, unbounded};
+use crossbeam::channel::{Receiver, Sender, bounded, unbounded};
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -163,7 +163,9 @@ impl StoreBuilder {
                 seed: self.seed,
                 log: Arc::clone(&self.log),
             };
-            Shard::new(parts, groups)
+            let mut shard = Shard::new(parts, groups)?;
+            shard.watch(Arc::clone(&self.state_machine));
+            Ok(shard)
         };
         parts.into_iter().enumerate().map(build).collect()
     }
@@ -181,7 +183,8 @@ impl StoreBuilder {
         let (log, log_end) = task_queue(writer, self.config.inline_bytes_max);
         let worker = ApplyWorker::new(Arc::clone(&self.state_machine));
         let (destroys, destroy_queue) = unbounded();
-        let applier = Applier { worker, unsynced: Arc::clone(unsynced), destroys };
+        let (sync_now, urgent) = bounded(1);
+        let applier = Applier { worker, unsynced: Arc::clone(unsynced), destroys, sync_now };
         let (apply, apply_end) = task_queue(applier, self.config.inline_apply_bytes_max);
         let queued = [log.waiting(), apply.waiting()];
         Gauges::register(&shell.router, queued);
@@ -227,7 +230,7 @@ impl StoreBuilder {
         let interval = Duration::from_millis(self.config.sync_interval_ms);
         let (own, unsynced) = (shell.clone(), Arc::clone(unsynced));
         let state_machine = Arc::clone(&self.state_machine);
-        let run = move || run_sync(&*state_machine, interval, &stopped, &unsynced, &own);
+        let run = move || run_sync(&*state_machine, interval, &stopped, urgent, &unsynced, &own);
         threads.sync.push(thread("sync", run)?);
         Ok(threads)
     }

@@ -157,6 +157,12 @@ impl Store {
         self.router.tombstones.read().get(&group).copied()
     }
 
+    /// The largest id of a group that has or had a replica here.
+    #[must_use]
+    pub fn group_max(&self) -> GroupId {
+        GroupId(self.router.group_max.load(Ordering::Relaxed))
+    }
+
     /// A counter that grows with every change of [`Self::groups`], just before the change is
     /// visible. A reader that gets the same value before and after reading has seen the latest
     /// state.

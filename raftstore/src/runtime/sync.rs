@@ -8,7 +8,7 @@ use super::threads::{Shell, seconds_since};
 use crate::apply::StateMachine;
 use crate::message::{Applied, ApplyTask, DurableApplied, ShardMessage};
 use crate::types::{GroupId, ReplicaId};
-use crossbeam::channel::{Receiver, RecvTimeoutError};
+use crossbeam::channel::{Receiver, never, select};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -71,11 +71,12 @@ fn is_due(since: Duration, took: Duration, interval: Duration, replay: Duration)
     since >= interval && (since >= took * PAUSE_PER_SYNC || replay >= REPLAY_MAX)
 }
 
-/// The sync thread's loop. Syncs once more at its end.
+/// The sync thread's loop. Syncs at once when that is `urgent`, and once more at its end.
 pub(crate) fn run_sync(
     state_machine: &dyn StateMachine,
     interval: Duration,
     stop: &Receiver<()>,
+    mut urgent: Receiver<()>,
     unsynced: &Mutex<Unsynced>,
     shell: &Shell,
 ) {
@@ -83,13 +84,20 @@ pub(crate) fn run_sync(
     let mut took = Duration::ZERO;
     let mut end = shell.clock.now();
     loop {
-        let ended =
-            stop.recv_timeout(interval / CHECKS_PER_INTERVAL) != Err(RecvTimeoutError::Timeout);
+        let (mut ended, mut asked) = (false, false);
+        select! {
+            recv(stop) -> _ => ended = true,
+            recv(urgent) -> request => match request {
+                Ok(()) => asked = true,
+                Err(_) => urgent = never(),
+            },
+            default(interval / CHECKS_PER_INTERVAL) => {}
+        }
         let since = Duration::from_nanos(shell.clock.now().0 - end.0);
         let applied = {
             let mut unsynced = unsynced.lock();
             let due = unsynced.changed && is_due(since, took, interval, unsynced.replay);
-            if !ended && !due {
+            if !ended && !asked && !due {
                 continue;
             }
             (unsynced.changed, unsynced.replay) = (false, Duration::ZERO);

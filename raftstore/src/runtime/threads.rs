@@ -15,6 +15,7 @@ use crate::error::Fatal;
 use crate::log::writer::LogWriter;
 use crate::log::{LogStore, reader};
 use crate::message::{Applied, ApplyTask, FetchTask, LogTask, ShardMessage};
+use crate::reshape::Reshape;
 use crate::shard::Shard;
 use crate::transport::Transport;
 use crate::types::Nanos;
@@ -159,6 +160,8 @@ pub(crate) struct Applier {
     pub(crate) unsynced: Arc<Mutex<Unsynced>>,
     /// To the thread that destroys states; each with its shard.
     pub(crate) destroys: Sender<(usize, Applied)>,
+    /// Wakes the sync thread.
+    pub(crate) sync_now: Sender<()>,
 }
 
 impl TaskRunner for Applier {
@@ -178,6 +181,7 @@ impl TaskRunner for Applier {
         let start = shell.clock.now();
         let replay = tasks.iter().map(replay_time).sum();
         let proposed: Vec<Nanos> = tasks.iter().filter_map(|task| task.proposed).collect();
+        let shapes = self.worker.reshape().map(Reshape::changes);
         let ApplyDone { replies, applied, destroys } = self.worker.run_once(tasks)?;
         let end = shell.clock.now();
         metrics.apply_seconds.observe(seconds(Nanos(end.0 - start.0)));
@@ -193,6 +197,14 @@ impl TaskRunner for Applier {
         Reply::send_all(replies);
         for (shard, applied) in applied {
             shell.router.inboxes[shard].push(ShardMessage::Applied(applied));
+        }
+        if let Some(reshape) = self.worker.reshape().filter(|r| Some(r.changes()) != shapes) {
+            // Any shard may own a child, and looks for news in its next round.
+            shell.router.broadcast(|| ShardMessage::Applied(Vec::new()));
+            if reshape.awaits_sync() {
+                // If the queue is full, it is about to wake.
+                let _ = self.sync_now.try_send(());
+            }
         }
         for destroy in destroys {
             // That thread ends when this queue closes, or with the process.

@@ -6,6 +6,7 @@ use super::Shard;
 use super::slot::Slot;
 use crate::effects::{Event, Round};
 use crate::error::Error;
+use crate::members::codec;
 use crate::message::{
     Asker, DurableApplied, Notice, Request, ShardMessage, SnapshotEvent, SnapshotNote,
 };
@@ -167,14 +168,18 @@ impl Shard {
         }
     }
 
-    fn deliver(&mut self, from: StoreId, envelope: Envelope, round: &mut Round) {
+    pub(super) fn deliver(&mut self, from: StoreId, envelope: Envelope, round: &mut Round) {
         if let Payload::Alive(alive) = envelope.payload {
             self.on_disk_shortage(from, alive.shortage);
             return self.on_store_heartbeat(from, alive);
         }
         let group = envelope.group;
-        match envelope.payload {
-            Payload::DurableApplied(_) => {}
+        match &envelope.payload {
+            // A member without state cannot wake its leader by a campaign.
+            Payload::DurableApplied(1..) => {}
+            Payload::Members(bytes) if codec::decode(bytes).is_ok_and(|d| d.is_dissolved()) => {
+                return self.on_dissolved_elsewhere(group, round);
+            }
             // No heartbeat of the leader's store has been heard recently, so nobody would notice
             // its failure: stay awake.
             Payload::Sleep(_) if !self.was_heard_recently(from, group) => return,

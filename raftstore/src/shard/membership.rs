@@ -27,6 +27,8 @@ use std::sync::Arc;
 /// How far the removal of a replica has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RemovalStage {
+    /// The log is still needed to replay a split or a merge.
+    LogInUse,
     /// The tombstone is being written.
     Writing,
     /// The tombstone is durable, but a snapshot thread is still working on the state.
@@ -62,10 +64,6 @@ impl RemovedReplica {
         RemovedReplica::new(record, RemovalStage::Done, None)
     }
 
-    pub(super) fn tick(&mut self) {
-        self.notified.clear();
-    }
-
     /// The id of the removed replica.
     pub(super) fn replica(&self) -> ReplicaId {
         self.record.replica
@@ -76,7 +74,7 @@ impl RemovedReplica {
         let (destroyed, newer) = (self.stage == RemovalStage::Done, replica > self.record.replica);
         crate::planted!("begins_before_destroyed", let destroyed = true);
         crate::planted!("tombstone_forgotten", let newer = true);
-        destroyed && newer
+        destroyed && newer && !self.record.desc.is_dissolved()
     }
 }
 
@@ -97,11 +95,37 @@ impl Shard {
             self.notify(group, record.replica, Notice::Ends(LeaderStop::Removed), round);
         }
         round.gone.push((group, record.replica));
-        let tombstone = Some(record.clone());
-        let write = GroupWrite { group, record: tombstone, ..GroupWrite::default() };
-        round.write(record.replica, TOMBSTONE_READY, write);
-        let removed = RemovedReplica::new(record, RemovalStage::Writing, unfinished_install);
+        let removed = RemovedReplica::new(record, RemovalStage::LogInUse, unfinished_install);
         self.place(group, Slot::Removed(Box::new(removed)));
+        self.tick_removed(group, round);
+    }
+
+    /// Writes the tombstone as soon as that is allowed. After that a removed replica needs a tick only
+    /// when it has answered somebody.
+    pub(super) fn tick_removed(&mut self, group: GroupId, round: &mut Round) {
+        let Some(Slot::Removed(removed)) = self.slots.get_mut(&group) else { return };
+        removed.notified.clear();
+        if removed.stage == RemovalStage::LogInUse {
+            if self.reshape.hooks().is_some_and(|hooks| !hooks.release_log(group)) {
+                return;
+            }
+            removed.stage = RemovalStage::Writing;
+            let record = Some(removed.record.clone());
+            let write = GroupWrite { group, record, ..GroupWrite::default() };
+            round.write(removed.record.replica, TOMBSTONE_READY, write);
+        }
+        self.hibernation.fell_asleep(group);
+    }
+
+    /// A split has made the state of a replica that was removed before. Returns whether it will be
+    /// destroyed; a destruction that has begun may miss it.
+    pub(super) fn destroy_again(&mut self, group: GroupId, round: &mut Round) -> bool {
+        let Some(Slot::Removed(removed)) = self.slots.get(&group) else { return false };
+        let stage = removed.stage;
+        if stage == RemovalStage::Done {
+            self.tombstone_written(group, round);
+        }
+        stage != RemovalStage::Destroying
     }
 
     /// Notifies the group's state machine, after everything that was scheduled before.
@@ -188,10 +212,13 @@ impl Shard {
                     self.dropped_messages += 1;
                 }
             }
+        } else if !self.slots.contains_key(&group) {
+            self.keep_early_message(from, envelope);
         } else if let Some(Slot::Removed(removed)) = self.slots.get_mut(&group)
             && removed.notified.insert(envelope.from)
         {
             round.send(from, members_message(&removed.record, envelope.from));
+            self.hibernation.insert(group);
         }
     }
 
@@ -215,8 +242,8 @@ impl Shard {
         }
     }
 
-    /// A leader says that `replica` is a member on this store. Only a learner may be created by
-    /// this: a voter had state before, and must not come back without it.
+    /// A leader says that `replica` is a member on this store. A learner is created at once. A
+    /// voter may have had state before, and must not come back without it.
     fn create_invited(&mut self, desc: GroupDesc, replica: ReplicaId, round: &mut Round) {
         let group = desc.group;
         let own = desc.replica(replica).filter(|r| r.store == self.parts.store);
@@ -228,6 +255,8 @@ impl Shard {
         if admitted && own.is_some_and(|r| r.role.learns()) {
             let nobody = OnceCompletion::reply(|_| {});
             self.create(GroupRecord::new(desc, replica), nobody, round);
+        } else if own.is_some() && !desc.begins_empty() && !self.slots.contains_key(&group) {
+            self.on_voter_invited(desc, replica, round);
         }
     }
 
@@ -244,26 +273,46 @@ impl Shard {
             );
             return reply.send(Err(Error::Invalid { group, reason }));
         }
+        self.create_at(record, LogPosition::default(), HardState::default(), reply, round);
+    }
+
+    /// Creates a replica whose state is at `start`, and whose log begins behind it.
+    pub(super) fn create_at(
+        &mut self,
+        record: GroupRecord,
+        start: LogPosition,
+        hard_state: HardState,
+        reply: Reply,
+        round: &mut Round,
+    ) {
+        let group = record.desc.group;
         let log = GroupLog {
             group,
             record: record.clone(),
-            hard_state: HardState::default(),
-            truncated: LogPosition::default(),
-            last_index: 0,
+            hard_state,
+            truncated: start,
+            last_index: start.index,
             terms: Vec::new(),
             memberships: Vec::new(),
             installing: None,
             damage: None,
         };
-        let mut replica = match self.replica(&log, 0, 0) {
+        let mut replica = match self.replica(&log, 0, start.index) {
             Ok(replica) => replica,
             Err(error) => return reply.send(Err(error)),
         };
         replica.log_writes.expect_creation();
+        let (truncate, hard_state) = (start.index > 0).then_some((start, hard_state)).unzip();
         round.log.push(LogTask {
             shard: self.parts.shard,
             replica: record.replica,
-            write: GroupWrite { group, record: Some(record), ..GroupWrite::default() },
+            write: GroupWrite {
+                group,
+                record: Some(record),
+                hard_state,
+                truncate,
+                ..GroupWrite::default()
+            },
             ready: 0,
             held: Vec::new(),
             created: vec![reply],

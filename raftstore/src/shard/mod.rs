@@ -9,25 +9,30 @@
 //! - which of them need no ticks: `hibernate.rs`;
 //! - what is refused or has to wait: `apply_queue.rs`, `disk_space.rs`, `proposal_scheduler.rs`;
 //! - when all leaderships should leave this store: `leader_eviction.rs`;
-//! - when a replica is created, quarantined or removed: `slot.rs`, `membership.rs`.
+//! - when a replica is created, quarantined or removed: `slot.rs`, `membership.rs`;
+//! - what follows from splits and merges: `reshape.rs`, `invite.rs`.
 
 mod apply_queue;
 mod disk_space;
 mod hibernate;
 mod input;
+mod invite;
 mod leader_eviction;
 mod membership;
 mod proposal_scheduler;
 mod read;
+mod reshape;
 mod round;
 mod slot;
 mod status;
 
 use disk_space::DiskSpace;
 use hibernate::Hibernation;
+use invite::Invitations;
 use leader_eviction::LeaderEviction;
 use membership::RemovedReplica;
 use proposal_scheduler::ProposalScheduler;
+use reshape::ReshapeState;
 use slot::{LiveReplica, QuarantinedReplica, Slot};
 
 use crate::clock::{Elapsed, Time};
@@ -88,6 +93,9 @@ pub struct Shard {
     disks: Arc<SlowStores>,
     leader_eviction: LeaderEviction,
     disk_space: DiskSpace,
+    reshape: ReshapeState,
+    invitations: Invitations,
+    ticks: u64,
     /// Messages from peers that were malformed or misaddressed.
     dropped_messages: u64,
     stopped: bool,
@@ -117,6 +125,9 @@ impl Shard {
             disks: Arc::default(),
             leader_eviction: LeaderEviction::default(),
             disk_space,
+            reshape: ReshapeState::default(),
+            invitations: Invitations::default(),
+            ticks: 0,
             dropped_messages: 0,
             stopped: false,
         };

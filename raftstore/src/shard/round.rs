@@ -32,6 +32,7 @@ impl Shard {
         for group in std::mem::take(&mut self.damaged_at_start) {
             self.notify_quarantine(group, &mut round);
         }
+        self.poll_reshape(&mut round);
         // 1. All messages, in their order. They mark the replicas dirty that have to decide.
         let mut ticked = false;
         for message in inbox {
@@ -43,12 +44,16 @@ impl Shard {
         // 2. Time, after the messages: a follower that was held up first hears from its leader, and
         //    then counts one tick, however many have passed.
         if ticked {
+            self.ticks += 1;
             self.proposal_scheduler.tick();
             self.tick_heartbeats(&mut round);
             self.tick(&mut round);
             self.evict_leaders();
             self.truncate_largest_logs();
+            self.tick_reshape(&mut round);
+            self.tick_invitations(&mut round);
         }
+        self.drive_merges();
         // 3. Entries that wait for room in the apply queue, before later ones take it. Their
         //    replicas become dirty, too.
         self.unpark(&mut round)?;
@@ -103,7 +108,7 @@ impl Shard {
         // 4. Snapshots. A received one reaches raft-rs when every earlier entry is written and
         //    applied, and only if its space on the disk is reserved before it is fetched (I10).
         let space_left = self.disk_space.reserve_for_snapshot(self.parts.shard, replica);
-        replica.drive_snapshots(space_left, round);
+        replica.drive_snapshots(space_left, || self.reshape.hooks(), round);
 
         // 5. Messages, log writes and committed entries leave raft-rs. What promises something
         //    waits for its write (I2), and entries are scheduled in the order of the log (I1).
@@ -166,7 +171,7 @@ impl Shard {
                 _ => false,
             };
             match self.slots.get_mut(&group) {
-                Some(Slot::Removed(removed)) => removed.tick(),
+                Some(Slot::Removed(_)) => self.tick_removed(group, round),
                 Some(Slot::Quarantined(damaged)) => damaged.tick(election_ticks, round),
                 _ => drop(self.touch(group, |replica| {
                     replica.hibernation.set_lost_quorum(lost_quorum);

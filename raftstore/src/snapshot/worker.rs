@@ -85,6 +85,14 @@ impl SnapshotWorker {
         }
     }
 
+    /// Shows a received snapshot to a state machine whose groups split and merge. The last step of a
+    /// fetch.
+    pub fn inspect(&self, manifest: &Manifest) -> io::Result<()> {
+        let Some(reshape) = self.state_machine.reshape() else { return Ok(()) };
+        let mut from = BlockReader::new(&*self.store, manifest, None);
+        reshape.inspect_snapshot(manifest.desc.group, &mut from)
+    }
+
     /// Installs a received snapshot in the state machine.
     pub fn load(&self, manifest: &Manifest, throttle: Throttle<'_>) -> Result<(), LoadError> {
         let mut from = BlockReader::new(&*self.store, manifest, Some(throttle));

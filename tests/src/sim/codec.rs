@@ -42,6 +42,7 @@ pub fn region(number: u64, count: u64, members: u64) -> RegionMeta {
         end: bound(number + 1),
         epoch: Epoch { version: 2, members: 1 },
         replicas: (1..=members).map(replica).collect(),
+        lineage: Default::default(),
     }
 }
 

@@ -26,6 +26,7 @@ fn region(group: u64) -> RegionMeta {
         end: bound(group),
         epoch: Epoch { version: 1, members: 1 },
         replicas: Vec::new(),
+        lineage: Default::default(),
     }
 }
 

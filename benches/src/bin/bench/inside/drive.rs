@@ -277,6 +277,7 @@ mod tests {
             end: Bytes::new(),
             epoch: Epoch { version: 1, members: 2 },
             replicas: Vec::new(),
+            lineage: Default::default(),
         };
         let (key, value) = ([7; SPREAD_KEY_BYTES], u128::from_le_bytes([9; VALUE_BYTES]));
         let bytes = Template::new(&region).fill(&key, value);

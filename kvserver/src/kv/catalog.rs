@@ -1,0 +1,266 @@
+//! What a store knows of its regions in memory, and what it answers the shards about splits and
+//! merges: which step is next, which snapshot fits, which log is still needed.
+//!
+//! One lock covers all of it, and is never held during I/O.
+
+use super::record::GroupState;
+use super::region::{MergeState, RegionMeta};
+use super::region_map::RegionMap;
+use super::reshape::{ReshapeCommand, Step};
+use super::snapshot::SnapshotReader;
+use bytes::Bytes;
+use flotilla_raftstore::reshape::{Due, MergeStep, Merges, Reshape, ReshapeEvent};
+use flotilla_raftstore::{GroupDesc, GroupId};
+use parking_lot::{RwLock, RwLockReadGuard};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Received snapshots of one group that are remembered: the fetch of an older one may end last.
+const RECEIVED_MAX: usize = 4;
+
+/// A [`Catalog`] that threads share.
+#[derive(Default)]
+pub(super) struct SharedCatalog {
+    catalog: RwLock<Catalog>,
+    changes: AtomicU64,
+}
+
+#[derive(Default)]
+pub(super) struct Catalog {
+    pub(super) regions: RegionMap,
+    /// See [`Reshape::is_complete`].
+    pub(super) complete: bool,
+    pub(super) quarantined: BTreeSet<GroupId>,
+    /// Key ranges that no other snapshot may take: those of admitted snapshots, and those whose
+    /// records are being deleted.
+    pub(super) reserved: BTreeMap<GroupId, Arc<RegionMeta>>,
+    /// Index and region of the snapshots that wait to be admitted.
+    received: BTreeMap<GroupId, Vec<(u64, Arc<RegionMeta>)>>,
+    events: Vec<ReshapeEvent>,
+    /// Counts the changes of shape.
+    sequence: u64,
+    /// Groups whose shape is not durable, with the `sequence` of the last change.
+    unsynced: BTreeMap<GroupId, u64>,
+    /// Events that wait until their `sequence` is durable.
+    after_sync: Vec<(u64, ReshapeEvent)>,
+    /// Groups whose log can replay nothing any more.
+    released: BTreeSet<GroupId>,
+    /// Groups that were merged, as another store says.
+    dissolved: BTreeSet<GroupId>,
+}
+
+/// What a sync that begins now makes durable.
+#[derive(Clone, Copy, Debug)]
+pub struct SyncPoint(u64);
+
+impl SharedCatalog {
+    pub(super) fn read(&self) -> RwLockReadGuard<'_, Catalog> {
+        self.catalog.read()
+    }
+
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Catalog) -> T) -> T {
+        let result = change(&mut self.catalog.write());
+        self.changes.fetch_add(1, Ordering::AcqRel);
+        result
+    }
+}
+
+impl Catalog {
+    /// Adds a group whose state is durable: found by a start, or loaded from a snapshot.
+    pub(super) fn insert_durable(&mut self, meta: Arc<RegionMeta>, state: GroupState) {
+        let group = meta.group;
+        if meta.is_merged() {
+            self.events.push(ReshapeEvent::Dissolved(group));
+        } else if meta.is_reshaped() {
+            self.events.extend(born(&meta, &state, false));
+            self.events.push(ReshapeEvent::Changed { group, index: 0 });
+        }
+        self.reserved.remove(&group);
+        self.received.remove(&group);
+        self.regions.insert(meta, state);
+    }
+
+    /// Adds or replaces a group whose shape `cause` has changed just now.
+    pub(super) fn insert_reshaped(
+        &mut self,
+        meta: Arc<RegionMeta>,
+        state: GroupState,
+        cause: GroupId,
+        proposed_here: bool,
+    ) {
+        let group = meta.group;
+        self.sequence += 1;
+        self.unsynced.insert(group, self.sequence);
+        match born(&meta, &state, proposed_here) {
+            _ if meta.is_merged() => {
+                self.after_sync.push((self.sequence, ReshapeEvent::Dissolved(group)));
+            }
+            Some(born) if self.released.contains(&cause) => {
+                self.after_sync.push((self.sequence, born));
+            }
+            Some(born) => self.events.push(born),
+            None => self.events.push(ReshapeEvent::Changed { group, index: state.applied }),
+        }
+        self.regions.insert(meta, state);
+    }
+
+    pub(super) fn report_damage(&mut self, group: GroupId, reason: String) {
+        self.events.push(ReshapeEvent::Damaged { group, reason });
+    }
+
+    /// The state of the group is gone from the disk.
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.reserved.remove(&group);
+        self.received.remove(&group);
+        self.quarantined.remove(&group);
+        self.released.remove(&group);
+        self.dissolved.remove(&group);
+    }
+
+    /// `None` if all shapes are durable.
+    pub(super) fn sync_point(&self) -> Option<SyncPoint> {
+        (!self.unsynced.is_empty()).then_some(SyncPoint(self.sequence))
+    }
+
+    pub(super) fn on_synced(&mut self, SyncPoint(durable): SyncPoint) {
+        self.unsynced.retain(|_, sequence| *sequence > durable);
+        let due = self.after_sync.extract_if(.., |(sequence, _)| *sequence <= durable);
+        self.events.extend(due.map(|(_, event)| event));
+    }
+
+    /// Whether the records of the snapshot `new` are here already, or of no use any more. They must
+    /// not be replaced then: the left neighbour may take them over at any moment.
+    pub(super) fn has_records_of(&self, new: &RegionMeta) -> bool {
+        self.regions.group(new.group).is_some_and(|own| {
+            let same = own.meta.epoch.version == new.epoch.version && own.state.lock().applied > 0;
+            own.meta.is_merged() || (own.meta.is_frozen() && same)
+        })
+    }
+
+    /// Whether only regions that were merged, and that nobody here needs, are in the way of `new`.
+    /// Any other one lags, and shrinks when it catches up; or `new` is outdated.
+    fn has_room_for(&self, new: &RegionMeta) -> bool {
+        let gives_way = |old: &RegionMeta| {
+            let needed = old.start == new.start && self.regions.left_of(old).is_some();
+            // Its replica decides: it may be the last copy of something.
+            let kept =
+                self.quarantined.contains(&old.group) && !self.dissolved.contains(&old.group);
+            new.supersedes(old) && !needed && !kept
+        };
+        let mut reserved = self.reserved.values().filter(|old| old.group != new.group);
+        !reserved.any(|old| old.overlaps(&new.start, &new.end))
+            && self.regions.overlapping(&new.start, &new.end).all(|old| {
+                !self.unsynced.contains_key(&old.group)
+                    && (old.group == new.group || gives_way(old))
+            })
+    }
+
+    /// What may come next in the merge of `right`.
+    fn steps(&self, right: &RegionMeta) -> Vec<MergeStep> {
+        let (freeze, sealed) = match right.lineage.merge {
+            Some(MergeState::Frozen(freeze)) => (freeze, false),
+            Some(MergeState::Sealed(freeze)) => (freeze, true),
+            Some(MergeState::Merged) | None => return Vec::new(),
+        };
+        let step = |group, epoch, step, due| MergeStep {
+            group,
+            command: ReshapeCommand { epoch, step }.encode(),
+            due,
+        };
+        let own = |what, due| step(right.group, right.epoch, what, due);
+        let left_changed = self.regions.left_of(right).is_some_and(|left| {
+            left.epoch.version > freeze.left_epoch.version
+                || (left.group == freeze.left && left.epoch.members > freeze.left_epoch.members)
+        });
+        let thaw = Step::Thaw { left_changed };
+        if left_changed || (!sealed && freeze.members != right.epoch.members) {
+            vec![own(thaw, Due::Now)]
+        } else if sealed {
+            let absorb = Step::Absorb { right: right.group, version: right.epoch.version };
+            vec![step(freeze.left, freeze.left_epoch, absorb, Due::Now)]
+        } else {
+            vec![own(Step::Seal, Due::DurableOnAll(freeze.index)), own(thaw, Due::Timeout)]
+        }
+    }
+}
+
+/// The event for a child that has applied no entry of its own.
+fn born(meta: &RegionMeta, state: &GroupState, campaign: bool) -> Option<ReshapeEvent> {
+    let birth =
+        meta.lineage.birth.as_ref().filter(|birth| birth.position.index == state.applied)?;
+    let desc = GroupDesc { membership: (**birth).clone(), ..meta.desc() };
+    Some(ReshapeEvent::Born { desc, campaign })
+}
+
+impl Reshape for SharedCatalog {
+    fn changes(&self) -> u64 {
+        self.changes.load(Ordering::Acquire)
+    }
+
+    fn take_events(&self, owns: &dyn Fn(GroupId) -> bool) -> Vec<ReshapeEvent> {
+        self.catalog.write().events.extract_if(.., |event| owns(event.group())).collect()
+    }
+
+    fn merges(&self) -> Merges {
+        let catalog = self.read();
+        Merges {
+            frozen: catalog.regions.frozen().map(|right| right.group).collect(),
+            steps: catalog.regions.frozen().flat_map(|right| catalog.steps(right)).collect(),
+        }
+    }
+
+    fn awaits_sync(&self) -> bool {
+        let catalog = self.read();
+        catalog.regions.frozen().any(|right| {
+            matches!(right.lineage.merge, Some(MergeState::Frozen(_)))
+                && catalog.unsynced.contains_key(&right.group)
+        })
+    }
+
+    fn is_complete(&self) -> bool {
+        self.read().complete
+    }
+
+    fn splits_off(&self, command: &Bytes, child: GroupId) -> bool {
+        matches!(ReshapeCommand::decode(command).map(|command| command.step),
+            Some(Step::Split { children, .. }) if children.iter().any(|c| c.id == child.0))
+    }
+
+    fn release_log(&self, group: GroupId) -> bool {
+        let mut catalog = self.catalog.write();
+        catalog.released.insert(group);
+        !catalog.unsynced.contains_key(&group)
+    }
+
+    fn on_dissolved(&self, group: GroupId) -> bool {
+        let mut catalog = self.catalog.write();
+        catalog.dissolved.insert(group);
+        catalog.regions.meta(group).is_none_or(|meta| catalog.regions.left_of(meta).is_none())
+    }
+
+    fn inspect_snapshot(&self, group: GroupId, from: &mut dyn Read) -> io::Result<()> {
+        let head = SnapshotReader::begin(group, from).map_err(io::Error::other)?;
+        let mut catalog = self.catalog.write();
+        let received = catalog.received.entry(group).or_default();
+        received.insert(0, (head.state.applied, Arc::new(head.meta)));
+        received.truncate(RECEIVED_MAX);
+        Ok(())
+    }
+
+    fn admit_snapshot(&self, group: GroupId, index: u64) -> bool {
+        let mut catalog = self.catalog.write();
+        let mut received = catalog.received.get(&group).into_iter().flatten();
+        let Some((_, new)) = received.find(|(at, _)| *at == index).cloned() else { return false };
+        let fits = catalog.has_room_for(&new);
+        if fits {
+            catalog.reserved.insert(group, new);
+        }
+        fits
+    }
+
+    fn cancel_snapshot(&self, group: GroupId) {
+        self.catalog.write().reserved.remove(&group);
+    }
+}

@@ -1,0 +1,187 @@
+//! Regions that split and merge: the log commands, and what each does. Pure, and equal on every
+//! replica. `owned.rs` divides and joins what a region owns; `flotilla_raftstore::reshape` tells what
+//! happens to the replicas.
+//!
+//! A region keeps its start key for life, and each change of a key's region raises the version. So of
+//! two regions that share a key, the one with the higher version is the later one.
+//!
+//! A merge of a *right* region into its *left* neighbour, which is on the same stores:
+//!
+//! ```text
+//! right:  Freeze ──► durable on every replica? ── yes ──► Seal ─┬─► left: Absorb
+//!                       └─ not in time ──► Thaw                 └─► left has changed ──► Thaw
+//! ```
+//!
+//! The wait comes before `Absorb` is proposed, so no replica waits while it applies or replays that.
+//! The right log decides between `Seal` and the first `Thaw`, and the left log between `Absorb` and
+//! the second. Every command holds for one epoch, so nothing of one attempt counts in the next.
+
+mod owned;
+
+use super::record::GroupState;
+use super::region::{Epoch, Freeze, MergeState, RegionMeta};
+use bytes::Bytes;
+use flotilla_raftstore::{GroupId, LogPosition, Membership};
+use serde::{Deserialize, Serialize};
+
+/// The feature level from which on regions split and merge.
+pub const LEVEL: u32 = 2;
+/// Most new regions of one split.
+pub const CHILDREN_MAX: usize = 255;
+
+/// The first byte of these commands, where that of a write has its version.
+const TAG: u8 = 2;
+
+/// A log command that changes the shape of its group's region.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReshapeCommand {
+    /// With any other epoch the region refuses it.
+    pub epoch: Epoch,
+    /// What it does.
+    pub step: Step,
+}
+
+/// What a [`ReshapeCommand`] does.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Step {
+    /// The region ends where its first child begins.
+    Split {
+        /// Ascending by key.
+        children: Vec<Child>,
+        /// That of the group in this epoch.
+        membership: Box<Membership>,
+    },
+    /// The region serves nothing any more.
+    Freeze {
+        /// The neighbour that is to take it over.
+        left: GroupId,
+        /// In this epoch or never.
+        left_epoch: Epoch,
+    },
+    /// Every replica is durably frozen: the left region may take them over.
+    Seal,
+    /// The region serves again.
+    Thaw {
+        /// The left region has passed its epoch without taking this one over.
+        left_changed: bool,
+    },
+    /// The region takes its sealed right neighbour over.
+    Absorb {
+        /// That neighbour.
+        right: GroupId,
+        /// Its version.
+        version: u64,
+    },
+}
+
+/// A new region of a split.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Child {
+    /// The id of the region and of its group.
+    pub id: u64,
+    /// Its first key.
+    #[serde(with = "super::region::hex")]
+    pub start: Bytes,
+}
+
+/// A region with the state of its group.
+pub(super) type Region = (RegionMeta, GroupState);
+
+/// What a command has done to other regions than its own.
+pub(super) enum Reshaped {
+    /// It has made these.
+    Split(Vec<Region>),
+    /// It has taken this one over.
+    Absorbed(GroupId),
+    /// Nothing.
+    Alone,
+}
+
+/// Why a command was not applied.
+pub(super) enum NotApplied {
+    /// It does not fit the region as that is now, on any replica.
+    Refused,
+    /// It does not fit the other regions of this store.
+    Damaged(String),
+}
+
+impl ReshapeCommand {
+    /// The bytes for the log: a tag and JSON.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut out = vec![TAG];
+        serde_json::to_writer(&mut out, self).expect("a command has a JSON form");
+        out.into()
+    }
+
+    /// `None` for any other command.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<ReshapeCommand> {
+        serde_json::from_slice(bytes.strip_prefix(&[TAG])?).ok()
+    }
+
+    /// The region after this command, which is at `position`. `local` finds another region of the
+    /// store.
+    pub(super) fn apply(
+        self,
+        (mut meta, mut state): Region,
+        position: LogPosition,
+        local: &dyn Fn(GroupId) -> Option<Region>,
+    ) -> Result<(Region, Reshaped), NotApplied> {
+        if self.epoch != meta.epoch {
+            return Err(NotApplied::Refused);
+        }
+        let mut reshaped = Reshaped::Alone;
+        match (self.step, meta.lineage.merge) {
+            (Step::Split { children, membership }, None) if are_inside(&children, &meta) => {
+                if let Some(Child { id, .. }) =
+                    children.iter().find(|c| local(GroupId(c.id)).is_some())
+                {
+                    return Err(NotApplied::Damaged(format!("its child {id} exists already")));
+                }
+                let born = owned::divide(&mut meta, &state, &membership, &children, position);
+                reshaped = Reshaped::Split(born);
+            }
+            (Step::Freeze { left, left_epoch }, None) => {
+                let (index, members) = (position.index, meta.epoch.members);
+                meta.lineage.merge =
+                    Some(MergeState::Frozen(Freeze { index, members, left, left_epoch }));
+                meta.epoch.version += 1;
+            }
+            (Step::Seal, Some(MergeState::Frozen(freeze)))
+                if freeze.members == meta.epoch.members =>
+            {
+                meta.lineage.merge = Some(MergeState::Sealed(freeze));
+            }
+            (Step::Thaw { .. }, Some(MergeState::Frozen(_)))
+            | (Step::Thaw { left_changed: true }, Some(MergeState::Sealed(_))) => {
+                meta.lineage.merge = None;
+                meta.epoch.version += 1;
+            }
+            (Step::Absorb { right, version }, None) => {
+                let is_frozen = |(found, state): &Region| {
+                    found.epoch.version == version && !found.is_merged() && state.applied > 0
+                };
+                let missing = || NotApplied::Damaged(format!("frozen group {right} is not here"));
+                let frozen = local(right).filter(is_frozen).ok_or_else(missing)?;
+                owned::join(&mut meta, &mut state, frozen);
+                reshaped = Reshaped::Absorbed(right);
+            }
+            _ => return Err(NotApplied::Refused),
+        }
+        state.epoch = meta.epoch;
+        Ok(((meta, state), reshaped))
+    }
+}
+
+/// Whether each child gets an id of its own and some keys, and some stay with the parent.
+pub(crate) fn are_inside(children: &[Child], parent: &RegionMeta) -> bool {
+    let inside = |child: &Child| child.start > parent.start && parent.contains(&child.start);
+    let distinct = |(at, child): (usize, &Child)| {
+        child.id != 0 && children[..at].iter().all(|c| c.id != child.id && c.start < child.start)
+    };
+    (1..=CHILDREN_MAX).contains(&children.len())
+        && children.iter().all(inside)
+        && children.iter().enumerate().all(distinct)
+}

@@ -1,0 +1,69 @@
+//! Hands placement's orders for regions that are led here to their groups.
+
+use super::orders;
+use crate::kv::{KvStateMachine, RegionMeta};
+use bytes::Bytes;
+use flotilla_placement::pb;
+use flotilla_raftstore::{
+    ChangeRequest, GroupDesc, GroupId, OnceCompletion, OperationId, Outcome, Reply, Request, Store,
+};
+use std::sync::Arc;
+
+/// What orders are carried out on.
+#[derive(Clone)]
+pub struct Executor {
+    pub store: Store,
+    pub machine: Arc<KvStateMachine>,
+}
+
+impl Executor {
+    pub fn repair(&self, order: &pb::Repair) {
+        let Some((meta, desc)) = self.subject(order.region) else { return };
+        let Some(changes) = orders::repair(order, &desc) else { return };
+        let operation = OperationId(rand::random::<u128>() >> 1);
+        let request = ChangeRequest { operation, changes, force: false };
+        self.store.change_members(meta.group, request, logged(meta.region, "change of members"));
+    }
+
+    /// Blocks on the disk if the order leaves the keys to this store.
+    pub fn split(&self, order: pb::Split) {
+        let Some((meta, desc)) = self.subject(order.region) else { return };
+        if !orders::is_settled_at(order.epoch, (&meta, &desc)) {
+            return;
+        }
+        let used = |id: &&u64| {
+            self.store.group(GroupId(**id)).is_some() || self.store.removed(GroupId(**id)).is_some()
+        };
+        if let Some(id) = order.ids.iter().find(used) {
+            return tracing::warn!(region = meta.region, id, "not split: the new id is in use");
+        }
+        self.propose(&meta, orders::split(&order, (&meta, &desc)), "split");
+    }
+
+    pub fn merge(&self, order: &pb::Merge) {
+        if let Some((left, right)) = self.subject(order.left).zip(self.subject(order.region)) {
+            let command = orders::merge(order, (&left.0, &left.1), (&right.0, &right.1));
+            self.propose(&right.0, command, "merge");
+        }
+    }
+
+    fn subject(&self, region: u64) -> Option<(Arc<RegionMeta>, Arc<GroupDesc>)> {
+        let meta = self.machine.region(region)?;
+        let desc = Arc::clone(&self.store.group(meta.group)?.record.desc);
+        Some((meta, desc))
+    }
+
+    fn propose(&self, meta: &RegionMeta, command: Option<Bytes>, order: &'static str) {
+        let Some(command) = command else { return };
+        let (group, reply) = (meta.group, logged(meta.region, order));
+        // It takes no space, and may be what lets data leave a full disk.
+        self.store.submit(vec![Request::Propose { group, command, takes_away: true, reply }]);
+    }
+}
+
+fn logged(region: u64, order: &'static str) -> Reply {
+    OnceCompletion::reply(move |outcome: Outcome| match outcome {
+        Ok(_) => tracing::info!(region, order, "order committed"),
+        Err(error) => tracing::info!(region, order, %error, "order not carried out"),
+    })
+}

@@ -1,0 +1,63 @@
+//! What a split means for the replicas of parent and child. [`crate::reshape`] describes the whole
+//! flow.
+
+use super::{Replica, members_message};
+use crate::effects::{Event, Round};
+use raft::StateRole;
+
+impl Replica {
+    /// The entry at `index` has split, frozen, thawed or enlarged the group.
+    pub(crate) fn on_reshaped(&mut self, index: u64) {
+        self.offers.outdate_before(&mut self.core, index);
+        if self.core.is_leader() {
+            // Requests wait for the followers to apply it, so they hear of the commit at once.
+            self.core.raw.raft.bcast_append();
+        }
+    }
+
+    /// Whether it has neither log nor state, and waits for a snapshot.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.core.needs_initial_snapshot()
+    }
+
+    /// Whether all that it has decided is durable.
+    pub(crate) fn is_persisted(&self) -> bool {
+        self.log_writes.all_persisted() && !self.core.raw.has_ready()
+    }
+
+    /// Takes the place of the same member, which was `empty`. Its promise to a leader holds on, and
+    /// no number that it has used is used again.
+    pub(crate) fn succeed(&mut self, empty: Replica) {
+        (self.lease, self.reads, self.offers) = (empty.lease, empty.reads, empty.offers);
+        self.role = empty.role;
+    }
+
+    /// A new child asks for votes without waiting for an election timeout. The requests leave when
+    /// its creation is durable.
+    pub(crate) fn campaign_once_created(&mut self) {
+        let core = &mut self.core;
+        if core.me.role.votes() && !core.never_leads() && core.raw.raft.state == StateRole::Follower
+        {
+            core.events.push(Event::ElectionBegun);
+            // If it fails, the election timer tries again.
+            let _ = core.raw.campaign();
+        }
+    }
+
+    /// Sends the members to the voters that have never reported a state. Returns whether there may
+    /// be any.
+    pub(crate) fn invite_voters(&self, round: &mut Round) -> bool {
+        // The members that a forced recovery makes are not final yet.
+        if self.recovery.in_progress() {
+            return true;
+        }
+        let (record, mut invited) = (&self.core.record, false);
+        let others = record.desc.replicas.iter().filter(|r| r.replica != record.replica);
+        for voter in others.filter(|r| !r.role.learns() && self.truncation.of_peer(r.replica) == 0)
+        {
+            round.send(voter.store, members_message(record, voter.replica));
+            invited = true;
+        }
+        invited
+    }
+}
