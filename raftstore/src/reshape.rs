@@ -42,7 +42,7 @@ pub enum ReshapeEvent {
     Changed {
         /// The group.
         group: GroupId,
-        /// The entry that changed its shape, or an earlier one if that is durable.
+        /// The entry that changed its shape.
         index: u64,
     },
     /// Another group has durably taken over the state of this one.

@@ -70,12 +70,12 @@ impl SharedCatalog {
 impl Catalog {
     /// Adds a group whose state is durable: found by a start, or loaded from a snapshot.
     pub(super) fn insert_durable(&mut self, meta: Arc<RegionMeta>, state: GroupState) {
-        let group = meta.group;
+        let (group, index) = (meta.group, meta.lineage.changed_at);
         if meta.is_merged() {
             self.events.push(ReshapeEvent::Dissolved(group));
         } else if meta.is_reshaped() {
             self.events.extend(born(&meta, &state, false));
-            self.events.push(ReshapeEvent::Changed { group, index: 0 });
+            self.events.push(ReshapeEvent::Changed { group, index });
         }
         self.reserved.remove(&group);
         self.received.remove(&group);
@@ -90,7 +90,7 @@ impl Catalog {
         cause: GroupId,
         proposed_here: bool,
     ) {
-        let group = meta.group;
+        let (group, index) = (meta.group, meta.lineage.changed_at);
         self.sequence += 1;
         self.unsynced.insert(group, self.sequence);
         match born(&meta, &state, proposed_here) {
@@ -101,7 +101,7 @@ impl Catalog {
                 self.after_sync.push((self.sequence, born));
             }
             Some(born) => self.events.push(born),
-            None => self.events.push(ReshapeEvent::Changed { group, index: state.applied }),
+            None => self.events.push(ReshapeEvent::Changed { group, index }),
         }
         self.regions.insert(meta, state);
     }

@@ -37,3 +37,6 @@ pub use reader::Reader;
 pub use region::{Epoch, Freeze, Lineage, MergeState, RegionMeta};
 pub use salvage::salvage;
 pub use state_machine::KvStateMachine;
+
+#[cfg(test)]
+mod reshape_test;

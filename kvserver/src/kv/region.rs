@@ -46,6 +46,8 @@ pub struct RegionMeta {
 /// What splits and merges have done to a region; nothing below feature level 2.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
+    /// The index of the last entry that was a split, or a step of a merge.
+    pub changed_at: u64,
     /// The version with which a split made the border at its end; 0 = with the cluster.
     pub end_since: u64,
     /// The membership that its group began with, if a split has made it.
@@ -100,7 +102,7 @@ impl RegionMeta {
 
     /// Whether it has taken part in a split or a merge.
     pub(super) fn is_reshaped(&self) -> bool {
-        self.epoch.version > 1
+        self.lineage.changed_at > 0
     }
 
     /// Whether this region proves that `other` was merged: no region outlives the loss of its start key.

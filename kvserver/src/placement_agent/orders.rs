@@ -46,7 +46,7 @@ pub(super) fn is_settled_at(epoch: Option<pb::Epoch>, (meta, desc): Subject<'_>)
         && !meta.is_frozen()
 }
 
-/// The changes of members that the order asks for.
+/// The changes of members that the order asks for. A replica that moves keeps its priority.
 #[must_use]
 pub fn repair(order: &pb::Repair, desc: &GroupDesc) -> Option<Vec<Change>> {
     if order.members != MEMBERS_AS_CREATED + desc.membership.version {
@@ -57,7 +57,9 @@ pub fn repair(order: &pb::Repair, desc: &GroupDesc) -> Option<Vec<Change>> {
         repair::Change::Add(to) => vec![Change::AddVoter { replica: new, store: StoreId(to) }],
         repair::Change::Replace(pb::Replacement { replica, to_store }) => {
             let add = Change::AddVoter { replica: new, store: StoreId(to_store) };
-            vec![add, Change::Remove(ReplicaId(replica))]
+            let priority = desc.membership.priorities.get(&ReplicaId(replica));
+            let priority = priority.map(|&priority| Change::SetPriority { replica: new, priority });
+            [add, Change::Remove(ReplicaId(replica))].into_iter().chain(priority).collect()
         }
         repair::Change::Remove(replica) => vec![Change::Remove(ReplicaId(replica))],
         repair::Change::Cancel(_) => {

@@ -168,7 +168,10 @@ fn check_shape(desc: &GroupDesc, changes: &[Change]) -> Result<(), ChangeRefusal
     if members > MEMBERS_MAX {
         return Err(ChangeRefusal::TooMany { members });
     }
-    let named: Vec<ReplicaId> = changes.iter().filter_map(Change::replica).collect();
+    // A new member may get its priority with the same request.
+    let of_newcomer = |change: &&Change| matches!(change, Change::SetPriority { replica, .. } if desc.replica(*replica).is_none());
+    let named: Vec<ReplicaId> =
+        changes.iter().filter(|c| !of_newcomer(c)).filter_map(Change::replica).collect();
     let twice = |at: usize| named[..at].contains(&named[at]);
     match (0..named.len()).find(|at| twice(*at)) {
         Some(at) => Err(ChangeRefusal::Twice { replica: named[at] }),
@@ -227,7 +230,7 @@ fn take(
             Ok(())
         }
         Change::SetPriority { replica, priority } => {
-            member(desc, replica)?;
+            member(next, replica)?;
             if !priority.is_valid() {
                 return Err(ChangeRefusal::WrongPriority { replica, priority });
             }

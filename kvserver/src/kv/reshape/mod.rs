@@ -170,7 +170,7 @@ impl ReshapeCommand {
             }
             _ => return Err(NotApplied::Refused),
         }
-        state.epoch = meta.epoch;
+        (state.epoch, meta.lineage.changed_at) = (meta.epoch, position.index);
         Ok(((meta, state), reshaped))
     }
 }

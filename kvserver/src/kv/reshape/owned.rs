@@ -52,6 +52,7 @@ pub(super) fn divide(
             epoch,
             replicas: parent.replicas.clone(),
             lineage: Lineage {
+                changed_at: position.index,
                 end_since: std::mem::replace(&mut parent.lineage.end_since, epoch.version),
                 birth: Some(Box::new(birth.clone())),
                 merge: None,
@@ -65,7 +66,7 @@ pub(super) fn divide(
 /// Gives `left` what its right neighbour owns.
 pub(super) fn join(left: &mut RegionMeta, state: &mut GroupState, right: Region) {
     let RegionMeta { end, epoch, lineage, region: _, group: _, start: _, replicas: _ } = right.0;
-    let Lineage { end_since, birth: _, merge: _ } = lineage;
+    let Lineage { end_since, changed_at: _, birth: _, merge: _ } = lineage;
     let GroupState { revision, applied: _, commit: _, epoch: _ } = right.1;
     (left.end, left.lineage.end_since) = (end, end_since);
     left.epoch.version = left.epoch.version.max(epoch.version) + 1;

@@ -1,0 +1,239 @@
+//! Splits and merges on one store, on each engine. The simulator has them on many.
+
+use super::answer::ApplyResult;
+use super::command::Command;
+use super::engine::{open_memory, open_rocks};
+use super::reader::{Reader, ScanRange};
+use super::reshape::{Child, ReshapeCommand, Step};
+use super::{Epoch, KvStateMachine, Lineage, RegionMeta};
+use bytes::Bytes;
+use flotilla_client::pb;
+use flotilla_raftstore::reshape::{Due, Reshape, ReshapeEvent};
+use flotilla_raftstore::{ApplyEntry, GroupApply, GroupId, LogPosition, StateMachine};
+use prost::Message;
+use std::sync::Arc;
+
+/// A store that begins with region 1, which has all keys: "a", "m" and "x" at revision 3.
+struct Store {
+    machine: Arc<KvStateMachine>,
+    _dir: tempfile::TempDir,
+}
+
+fn each(test: impl Fn(&dyn Fn() -> Store)) {
+    for table_bytes_max in [Some(0), Some(1 << 20), None] {
+        test(&|| {
+            let dir = tempfile::tempdir().unwrap();
+            let engine = match table_bytes_max {
+                Some(bytes) => open_rocks(dir.path(), bytes),
+                None => open_memory(dir.path(), 1 << 20),
+            };
+            let store = Store { machine: KvStateMachine::new(engine.unwrap()).unwrap(), _dir: dir };
+            let (start, end, replicas) = Default::default();
+            let (epoch, lineage) = (Epoch { version: 1, members: 1 }, Lineage::default());
+            let meta =
+                RegionMeta { region: 1, group: GroupId(1), start, end, epoch, replicas, lineage };
+            store.machine.create_region(&meta).unwrap();
+            store.apply(1, &[&["a", "m", "x"].map(|key| put(1, 1, key))]);
+            store
+        });
+    }
+}
+
+fn put(region: u64, version: u64, key: &'static str) -> Bytes {
+    let write = pb::Write { key: key.into(), value: Some(key.into()), update: None };
+    let batch = pb::WriteBatch { writes: vec![write] }.encode_to_vec().into();
+    Command { region, epoch: Epoch { version, members: 1 }, batch }.encode()
+}
+
+fn split(children: &[(u64, &'static str)]) -> Step {
+    let children = children.iter().map(|&(id, start)| Child { id, start: start.into() }).collect();
+    Step::Split { children, membership: Box::default() }
+}
+
+impl Store {
+    fn hooks(&self) -> &dyn Reshape {
+        self.machine.reshape().unwrap()
+    }
+
+    fn epoch(&self, group: u64) -> Epoch {
+        self.machine.region_of(GroupId(group)).unwrap().epoch
+    }
+
+    /// Applies entries in one batch. Returns for each command whether it was accepted.
+    fn apply(&self, group: u64, entries: &[&[Bytes]]) -> Vec<bool> {
+        let first = self.machine.recovered(GroupId(group)).applied + 1;
+        let entry = |(index, commands): (u64, &&[Bytes])| {
+            let position = LogPosition { index, term: 1 };
+            ApplyEntry { position, commands: commands.to_vec(), members: None }
+        };
+        let entries: Vec<_> = (first..).zip(entries).map(entry).collect();
+        let commit = entries.last().unwrap().position;
+        let mut batch =
+            [GroupApply { answer: true, ..GroupApply::new(GroupId(group), entries, commit) }];
+        self.machine.apply(&mut batch).unwrap();
+        let written =
+            |answer: &Bytes| matches!(ApplyResult::decode(answer), Some(ApplyResult::Written(_)));
+        batch[0].answers.iter().map(written).collect()
+    }
+
+    fn command(&self, group: u64, step: Step) -> Bytes {
+        ReshapeCommand { epoch: self.epoch(group), step }.encode()
+    }
+
+    fn step(&self, group: u64, step: Step) -> bool {
+        self.apply(group, &[&[self.command(group, step)]]) == [true]
+    }
+
+    /// Freezes and seals `right` for region 1.
+    fn seal(&self, right: u64) {
+        assert!(self.step(right, Step::Freeze { left: GroupId(1), left_epoch: self.epoch(1) }));
+        assert!(self.step(right, Step::Seal));
+    }
+
+    /// The only step that the merge has left.
+    fn last_step(&self) -> (u64, Bytes) {
+        let steps = self.hooks().merges().steps;
+        assert!(steps.len() == 1 && steps[0].due == Due::Now, "{steps:?}");
+        (steps[0].group.0, steps[0].command.clone())
+    }
+
+    fn finish_merge(&self) {
+        let (group, command) = self.last_step();
+        assert_eq!(self.apply(group, &[&[command]]), [true]);
+    }
+
+    /// Every region as "id:keys@revision", or as "id:frozen".
+    fn content(&self) -> String {
+        let reader = Reader::new(Arc::clone(&self.machine));
+        let show =
+            |meta: RegionMeta| match reader.scan(meta.region, meta.epoch, &ScanRange::default()) {
+                Ok(page) => {
+                    let keys: String =
+                        page.records.iter().map(|(key, _)| char::from(key[0])).collect();
+                    format!("{}:{keys}@{}", meta.region, page.revision)
+                }
+                Err(_) => format!("{}:frozen", meta.region),
+            };
+        self.machine.regions().into_iter().map(show).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Installs the snapshot that `from` has of `group`, if it is admitted.
+    fn install(&self, from: &Store, group: u64) -> bool {
+        let (group, mut bytes) = (GroupId(group), Vec::new());
+        [self, from].iter().for_each(|store| store.machine.sync().unwrap());
+        let index = from.machine.snapshot_save(group, &mut bytes).unwrap().unwrap();
+        self.hooks().inspect_snapshot(group, &mut &bytes[..]).unwrap();
+        let admitted = self.hooks().admit_snapshot(group, index);
+        if admitted {
+            let position = LogPosition { index, term: 1 };
+            self.machine.snapshot_load(group, position, &mut &bytes[..]).unwrap();
+        }
+        admitted
+    }
+
+    fn is_dissolved(&self, group: u64) -> bool {
+        self.hooks().take_events(&|_| true).contains(&ReshapeEvent::Dissolved(GroupId(group)))
+    }
+}
+
+#[test]
+fn a_write_that_was_accepted_before_a_split_does_not_land_behind_it() {
+    each(|store| {
+        let store = store();
+        let cut = store.command(1, split(&[(2, "k"), (3, "t")]));
+        let entries: [&[Bytes]; 2] = [
+            &[put(1, 1, "n"), cut.clone(), put(1, 1, "o")],
+            &[cut, put(1, 2, "p"), put(1, 2, "b")],
+        ];
+        assert_eq!(store.apply(1, &entries), [true, true, false, false, false, true]);
+        assert_eq!(store.content(), "1:ab@5 2:mn@4 3:x@4");
+        let parts =
+            |version| store.machine.parts_since(&store.machine.region(1).unwrap(), version, 9);
+        assert_eq!((parts(1).len(), parts(2).len()), (3, 1));
+
+        assert!(!store.hooks().release_log(GroupId(1)));
+        store.machine.sync().unwrap();
+        assert!(store.hooks().release_log(GroupId(1)));
+    });
+}
+
+#[test]
+fn a_split_that_leaves_a_part_without_keys_or_id_is_refused() {
+    each(|store| {
+        let store = store();
+        assert!(store.step(1, split(&[(2, "t")])));
+        let wrong: [&[_]; 6] = [
+            &[],
+            &[(3, "")],
+            &[(3, "t")],
+            &[(0, "k")],
+            &[(3, "k"), (4, "k")],
+            &[(3, "c"), (3, "k")],
+        ];
+        wrong.iter().for_each(|children| assert!(!store.step(1, split(children)), "{children:?}"));
+        assert_eq!(store.content(), "1:am@3 2:x@3");
+    });
+}
+
+#[test]
+fn a_merge_that_is_rolled_back_and_repeated_loses_nothing() {
+    each(|store| {
+        let store = store();
+        assert!(store.step(1, split(&[(2, "k")])));
+        store.seal(2);
+        assert_eq!(store.content(), "1:a@3 2:frozen");
+        assert_eq!(store.apply(2, &[&[put(2, 2, "n"), put(2, 3, "n")]]), [false, false]);
+        assert!(!store.step(2, Step::Thaw { left_changed: false }), "the left one decides");
+        let (_, late_absorb) = store.last_step();
+        assert!(store.step(1, split(&[(3, "c")])));
+        let (_, late_thaw) = store.last_step();
+        store.finish_merge();
+        assert_eq!(store.apply(2, &[&[put(2, 4, "n")]]), [true]);
+
+        store.seal(3);
+        store.finish_merge();
+        store.seal(2);
+        assert_eq!(store.apply(1, &[&[late_absorb]]), [false]);
+        assert_eq!(store.apply(2, &[&[late_thaw]]), [false]);
+        assert!(!store.hooks().on_dissolved(GroupId(2)), "region 1 needs it");
+        store.finish_merge();
+        assert!(!store.is_dissolved(2));
+        store.machine.sync().unwrap();
+        assert!(store.is_dissolved(2));
+        store.machine.destroy(GroupId(2)).unwrap();
+        assert_eq!(store.content(), "1:amnx@4");
+    });
+}
+
+#[test]
+fn the_snapshot_of_a_child_waits_for_its_parent_and_an_old_one_for_ever() {
+    each(|store| {
+        let (ahead, behind, old) = (store(), store(), store());
+        assert!(ahead.step(1, split(&[(2, "k")])));
+        assert!(!behind.install(&ahead, 2));
+        assert!(behind.install(&ahead, 1) && behind.install(&ahead, 2));
+        assert!(!behind.install(&old, 1));
+        assert_eq!(behind.content(), "1:a@3 2:mx@3");
+    });
+}
+
+/// The border is at the same key as before, which must not look like a merge that failed.
+#[test]
+fn snapshots_replace_a_region_that_was_merged_and_split_off_again() {
+    each(|store| {
+        let (ahead, behind) = (store(), store());
+        for store in [&ahead, &behind] {
+            assert!(store.step(1, split(&[(2, "k")])));
+            store.seal(2);
+        }
+        ahead.finish_merge();
+        assert!(ahead.step(1, split(&[(3, "k"), (4, "t")])));
+        assert!(!behind.install(&ahead, 3), "region 1 may still take region 2 over");
+        assert!(behind.install(&ahead, 1));
+        assert_eq!(behind.last_step().0, 1, "region 2 is not thawed");
+        assert!(!behind.install(&ahead, 4));
+        assert!(behind.install(&ahead, 3) && behind.is_dissolved(2) && behind.install(&ahead, 4));
+        behind.machine.destroy(GroupId(2)).unwrap();
+        assert_eq!(behind.content(), "1:a@3 3:m@3 4:x@3");
+    });
+}
