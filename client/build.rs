@@ -2,7 +2,8 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let files = protox::compile(["proto/kv.proto", "proto/admin.proto"], ["proto"])?;
+    let files =
+        protox::compile(["proto/kv.proto", "proto/admin.proto", "proto/members.proto"], ["proto"])?;
     tonic_prost_build::configure()
         .bytes(".")
         // It grows with every new kind of update.

@@ -1,8 +1,8 @@
-//! Generates the gRPC code of `proto/placement.proto` without a system `protoc`.
+//! Generates the gRPC code of `proto/*.proto` without a system `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rerun-if-changed=proto/placement.proto");
-    let files = protox::compile(["proto/placement.proto"], ["proto"])?;
+    println!("cargo:rerun-if-changed=proto");
+    let files = protox::compile(["proto/placement.proto", "proto/members.proto"], ["proto"])?;
     tonic_prost_build::configure().bytes(".").compile_fds(files)?;
     Ok(())
 }

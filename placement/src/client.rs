@@ -1,12 +1,15 @@
 //! The client of the placement driver, which stores use.
 //!
 //! Connections are made at the first call and again after a loss. Calls go to the member that
-//! answered last; when it does not answer, to the others in turn, once each.
+//! answered last; when it does not answer, to the others in turn, once each. Any member passes
+//! them on to its leader. Answers to heartbeats name the members that were added since the start.
 
+use crate::config::MEMBERS_MAX;
 use crate::pb::placement_client::PlacementClient as Stub;
 use crate::pb::{HeartbeatRequest, HeartbeatResponse, RegisterRequest, RegisterResponse};
 use flotilla_client::Address;
 use flotilla_client::dial::Dialer;
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
@@ -47,7 +50,7 @@ pub enum PlacementError {
     },
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Member {
     address: String,
     stub: Stub<Channel>,
@@ -56,8 +59,10 @@ struct Member {
 /// A handle to the placement members. Share it in an `Arc`; dropping a call cancels it.
 #[derive(Debug)]
 pub struct PlacementClient {
-    members: Vec<Member>,
-    last: AtomicUsize,
+    given: Vec<Member>,
+    learned: Mutex<Vec<Member>>,
+    /// Which of all is asked first.
+    first: AtomicUsize,
 }
 
 impl PlacementClient {
@@ -68,7 +73,11 @@ impl PlacementClient {
             return Err(PlacementError::Unavailable("no address is given".to_string()));
         }
         let members: Result<Vec<Member>, _> = addresses.into_iter().map(member).collect();
-        Ok(PlacementClient { members: members?, last: AtomicUsize::new(0) })
+        Ok(PlacementClient {
+            given: members?,
+            learned: Mutex::default(),
+            first: AtomicUsize::new(0),
+        })
     }
 
     /// Asks for the identity of a new folder, or registers the one that a folder holds.
@@ -89,28 +98,43 @@ impl PlacementClient {
         &self,
         request: HeartbeatRequest,
     ) -> Result<HeartbeatResponse, PlacementError> {
-        self.call(|mut stub| {
+        let answer = self.call(|mut stub| {
             let request = request.clone();
             async move { stub.heartbeat(request).await }
-        })
-        .await
+        });
+        answer.await.inspect(|answer| self.learn(&answer.placement))
+    }
+
+    fn learn(&self, addresses: &[String]) {
+        let mut learned = self.learned.lock();
+        learned.retain(|member| addresses.contains(&member.address));
+        for address in addresses.iter().take(2 * MEMBERS_MAX) {
+            if !self.given.iter().chain(&*learned).any(|member| member.address == *address) {
+                learned.extend(member(address.clone()));
+            }
+        }
     }
 
     async fn call<T, F>(&self, ask: impl Fn(Stub<Channel>) -> F) -> Result<T, PlacementError>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        let first = self.last.load(Ordering::Relaxed);
+        let members = [&self.given[..], &self.learned.lock()].concat();
+        let first = self.first.load(Ordering::Relaxed);
         let mut failures = Vec::new();
-        for turn in 0..self.members.len() {
-            let at = (first + turn) % self.members.len();
-            let member = &self.members[at];
+        for turn in 0..members.len() {
+            let at = (first + turn) % members.len();
+            let member = &members[at];
+            // A caller that gives up on a silent member begins with the next one.
+            self.first.store(at + 1, Ordering::Relaxed);
             let answer = tokio::time::timeout(CALL_TIMEOUT, ask(member.stub.clone())).await;
             let failure = match answer {
                 Ok(Ok(response)) => {
-                    self.last.store(at, Ordering::Relaxed);
+                    self.first.store(at, Ordering::Relaxed);
                     return Ok(response.into_inner());
                 }
+                // Another cluster may have taken an address that nobody has given.
+                Ok(Err(status)) if is_refusal(&status) && at >= self.given.len() => reason(&status),
                 Ok(Err(status)) if is_refusal(&status) => {
                     return Err(PlacementError::Refused(status.message().to_string()));
                 }
@@ -134,16 +158,19 @@ impl PlacementClient {
 
 fn member(address: String) -> Result<Member, PlacementError> {
     let wrong = |reason: String| PlacementError::Address { address: address.clone(), reason };
-    let known = address.parse::<Address>().map_err(wrong)?;
-    let endpoint = Endpoint::from_shared(format!("http://{known}"));
-    let endpoint = endpoint.map_err(|e| wrong(e.to_string()))?;
+    // All regions of a large cluster come in one answer.
+    let stub = Stub::new(channel(&address).map_err(wrong)?).max_decoding_message_size(64 << 20);
+    Ok(Member { address, stub })
+}
+
+/// A connection to a member that is opened at its first use, and again after a loss.
+pub(crate) fn channel(address: &str) -> Result<Channel, String> {
+    let address = address.parse::<Address>()?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| e.to_string())?;
     // Unanswered pings show that a connection was cut silently, for example by a load balancer.
     let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
     let endpoint = endpoint.keep_alive_timeout(PING_TIMEOUT).keep_alive_while_idle(true);
-    let channel = endpoint.connect_with_connector_lazy(Dialer::new(CONNECT_TIMEOUT));
-    // All regions of a large cluster come in one answer.
-    let stub = Stub::new(channel).max_decoding_message_size(64 << 20);
-    Ok(Member { address, stub })
+    Ok(endpoint.connect_with_connector_lazy(Dialer::new(CONNECT_TIMEOUT)))
 }
 
 fn is_refusal(status: &Status) -> bool {
@@ -151,7 +178,7 @@ fn is_refusal(status: &Status) -> bool {
 }
 
 /// The innermost cause says what happened ("Connection refused"), the outer ones that it did.
-fn reason(status: &Status) -> String {
+pub(crate) fn reason(status: &Status) -> String {
     let mut cause: &dyn std::error::Error = status;
     while let Some(inner) = cause.source() {
         cause = inner;

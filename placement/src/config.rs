@@ -18,6 +18,8 @@ use std::time::Duration;
 pub use crate::server::process::LogFormat;
 pub use flotilla_client::Address;
 
+/// The most members that placement may have, learners included.
+pub const MEMBERS_MAX: usize = 9;
 const STORES: RangeInclusive<i64> = 1..=1_000;
 const STORE_DOWN_AFTER_MS: RangeInclusive<u64> = 1_500..=3_600_000;
 const LEADER_SETTLE_MS: RangeInclusive<u64> = 0..=3_600_000;
@@ -47,6 +49,11 @@ pub struct RunArgs {
     /// unknown fields are refused
     #[arg(long, env = "FLOTILLA_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
+
+    /// All placement members, the same list on each. An empty --dir joins those that run; a new cluster begins once
+    /// all of them are there and empty. One whose own address is left out joins as a learner [default: this one alone]
+    #[arg(long, env = "FLOTILLA_MEMBERS", value_name = "HOST:PORT,…", value_delimiter = ',')]
+    pub members: Vec<Address>,
 
     /// The first regions are created once so many stores have joined, with 3 replicas each (fewer
     /// on fewer stores). Used once, when a cluster begins [default: 3]
@@ -110,6 +117,8 @@ pub struct File {
     /// See [`RunArgs::advertise_addr`].
     #[serde(deserialize_with = "unless_empty")]
     pub advertise_addr: Option<Address>,
+    /// See [`RunArgs::members`].
+    pub members: Vec<Address>,
     /// See [`RunArgs::stores`].
     pub stores: Option<u32>,
     /// See [`RunArgs::regions`].
@@ -137,10 +146,11 @@ pub struct File {
 }
 
 /// The engine's settings for a group of little load on few members: ticks of 50 ms instead of
-/// 100 ms, so that a leader is found in half the time (0.5 s to 1 s).
+/// 100 ms, so that a leader is found in half the time (0.5 s to 1 s). It never hibernates: waking
+/// would add to that.
 #[must_use]
 pub fn raft_defaults() -> RaftConfig {
-    RaftConfig { tick_interval_ms: 50, ..RaftConfig::default() }
+    RaftConfig { tick_interval_ms: 50, hibernate_ticks: 0, ..RaftConfig::default() }
 }
 
 /// Checked settings.
@@ -152,6 +162,8 @@ pub struct Settings {
     pub addr: Address,
     /// Where others reach it.
     pub advertise_addr: Address,
+    /// Where to look for other members.
+    pub members: Vec<Address>,
     /// Stores that must have joined before the first regions are created.
     pub stores: u32,
     /// The first regions.
@@ -191,6 +203,7 @@ impl Settings {
             dir: args.dir.or(file.dir).ok_or_else(|| missing("dir", "dir"))?,
             advertise_addr: args.advertise_addr.or(file.advertise_addr).unwrap_or(addr.clone()),
             addr,
+            members: if args.members.is_empty() { file.members } else { args.members },
             stores: args.stores.or(file.stores).unwrap_or(3),
             layout: layout(args.regions.or(file.regions), args.split_at.or(file.split_at))?,
             recover_from: match args.recover_from.is_empty() {
@@ -219,6 +232,15 @@ impl Settings {
             return wrong(format!(
                 "advertise_addr = {}: others cannot use it; give --advertise-addr HOST:PORT",
                 self.advertise_addr
+            ));
+        }
+        if let Some(odd) = self.members.iter().find(|member| !member.reaches_one_host()) {
+            return wrong(format!("members = {odd}: name each member by its --advertise-addr"));
+        }
+        if self.members.len() > MEMBERS_MAX {
+            return wrong(format!(
+                "members = {} addresses: at most {MEMBERS_MAX}",
+                self.members.len()
             ));
         }
         if !STORES.contains(&self.stores.into()) {

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! DIR/LOCK           held while a process uses the folder
-//! DIR/member         TOML: format, cluster, number of the member
+//! DIR/member         TOML: format, cluster, number of the member; from format 3 on its lineage
 //! DIR/STATE          the last dump of the cluster map
 //! DIR/log            the Raft log
 //! DIR/describe.json  what the member says of itself, as of the last SIGUSR2
@@ -24,14 +24,16 @@ use std::path::{Path, PathBuf};
 pub const FORMAT: u32 = FORMAT_FIRST + FEATURE_LEVEL;
 /// What a new folder has: programs of feature level 0 read it.
 const FORMAT_FIRST: u32 = 1;
+/// The feature level from which there may be several members.
+pub(crate) const MEMBERS_LEVEL: u32 = 2;
 const MEMBER: &str = "member";
 
 /// What the name of a file ends in until the file is complete.
 pub(crate) const UNFINISHED: &str = "tmp";
 
 /// What to do about a folder that is damaged.
-pub(crate) const REBUILD: &str =
-    "start with an empty --dir and --recover-from the stores: they know what it held";
+pub(crate) const REBUILD: &str = "start with an empty --dir and --recover-from the stores: they know what it held (with --members instead \
+     while most other members run)";
 
 const KIND: FolderKind = FolderKind {
     owner: "placement member",
@@ -55,6 +57,68 @@ pub struct Identity {
     /// The state is still to be rebuilt from the stores (`--recover-from`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub recovering: bool,
+    /// Random, and the same for all members that share a log. A placement that is rebuilt keeps the cluster's id and
+    /// counts members from 1 again: this keeps what is left of the old one out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<u64>,
+    /// It is no member any more.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
+}
+
+impl Identity {
+    /// Of the first member of a cluster.
+    pub(crate) fn of_founder(cluster: ClusterId, recovering: bool) -> Identity {
+        Identity {
+            format: FORMAT_FIRST,
+            cluster,
+            member: 1,
+            recovering,
+            lineage: None,
+            removed: false,
+        }
+    }
+
+    /// Of a member that a leader has let in.
+    pub(crate) fn of_joined(cluster: ClusterId, lineage: u64, member: u64) -> Identity {
+        let (format, lineage) = (FORMAT_FIRST + MEMBERS_LEVEL, Some(lineage));
+        Identity { format, member, lineage, ..Identity::of_founder(cluster, false) }
+    }
+}
+
+/// A folder that is locked, and may be empty.
+#[derive(Debug)]
+pub(crate) struct LockedFolder {
+    files: DataFolder,
+    identity: Option<Identity>,
+    lock: File,
+}
+
+impl LockedFolder {
+    pub(crate) fn new(path: &Path) -> Result<LockedFolder, FolderError> {
+        let files = DataFolder::new(path, &KIND);
+        // One that is damaged or newer is refused before a lock file is made in it.
+        if path.is_dir() {
+            files.read_marker::<Identity>()?;
+        }
+        let lock = files.lock()?;
+        Ok(LockedFolder { identity: files.read_marker()?, files, lock })
+    }
+
+    pub(crate) fn identity(&self) -> Option<Identity> {
+        self.identity
+    }
+
+    /// An empty folder gets the identity `fresh`.
+    pub(crate) fn open(self, fresh: Identity) -> Result<Folder, FolderError> {
+        if self.identity.is_none() {
+            self.files.write_toml(MEMBER, &fresh)?;
+        }
+        let identity = self.identity.unwrap_or(fresh);
+        // TOML's numbers are signed.
+        let lineage = identity.lineage.unwrap_or_else(|| rand::random_range(1..1 << 63));
+        Ok(Folder { files: self.files, identity, lineage, _lock: self.lock })
+    }
 }
 
 /// An opened folder; its lock is given back when it is dropped, or by the system after a kill.
@@ -62,36 +126,15 @@ pub struct Identity {
 pub struct Folder {
     files: DataFolder,
     identity: Identity,
+    lineage: u64,
     _lock: File,
 }
 
 impl Folder {
-    /// Opens the folder, or makes it the folder of the first member of a new cluster `fresh`. With `recovering` a new
-    /// folder remembers that its state has to be rebuilt from the stores.
-    pub fn open(path: &Path, fresh: ClusterId, recovering: bool) -> Result<Folder, FolderError> {
-        let files = DataFolder::new(path, &KIND);
-        // One that is damaged or newer is refused before a lock file is made in it.
-        if path.is_dir() {
-            files.read_marker::<Identity>()?;
-        }
-        let lock = files.lock()?;
-        let identity = match files.read_marker()? {
-            Some(identity) => identity,
-            None => {
-                let identity =
-                    Identity { format: FORMAT_FIRST, cluster: fresh, member: 1, recovering };
-                files.write_toml(MEMBER, &identity)?;
-                identity
-            }
-        };
-        Ok(Folder { files, identity, _lock: lock })
-    }
-
-    /// Whether a member has its state here, asked from outside and without the lock.
-    #[must_use]
-    pub fn has_state(path: &Path) -> bool {
-        let identity = DataFolder::new(path, &KIND).read_marker::<Identity>();
-        identity.ok().flatten().is_some_and(|identity| !identity.recovering)
+    /// See [`Identity::lineage`]. Older programs refuse the field, so it is written only when the folder is prepared
+    /// for several members.
+    pub(crate) fn lineage(&self) -> u64 {
+        self.lineage
     }
 
     /// Who the member is.
@@ -109,7 +152,11 @@ impl Folder {
     /// A handle that raises the folder's format.
     #[must_use]
     pub fn format_file(&self) -> FormatFile {
-        FormatFile { files: self.files.clone(), identity: Mutex::new(self.identity) }
+        FormatFile {
+            files: self.files.clone(),
+            identity: Mutex::new(self.identity),
+            lineage: self.lineage,
+        }
     }
 
     /// Where the Raft log lives.
@@ -130,27 +177,44 @@ impl Folder {
 pub struct FormatFile {
     files: DataFolder,
     identity: Mutex<Identity>,
+    lineage: u64,
 }
 
 impl FormatFile {
     /// The state was rebuilt from the stores.
     pub fn recovered(&self) -> Result<(), FolderError> {
-        let mut identity = self.identity.lock();
-        let recovered = Identity { recovering: false, ..*identity };
-        self.files.write_toml(MEMBER, &recovered)?;
-        *identity = recovered;
-        Ok(())
+        self.change(|identity| identity.recovering = false)
+    }
+
+    /// The member was removed: the folder never starts again.
+    pub fn removed(&self) -> Result<(), FolderError> {
+        self.change(|identity| identity.removed = true)
     }
 
     /// Makes programs below feature `level` refuse the folder, durably, before anything is written
     /// that they do not know.
     pub fn prepare(&self, level: u32) -> Result<(), FolderError> {
+        self.change(|identity| {
+            identity.format = identity.format.max(FORMAT_FIRST + level.min(FEATURE_LEVEL));
+            if level >= MEMBERS_LEVEL {
+                identity.lineage = Some(self.lineage);
+            }
+        })
+    }
+
+    /// The feature level for which the folder is prepared.
+    #[must_use]
+    pub fn prepared(&self) -> u32 {
+        self.identity.lock().format.saturating_sub(FORMAT_FIRST)
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Identity)) -> Result<(), FolderError> {
         let mut identity = self.identity.lock();
-        let format = FORMAT_FIRST + level.min(FEATURE_LEVEL);
-        if identity.format < format {
-            let raised = Identity { format, ..*identity };
-            self.files.write_toml(MEMBER, &raised)?;
-            *identity = raised;
+        let mut next = *identity;
+        change(&mut next);
+        if next != *identity {
+            self.files.write_toml(MEMBER, &next)?;
+            *identity = next;
         }
         Ok(())
     }
@@ -164,7 +228,11 @@ mod tests {
     const FRESH: ClusterId = ClusterId(0xabc);
 
     fn open(path: &Path) -> Result<Folder, FolderError> {
-        Folder::open(path, FRESH, false)
+        open_as(path, FRESH)
+    }
+
+    fn open_as(path: &Path, fresh: ClusterId) -> Result<Folder, FolderError> {
+        LockedFolder::new(path)?.open(Identity::of_founder(fresh, false))
     }
 
     fn refused(path: &Path) -> String {
@@ -176,16 +244,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("deep/down");
         let first = open(&path).unwrap().identity();
-        assert_eq!(
-            first,
-            Identity { format: FORMAT_FIRST, cluster: FRESH, member: 1, recovering: false }
-        );
-        let folder = Folder::open(&path, ClusterId(7), false).unwrap();
+        assert_eq!(first, Identity::of_founder(FRESH, false));
+        let folder = open_as(&path, ClusterId(7)).unwrap();
         assert_eq!(folder.identity(), first);
         folder.format_file().prepare(1).unwrap();
         drop(folder);
-        let raised = Folder::open(&path, ClusterId(7), false).unwrap().identity();
+        let raised = open_as(&path, ClusterId(7)).unwrap().identity();
         assert_eq!(raised, Identity { format: 2, ..first });
+        let folder = open(&path).unwrap();
+        let lineage = Some(folder.lineage());
+        folder.format_file().prepare(2).unwrap();
+        drop(folder);
+        assert_eq!(open(&path).unwrap().identity(), Identity { format: 3, lineage, ..first });
     }
 
     #[test]

@@ -14,6 +14,7 @@
 //! - [`observe`] is what heartbeats report every second: which stores are up, who leads. Memory
 //!   only.
 //! - [`plan`] turns both into orders: functions without clock, lock or I/O.
+//! - `members` are the replicas of that group: how they find each other, join and are replaced.
 //! - [`node`] wires a process together; [`client`] is what stores call it with.
 //! - [`server`] is what every server process needs, stores too: data folder, port, signals, log lines.
 
@@ -23,6 +24,7 @@ pub mod convert;
 pub mod folder;
 mod identify;
 pub mod keys;
+mod members;
 mod metrics;
 pub mod node;
 pub mod observe;

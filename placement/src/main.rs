@@ -2,12 +2,12 @@
 
 use clap::{Parser, Subcommand};
 use flotilla_placement::config::{RunArgs, Settings};
-use flotilla_placement::folder::Folder;
-use flotilla_placement::node::{self, Node};
-use flotilla_placement::recover;
+use flotilla_placement::node::{self, Node, NodeError};
 use flotilla_placement::server::process::{self, Program, Stop, start_logging};
 use std::sync::Arc;
 
+/// Tells a supervisor that this folder must never start again, as for a store.
+const EXIT_REMOVED: u8 = 4;
 const PROGRAM: Program = Program { name: "placement", role: "the placement member" };
 
 /// The placement driver of the replicated key-value database Flotilla: ids, regions, routes.
@@ -40,11 +40,17 @@ fn main() {
     };
     match run(&settings) {
         Ok(()) => process::exit(0),
-        Err(line) => process::exit_with_message(&format!("error: {line}"), 1),
+        Err(error) => {
+            let removed = matches!(error.downcast_ref(), Some(NodeError::Removed { .. }));
+            process::exit_with_message(
+                &format!("error: {error}"),
+                if removed { EXIT_REMOVED } else { 1 },
+            )
+        }
     }
 }
 
-fn run(settings: &Settings) -> Result<(), String> {
+fn run(settings: &Settings) -> Result<(), Box<dyn std::error::Error>> {
     start_logging(&settings.log_level, settings.log_format)?;
     // The port comes first: nothing is touched when another process has it.
     let listener = node::bind(&settings.addr)?;
@@ -58,19 +64,18 @@ fn run(settings: &Settings) -> Result<(), String> {
         let stop = process::ignore_hangups().and_then(|()| Stop::listen());
         let stop = stop.map_err(|e| format!("cannot listen to signals: {e}"))?;
         let on_fatal = Arc::new(|fatal| PROGRAM.exit_on_fatal(&fatal));
-        let recovered = match settings.recover_from.as_slice() {
-            [] => None,
-            _ if Folder::has_state(&settings.dir) => {
-                tracing::warn!("--recover-from is for an empty --dir: this one has its state");
-                None
-            }
-            stores => Some(recover::collect_state(stores).await.map_err(|e| e.to_string())?),
+        let mut node = tokio::select! {
+            node = Node::start(settings, listener, on_fatal) => node?,
+            _ = stop.requested() => return Ok(()),
         };
-        let node =
-            Node::start(settings, listener, on_fatal, recovered).map_err(|e| e.to_string())?;
-        let reason = stop.requested().await;
-        tracing::info!(reason, "stopping");
+        let ended = tokio::select! {
+            removed = node.removed() => Err(removed.into()),
+            reason = stop.requested() => {
+                tracing::info!(reason, "stopping");
+                Ok(())
+            }
+        };
         node.stop().await;
-        Ok(())
+        ended
     })
 }

@@ -1,15 +1,21 @@
 //! One placement member wired together: folder, log, group, services; its start and its stop.
 //!
-//! Start: bind the port → answer on it, with refusals → lock the folder → load the map → open the
-//! log → start `raftstore` → serve → (once leading) register this member and its address through
-//! the log. Stop: no new connections → end the calls → stop `raftstore` → unlock the folder.
+//! Start: bind the port → lock the folder → answer, with refusals → an empty folder joins or founds
+//! a cluster (`open.rs`) → load the map → open the log → start `raftstore` → serve. Stop: hand the
+//! leadership over → no new connections → end the calls → stop `raftstore` → unlock the folder.
+
+mod open;
 
 use crate::config::{Address, Settings};
-use crate::folder::{Folder, Identity, REBUILD, UNFINISHED};
+use crate::folder::{Folder, Identity, LockedFolder, REBUILD, UNFINISHED};
+use crate::members::join::Newcomer;
+use crate::members::peers::{Peers, newcomer_greeting};
+use crate::members::{GROUP, store_of};
 use crate::metrics::Metrics;
 use crate::observe::{Observed, Timing};
+use crate::pb::members_server::MembersServer;
 use crate::pb::placement_server::{PlacementServer, SERVICE_NAME as PLACEMENT_SERVICE};
-use crate::recover::RecoveredState;
+use crate::recover::{RecoverError, RecoveredState};
 use crate::replicated::ReplicatedMap;
 use crate::server::connections::Connections;
 use crate::server::describe;
@@ -18,19 +24,21 @@ use crate::server::health::{Health, Phase};
 use crate::server::http_pages;
 use crate::server::router::ServerRouter;
 use crate::service::kv::KvService;
+use crate::service::leader::to_leader;
+use crate::service::members::MembersService;
 use crate::service::reachability;
 use crate::service::{MemberState, PlacementService};
 use crate::state::{Command, CommandResult};
 use crate::state_machine::{DumpError, MapStateMachine};
 use crate::status;
 use flotilla_client::pb::kv_server::{KvServer, SERVICE_NAME as KV_SERVICE};
+use flotilla_client::pb::placement_members_server::PlacementMembersServer;
 use flotilla_client::pb::stores_server::StoresServer;
 use flotilla_raftstore::log::{self, LogOptions};
 use flotilla_raftstore::transport::grpc::{GrpcConfig, GrpcTransport};
 use flotilla_raftstore::{
-    ClusterId, Fatal, GroupDesc, GroupId, GroupRecord, LogError, OnceCompletion, ReplicaDesc,
-    ReplicaId, ReplicaRole, SnapshotDir, StartError, StateMachine, Store, StoreBuilder, StoreId,
-    SystemClock,
+    ClusterId, Fatal, GroupDesc, GroupRecord, LogError, OnceCompletion, ReplicaId, SnapshotDir,
+    StartError, StateMachine, Store, StoreBuilder, SystemClock,
 };
 use parking_lot::Mutex;
 use std::io;
@@ -42,12 +50,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
-/// Members have ids far above those of stores, groups and replicas: both kinds of process share a
-/// cluster id, and a message that reaches the wrong port must not match anything there. Below 2^53,
-/// so that every JSON reader gets them right.
-const MEMBER_BASE: u64 = 1 << 52;
-/// The group that replicates the map.
-const GROUP: GroupId = GroupId(MEMBER_BASE);
+/// How long a leader that stops tries to find a successor.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long running calls may take to end when the member stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a member that does not lead checks whether it does.
@@ -74,6 +78,17 @@ pub enum NodeError {
     /// Folder and log name different clusters, or the replica is damaged.
     #[error("{0}")]
     Mismatch(String),
+    /// The map cannot be rebuilt from the stores.
+    #[error(transparent)]
+    Recover(#[from] RecoverError),
+    /// It is no member any more.
+    #[error(
+        "member {member} was removed from placement, and its folder must not start again: to join as a new member start with an empty --dir and --members"
+    )]
+    Removed {
+        /// Its number.
+        member: u64,
+    },
     /// The network does not start.
     #[error("cannot serve on the port: {0}")]
     Network(#[from] io::Error),
@@ -95,61 +110,50 @@ pub fn bind(addr: &Address) -> Result<TcpListener, String> {
 /// A running member.
 pub struct Node {
     shared: Arc<MemberState>,
-    transport: Arc<GrpcTransport>,
     health: Health,
     stop: watch::Sender<bool>,
     server: JoinHandle<Result<(), tonic::transport::Error>>,
-    join: JoinHandle<()>,
-    reach: JoinHandle<()>,
+    tasks: Vec<JoinHandle<()>>,
+    /// Ends when this member was removed.
+    greetings: JoinHandle<()>,
     _folder: Folder,
 }
 
 impl Node {
-    /// Starts a member that serves on `listener`; on a tokio runtime. It takes up to an election
-    /// timeout until it is ready; requests before are refused as unavailable. `recovered`: what the
-    /// stores know, for a new folder in place of one that was lost.
-    pub fn start(
+    /// Starts a member that serves on `listener`. An empty folder waits here until it has joined or
+    /// founded a cluster. It takes up to an election timeout more until the member is ready; requests
+    /// before are refused as unavailable.
+    pub async fn start(
         settings: &Settings,
         listener: TcpListener,
         on_fatal: OnFatal,
-        recovered: Option<RecoveredState>,
     ) -> Result<Node, NodeError> {
         let signals = describe::listen()?;
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let health = Health::new(&[PLACEMENT_SERVICE, KV_SERVICE]);
-        let router = ServerRouter::new(&health, Routes::from(health.pages()));
+        let locked = LockedFolder::new(&settings.dir)?;
+        let newcomer = Arc::new(Newcomer::new(newcomer_greeting(settings)));
+        let mut early = Routes::from(health.pages());
+        if locked.identity().is_none() {
+            early = early.add_service(MembersServer::from_arc(Arc::clone(&newcomer)));
+        }
+        let router = ServerRouter::new(&health, early);
         let connections = Connections::new(None);
         let (stop, server) = router.serve(connections.accept(listener), None);
-        let cluster =
-            recovered.as_ref().map_or_else(|| ClusterId(rand::random()), |state| state.cluster);
-        let folder = Folder::open(&settings.dir, cluster, recovered.is_some())?;
-        if folder.identity().recovering && recovered.is_none() {
-            return Err(NodeError::Mismatch(format!(
-                "folder {}: it was begun with --recover-from, and has not learned yet what the stores know: give the \
-                 flag again",
-                folder.path().display()
-            )));
-        }
-        if let Some(state) = recovered.as_ref().filter(|s| s.cluster != folder.identity().cluster) {
-            return Err(NodeError::Mismatch(format!(
-                "folder {}: it was begun with --recover-from stores of cluster {}, and these are of cluster {}: name \
-                 the same ones, or choose an empty --dir",
-                folder.path().display(),
-                folder.identity().cluster,
-                state.cluster
-            )));
-        }
+        let (folder, recovered) = open::open_folder(settings, locked, &newcomer, &health).await?;
         let identity = folder.identity();
         let machine = MapStateMachine::open(folder.path(), GROUP)?;
         check_cluster(&folder, machine.read(|map| map.cluster))?;
         // An old folder's log keeps its engine.
         let (log, log_engine) = log::open(&folder.log_dir(), None, LogOptions::default())?;
 
-        let me = member_id(identity.member);
+        let me = store_of(identity.member);
         let runtime = tokio::runtime::Handle::current();
         let grpc = GrpcConfig::default();
-        let transport = GrpcTransport::new(grpc, identity.cluster, me, runtime)?;
+        // The transport refuses other clusters, and so other lineages.
+        let link = ClusterId(identity.cluster.0 ^ u128::from(folder.lineage()));
+        let transport = GrpcTransport::new(grpc, link, me, runtime)?;
         let store = StoreBuilder {
             config: settings.raft.clone(),
             store: me,
@@ -164,23 +168,31 @@ impl Node {
         .start()?;
         check_group(&store, &folder, &machine)?;
         transport.set_inbound(Arc::new(store.clone()));
-        create_group(&store, &identity, &on_fatal);
+        // Where there may be other members, only their leader creates a replica.
+        if identity.lineage.is_none() {
+            create_group(&store, &identity, &on_fatal);
+        }
 
         let replicated = ReplicatedMap::new(store, machine, GROUP);
-        let shared = Arc::new(member_state(settings, &folder, replicated, &connections)?);
+        let peers = Peers::new(open::greeting(settings, &folder), transport);
+        let shared = Arc::new(member_state(settings, &folder, replicated, peers, &connections)?);
         // A member that was stopped is not kept by this.
         let (own, file) = (Arc::downgrade(&shared), folder.path().join(describe::FILE));
         describe::on_signal(signals, folder.path(), move || {
             let status = status::json(&*own.upgrade()?);
             Some(flotilla_raftstore::durable::replace(&file, UNFINISHED, status.as_bytes()))
         });
-        router.set_routes(routes(&health, &shared, &transport));
+        router.set_routes(routes(&health, &shared));
         let own = Arc::clone(&shared);
-        health
-            .serve_while(move || own.replicated.check_ready().map_err(|reason| reason.to_string()));
+        health.serve_while(move || own.check_serving().map_err(|reason| reason.to_string()));
         let address = settings.advertise_addr.to_string();
-        let join = tokio::spawn(join_cluster(Arc::clone(&shared), address, on_fatal, recovered));
-        let reach = tokio::spawn(reachability::watch(Arc::clone(&shared)));
+        let tasks = vec![
+            tokio::spawn(found_cluster(Arc::clone(&shared), address, on_fatal, recovered)),
+            tokio::spawn(reachability::watch(Arc::clone(&shared))),
+            tokio::spawn(Arc::clone(&shared).maintain_members()),
+        ];
+        let own = Arc::clone(&shared);
+        let greetings = tokio::spawn(async move { own.greet_until_removed().await });
         tracing::info!(
             addr = %settings.addr,
             cluster = %identity.cluster,
@@ -189,7 +201,7 @@ impl Node {
             %log_engine,
             "placement member started"
         );
-        Ok(Node { shared, transport, health, stop, server, join, reach, _folder: folder })
+        Ok(Node { shared, health, stop, server, tasks, greetings, _folder: folder })
     }
 
     /// The cluster that it serves.
@@ -198,13 +210,24 @@ impl Node {
         self.shared.cluster
     }
 
+    /// Waits until this member is removed; it is to be stopped then.
+    pub async fn removed(&mut self) -> NodeError {
+        (&mut self.greetings).await.expect("only a stop aborts the greetings");
+        match self.shared.format.removed() {
+            Ok(()) => NodeError::Removed { member: self.shared.member },
+            Err(error) => error.into(),
+        }
+    }
+
     /// Ends calls and threads; what was acknowledged is on disk anyway.
     pub async fn stop(self) {
-        self.join.abort();
-        self.reach.abort();
+        self.tasks.iter().chain([&self.greetings]).for_each(JoinHandle::abort);
         self.health.enter(Phase::Stopping, "stopping");
+        let store = self.shared.replicated.store().clone();
+        // Where that fails, the others hold an election.
+        let _ = tokio::task::spawn_blocking(move || store.evict_leaders(HAND_OVER_TIMEOUT)).await;
         self.stop.send_replace(true);
-        self.transport.shutdown();
+        self.shared.peers.transport.shutdown();
         let mut server = self.server;
         if tokio::time::timeout(STOP_TIMEOUT, &mut server).await.is_err() {
             server.abort();
@@ -213,11 +236,6 @@ impl Node {
         // Joins threads: not on a network thread. It fails only when those are being torn down.
         let _ = tokio::task::spawn_blocking(move || store.shutdown()).await;
     }
-}
-
-/// A member's id as a store of its own group.
-fn member_id(member: u64) -> StoreId {
-    StoreId(MEMBER_BASE + member)
 }
 
 fn check_cluster(folder: &Folder, state: Option<ClusterId>) -> Result<(), NodeError> {
@@ -231,12 +249,17 @@ fn check_cluster(folder: &Folder, state: Option<ClusterId>) -> Result<(), NodeEr
     }
 }
 
-/// Refuses a folder whose log is missing, or whose only replica is damaged.
+/// Refuses a folder whose log is missing, or whose replica is damaged.
 fn check_group(store: &Store, folder: &Folder, machine: &MapStateMachine) -> Result<(), NodeError> {
     let found = store.describe().into_iter().find(|replica| replica.group == GROUP);
+    let Identity { member, lineage, .. } = folder.identity();
+    let has_led = member == 1 && lineage.is_some();
     let wrong = match found {
         Some(replica) => replica.damage,
-        None if machine.recovered(GROUP).applied > 0 => Some("the log is missing".to_owned()),
+        None if store.removed(GROUP).is_some() => None,
+        None if has_led || machine.recovered(GROUP).applied > 0 => {
+            Some("the log is missing".to_owned())
+        }
         None => None,
     };
     let Some(wrong) = wrong else { return Ok(()) };
@@ -246,24 +269,21 @@ fn check_group(store: &Store, folder: &Folder, machine: &MapStateMachine) -> Res
 
 /// Creates the group's replica here, or finds that it exists.
 fn create_group(store: &Store, identity: &Identity, on_fatal: &OnFatal) {
-    let replica = ReplicaDesc {
-        replica: ReplicaId(MEMBER_BASE + identity.member),
-        store: member_id(identity.member),
-        role: ReplicaRole::Voter,
-    };
-    let desc = GroupDesc::new(GROUP, vec![replica]);
+    let me = store_of(identity.member);
+    let record = GroupRecord::new(GroupDesc::of_voters(GROUP, [me]), ReplicaId(me.0));
     let on_fatal = Arc::clone(on_fatal);
     let reply = OnceCompletion::reply(move |outcome| match outcome {
         Ok(_) | Err(flotilla_raftstore::Error::Closed) => {}
         Err(error) => on_fatal(Fatal::new("create the placement group", error)),
     });
-    store.create_group(GroupRecord::new(desc, replica.replica), reply);
+    store.create_group(record, reply);
 }
 
 fn member_state(
     settings: &Settings,
     folder: &Folder,
     replicated: ReplicatedMap,
+    peers: Peers,
     connections: &Connections,
 ) -> Result<MemberState, NodeError> {
     let identity = folder.identity();
@@ -282,6 +302,8 @@ fn member_state(
         member: identity.member,
         cluster: identity.cluster,
         replicated,
+        peers,
+        observed_term: Mutex::default(),
         observed: Mutex::new(Observed::new(timing, now)),
         clock,
         metrics: Metrics::new(connections.metrics())?,
@@ -292,24 +314,30 @@ fn member_state(
     })
 }
 
-fn routes(health: &Health, shared: &Arc<MemberState>, transport: &Arc<GrpcTransport>) -> Routes {
+fn routes(health: &Health, shared: &Arc<MemberState>) -> Routes {
     // A heartbeat may name all regions of a store.
     let placement = PlacementServer::new(PlacementService(Arc::clone(shared)))
         .max_decoding_message_size(64 << 20);
     let clients = KvService(Arc::clone(shared));
     let (status, metrics) = (Arc::clone(shared), Arc::clone(shared));
     let pages = http_pages(health, move || status::json(&status), move || metrics.metrics_text());
+    let members = MembersService(Arc::clone(shared));
     Routes::from(pages)
         .add_service(health.service())
         .add_service(placement)
         .add_service(KvServer::new(clients.clone()))
         .add_service(StoresServer::new(clients))
-        .add_service(transport.service())
+        .add_service(MembersServer::new(members.clone()))
+        .add_service(PlacementMembersServer::new(members))
+        .add_service(shared.peers.transport.service())
+        .into_axum_router()
+        .route_layer(axum::middleware::from_fn_with_state(Arc::clone(shared), to_leader))
+        .into()
 }
 
-/// Once this member leads: creates the cluster, or registers the member's new address. What was
+/// Once this member leads: creates the cluster, unless it exists. What was
 /// `recovered` from stores is replicated first: no request is answered before the cluster exists.
-async fn join_cluster(
+async fn found_cluster(
     shared: Arc<MemberState>,
     address: String,
     on_fatal: OnFatal,
@@ -319,14 +347,11 @@ async fn join_cluster(
         Command::Join { cluster: shared.cluster, member: shared.member, address: address.clone() };
     loop {
         tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        if shared.replicated.read(|map| map.cluster.is_some()) {
+            return;
+        }
         if !shared.replicated.is_leader() {
             continue;
-        }
-        let known = shared.replicated.read(|map| {
-            map.cluster == Some(shared.cluster) && map.members.get(&shared.member) == Some(&address)
-        });
-        if known {
-            return;
         }
         let unknown = shared.replicated.read(|map| map.cluster.is_none() && map.regions.is_empty());
         if let Some(rebuild) = recovered.as_ref().filter(|_| unknown) {

@@ -159,6 +159,11 @@ impl Observed {
         }
     }
 
+    /// Forgets everything, for another term of placement.
+    pub fn restart(&mut self, now: Nanos) {
+        *self = Observed::new(self.timing, now);
+    }
+
     /// How `heartbeat` relates to those before it.
     #[must_use]
     pub fn freshness(&self, heartbeat: &HeartbeatRequest) -> Freshness {

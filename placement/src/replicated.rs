@@ -4,12 +4,16 @@
 use crate::server::oneshot_reply;
 use crate::state::{ClusterMap, Command, CommandResult};
 use crate::state_machine::{MapStateMachine, decode_result, encode_command};
-use flotilla_raftstore::{Answer, Error, GroupId, ReadMode, Reply, Store};
+use flotilla_raftstore::{
+    Answer, Change, ChangeRefusal, ChangeRequest, Error, GroupId, GroupView, OperationId, Outcome,
+    ReadMode, Reply, Store,
+};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Time limit for a command or a read barrier; the caller has to retry.
 const TIMEOUT: Duration = Duration::from_secs(3);
+const NO_LEADER: &str = "it knows no leader (yet): most members must run and reach each other";
 
 /// The member cannot answer now; the text says why. A command may still be applied later.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,7 +45,7 @@ impl ReplicatedMap {
     /// Whether this member leads and the cluster exists.
     pub(crate) fn check_ready(&self) -> Result<(), Unavailable> {
         if !self.is_leader() {
-            return Err(Unavailable("it does not lead its group (yet)".to_string()));
+            return Err(Unavailable(NO_LEADER.to_string()));
         }
         if self.read(|map| map.cluster.is_none()) {
             return Err(Unavailable("the cluster is being created".to_string()));
@@ -54,11 +58,35 @@ impl ReplicatedMap {
         self.machine.is_leader()
     }
 
+    /// The term in which this member leads.
+    pub(crate) fn leader_term(&self) -> Option<u64> {
+        self.machine.leader_term()
+    }
+
+    /// Members and leader; `None` until a leader has created the replica of a new member.
+    pub(crate) fn view(&self) -> Option<Arc<GroupView>> {
+        self.store.group(self.group)
+    }
+
+    /// Returns once the request is committed or refused.
+    pub(crate) async fn change_members(
+        &self,
+        changes: Vec<Change>,
+    ) -> Result<Result<(), ChangeRefusal>, Unavailable> {
+        let operation = OperationId(rand::random::<u64>().into());
+        let request = ChangeRequest { operation, changes, force: false };
+        match self.ask(|store, reply| store.change_members(self.group, request, reply)).await? {
+            Ok(_) => Ok(Ok(())),
+            Err(Error::Refused { refusal, .. }) => Ok(Err(refusal)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Replicates and applies `command`. The result is durable.
     pub(crate) async fn execute(&self, command: &Command) -> Result<CommandResult, Unavailable> {
         let bytes = encode_command(command);
         let outcome = self.ask(|store, reply| store.propose(self.group, bytes, reply)).await?;
-        match outcome {
+        match outcome? {
             Answer::Applied(answer) => decode_result(&answer).map_err(Unavailable),
             other => Err(Unavailable(format!("unexpected answer {other:?}"))),
         }
@@ -67,24 +95,26 @@ impl ReplicatedMap {
     /// What is read after it is not older than this call.
     pub(crate) async fn read_barrier(&self) -> Result<(), Unavailable> {
         let mode = ReadMode::Linearizable;
-        self.ask(|store, reply| store.read_barrier(self.group, mode, reply)).await.map(|_| ())
+        self.ask(|store, reply| store.read_barrier(self.group, mode, reply)).await??;
+        Ok(())
     }
 
-    async fn ask(&self, submit: impl FnOnce(&Store, Reply)) -> Result<Answer, Unavailable> {
+    async fn ask(&self, submit: impl FnOnce(&Store, Reply)) -> Result<Outcome, Unavailable> {
         let (reply, outcome) = oneshot_reply();
         submit(&self.store, reply);
         match tokio::time::timeout(TIMEOUT, outcome).await {
-            Ok(Ok(Ok(answer))) => Ok(answer),
-            Ok(Ok(Err(error))) => Err(Unavailable(explain(&error))),
+            Ok(Ok(outcome)) => Ok(outcome),
             Ok(Err(_)) => Err(Unavailable("its group gave no answer".to_string())),
             Err(_) => Err(Unavailable(format!("no answer within {} s", TIMEOUT.as_secs()))),
         }
     }
 }
 
-fn explain(error: &Error) -> String {
-    match error {
-        Error::NotLeader { .. } => "it does not lead its group (yet)".to_string(),
-        other => other.to_string(),
+impl From<Error> for Unavailable {
+    fn from(error: Error) -> Unavailable {
+        Unavailable(match error {
+            Error::NotLeader { .. } => NO_LEADER.to_string(),
+            other => other.to_string(),
+        })
     }
 }

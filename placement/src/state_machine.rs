@@ -18,7 +18,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The dump's name in the data folder.
 pub const FILE: &str = "STATE";
@@ -69,7 +69,8 @@ pub struct MapStateMachine {
     file: PathBuf,
     current: RwLock<Arc<Snapshot>>,
     dumped: Mutex<Arc<Snapshot>>,
-    leads: AtomicBool,
+    /// 0 while this member does not lead.
+    leader_term: AtomicU64,
 }
 
 impl MapStateMachine {
@@ -84,7 +85,7 @@ impl MapStateMachine {
             file,
             current: RwLock::new(Arc::clone(&snapshot)),
             dumped: Mutex::new(snapshot),
-            leads: AtomicBool::new(false),
+            leader_term: AtomicU64::new(0),
         }))
     }
 
@@ -97,7 +98,13 @@ impl MapStateMachine {
     /// Whether this member leads and has applied everything of earlier terms.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.leads.load(Ordering::Acquire)
+        self.leader_term().is_some()
+    }
+
+    /// The term of that leadership.
+    #[must_use]
+    pub fn leader_term(&self) -> Option<u64> {
+        Some(self.leader_term.load(Ordering::Acquire)).filter(|term| *term > 0)
     }
 
     fn apply_group(&self, batch: &mut GroupApply) -> Result<(), Fatal> {
@@ -149,7 +156,6 @@ impl StateMachine for MapStateMachine {
         Ok(())
     }
 
-    /// Placement's group always has this one member; there is no data of other groups.
     fn destroy(&self, group: GroupId) -> Result<(), Fatal> {
         if group != self.group {
             return Ok(());
@@ -187,12 +193,12 @@ impl StateMachine for MapStateMachine {
 
     fn on_leader_start(&self, _group: GroupId, term: u64) {
         tracing::info!(term, "leads the placement group");
-        self.leads.store(true, Ordering::Release);
+        self.leader_term.store(term, Ordering::Release);
     }
 
     fn on_leader_stop(&self, _group: GroupId, _reason: LeaderStop) {
         tracing::info!("leads the placement group no longer");
-        self.leads.store(false, Ordering::Release);
+        self.leader_term.store(0, Ordering::Release);
     }
 }
 

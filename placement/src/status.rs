@@ -25,6 +25,9 @@ struct Page {
 struct Member {
     member: u64,
     address: String,
+    role: String,
+    state: String,
+    leader: bool,
 }
 
 #[derive(Serialize)]
@@ -73,17 +76,19 @@ struct Replica {
 /// The content of `/status`.
 pub(crate) fn json(shared: &MemberState) -> String {
     let replicated = &shared.replicated;
-    let (routes, members) = replicated.read(|map| {
-        let member = |(member, address): (&u64, &String)| Member {
-            member: *member,
-            address: address.clone(),
-        };
-        (routes(shared, map), map.members.iter().map(member).collect())
-    });
+    let routes = replicated.read(|map| routes(shared, map));
+    let member = |pb::PlacementMember { member, address, role, state, leader, .. }| Member {
+        member,
+        address,
+        role,
+        state,
+        leader,
+    };
+    let members = shared.member_list().into_iter().map(member).collect();
     let page = Page {
         cluster: routes.cluster,
         member: shared.member,
-        ready: replicated.check_ready().is_ok(),
+        ready: shared.check_serving().is_ok(),
         feature_level: shared.level(),
         members,
         stores: routes.stores.into_iter().map(store).collect(),

@@ -38,6 +38,7 @@ impl Member {
             dir: dir.to_path_buf(),
             addr: address.parse().unwrap(),
             advertise_addr: address.parse().unwrap(),
+            members: Vec::new(),
             stores: 3,
             layout: Layout::even(24).unwrap(),
             recover_from: Vec::new(),
@@ -50,7 +51,7 @@ impl Member {
         };
         let listener = node::bind(&settings.addr).unwrap();
         let on_fatal = Arc::new(|fatal| panic!("{fatal}"));
-        let node = Node::start(&settings, listener, on_fatal, None).unwrap();
+        let node = Node::start(&settings, listener, on_fatal).await.unwrap();
         let client = PlacementClient::connect(vec![address.clone()]).unwrap();
         Member { node, address, client }
     }

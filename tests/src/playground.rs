@@ -48,7 +48,7 @@ impl Playground {
         std::fs::write(&self.output, "").expect("a file for its output");
         self.process.start();
         let ready = format!("ready placement={}", self.placement());
-        self.wait_line(READY_MAX, |line| line == ready);
+        self.wait_line(READY_MAX, |line| line.split(',').next() == Some(&ready));
     }
 
     /// `HOST:PORT` of placement.

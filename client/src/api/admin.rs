@@ -68,7 +68,7 @@ enum CallOutcome {
 
 /// Admin requests to groups. All calls keep the client's deadline.
 pub struct Admin<'a> {
-    client: &'a Client,
+    pub(super) client: &'a Client,
 }
 
 /// The store that an admin request is for.

@@ -4,6 +4,7 @@
 pub mod admin;
 mod builder;
 mod client;
+mod members;
 mod pipeline;
 pub mod recover;
 mod scan;

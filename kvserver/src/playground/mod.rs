@@ -3,7 +3,7 @@
 //! 1. `plan.rs` turns the flags, and what an existing folder says, into one command a child.
 //! 2. The ports are checked, then `children.rs` spawns placement and stores, logs in files.
 //! 3. `ready.rs` asks placement and stores until every region has a leader, evenly spread.
-//! 4. The line `ready placement=HOST:PORT` is printed; from then on a child that dies is
+//! 4. The line `ready placement=HOST:PORT[,…]` is printed; from then on a child that dies is
 //!    reported and not restarted.
 //! 5. SIGTERM, Ctrl-C or the parent's end stops the stores, then placement.
 
@@ -17,7 +17,7 @@ use crate::process::Stop;
 use children::{Children, Exited};
 use comfy_table::{ContentArrangement, Table, presets};
 use flotilla_placement::server::folder::FolderError;
-use plan::{PLACEMENT, Plan};
+use plan::{Plan, is_store};
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
@@ -121,7 +121,7 @@ async fn run_children(
     let mut missing = String::from("placement has not answered yet");
     for spec in plan.children() {
         start.children.spawn(spec).map_err(|e| io(&format!("starting {}", spec.name), e))?;
-        if plan.is_new() && spec.name != PLACEMENT {
+        if plan.is_new() && is_store(&spec.name) {
             // One after the other, so that store-1 gets the id 1.
             let missing = format!("{} has no id from placement", spec.name);
             if !start.step(ready::registered(spec)).await.done(plan, &missing)? {
@@ -134,7 +134,7 @@ async fn run_children(
     if !ready.done(plan, &missing)? {
         return Ok(());
     }
-    print_line(&format!("ready placement={}", plan.placement_address()));
+    print_line(&format!("ready placement={}", plan.placement_addresses().join(",")));
     loop {
         tokio::select! {
             ended = children.exited() => {

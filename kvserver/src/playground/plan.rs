@@ -4,6 +4,7 @@ use super::PlaygroundError;
 use crate::config::{self, Storage};
 use crate::folder;
 use clap::Args;
+use flotilla_placement::config::MEMBERS_MAX;
 use flotilla_placement::server::folder::{DataFolder, FolderKind};
 use flotilla_raftstore::log::LogEngine;
 use serde::{Deserialize, Serialize};
@@ -12,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 /// Stores listen from here on, counted from the base port.
 const STORE_PORT_OFFSET: u16 = 10;
-/// The name of the first child.
-pub const PLACEMENT: &str = "placement";
+/// The name of the first child; further members are `placement-2`, ….
+const PLACEMENT: &str = "placement";
 const MANIFEST: &str = "playground";
 const STORES_DEFAULT: u16 = 3;
 const KIND: FolderKind = FolderKind { owner: "playground", marker: MANIFEST, ..folder::KIND };
@@ -26,6 +27,10 @@ pub struct PlaygroundArgs {
     #[arg(long, env = "FLOTILLA_STORES", value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=64))]
     pub stores: Option<u16>,
+    /// How many placement members; an existing folder keeps its own number, or grows to this one [default: 1]
+    #[arg(long, env = "FLOTILLA_PLACEMENTS", value_name = "N",
+          value_parser = clap::value_parser!(u16).range(1..=MEMBERS_MAX as i64))]
+    pub placements: Option<u16>,
     /// How many initial regions, cut evenly over the byte space
     #[arg(long, env = "FLOTILLA_REGIONS", value_name = "N", default_value_t = 24,
           value_parser = clap::value_parser!(u32).range(1..=65_536))]
@@ -49,7 +54,7 @@ pub struct PlaygroundArgs {
     /// the end
     #[arg(long, env = "FLOTILLA_DIR", value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Placement listens here, the stores from here + 10 on, all on 127.0.0.1
+    /// Placement members listen from here on, the stores from here + 10 on, all on 127.0.0.1
     #[arg(long, env = "FLOTILLA_BASE_PORT", value_name = "PORT", default_value_t = 7100,
           value_parser = clap::value_parser!(u16).range(1..))]
     pub base_port: u16,
@@ -66,10 +71,21 @@ pub struct PlaygroundArgs {
 struct Manifest {
     format: u32,
     stores: u16,
+    #[serde(default = "one")]
+    placements: u16,
     storage: Storage,
     /// Folders that do not say it are older than the choice.
     #[serde(default = "folder::first_log_engine")]
     log_engine: LogEngine,
+}
+
+fn one() -> u16 {
+    1
+}
+
+/// Whether the child of this name is a store.
+pub fn is_store(name: &str) -> bool {
+    !name.starts_with(PLACEMENT)
 }
 
 /// One child: everything that its start takes.
@@ -152,8 +168,15 @@ impl Plan {
                 u32::from(u16::MAX) - (last_port - u32::from(args.base_port)),
             )));
         }
-        let mut children = vec![placement_spec(args, &dir, &manifest, placement_program)];
-        let placement = children[0].address();
+        let member =
+            |number| placement_spec(number, args, &dir, &manifest, placement_program.clone());
+        let mut children: Vec<_> = (1..=manifest.placements).map(member).collect();
+        let placement = children.iter().map(ChildSpec::address).collect::<Vec<_>>().join(",");
+        if manifest.placements > 1 {
+            for member in &mut children {
+                member.args.extend(["--members".to_owned(), placement.clone()]);
+            }
+        }
         for number in 1..=manifest.stores {
             let program = own_program.clone();
             let mut spec = store_spec(number, args, &dir, &manifest, program, &placement);
@@ -185,14 +208,14 @@ impl Plan {
         &self.children
     }
 
-    /// Where placement listens.
-    pub fn placement_address(&self) -> String {
-        self.children[0].address()
+    /// Where the placement members listen.
+    pub fn placement_addresses(&self) -> Vec<String> {
+        self.children[..self.manifest.placements.into()].iter().map(ChildSpec::address).collect()
     }
 
     /// Where the stores listen.
     pub fn store_addresses(&self) -> Vec<String> {
-        self.children[1..].iter().map(ChildSpec::address).collect()
+        self.children[self.manifest.placements.into()..].iter().map(ChildSpec::address).collect()
     }
 
     /// Whether the folder was empty: the cluster does not exist yet.
@@ -207,18 +230,21 @@ impl Plan {
 }
 
 fn placement_spec(
+    number: u16,
     args: &PlaygroundArgs,
     dir: &Path,
     manifest: &Manifest,
     program: PathBuf,
 ) -> ChildSpec {
-    let folder = dir.join(PLACEMENT);
+    let name = if number == 1 { PLACEMENT.to_owned() } else { format!("{PLACEMENT}-{number}") };
+    let folder = dir.join(&name);
+    let port = args.base_port + number - 1;
     let mut words = vec![
         "run".to_owned(),
         "--dir".to_owned(),
         folder.display().to_string(),
         "--addr".to_owned(),
-        format!("127.0.0.1:{}", args.base_port),
+        format!("127.0.0.1:{port}"),
         "--stores".to_owned(),
         manifest.stores.to_string(),
     ];
@@ -227,14 +253,7 @@ fn placement_spec(
     } else {
         words.extend(["--split-at".to_owned(), args.split_at.join(",")]);
     }
-    ChildSpec {
-        name: PLACEMENT.to_owned(),
-        program,
-        args: words,
-        port: args.base_port,
-        folder,
-        log: dir.join("placement.log"),
-    }
+    ChildSpec { program, args: words, port, folder, log: dir.join(format!("{name}.log")), name }
 }
 
 fn store_spec(
@@ -281,6 +300,7 @@ fn merge_manifest(
         return Ok(Manifest {
             format: folder::FORMAT,
             stores: args.stores.unwrap_or(STORES_DEFAULT),
+            placements: args.placements.unwrap_or(1),
             storage: args.storage.unwrap_or(Storage::Rocksdb),
             log_engine: log_engine.unwrap_or_default(),
         });
@@ -294,7 +314,16 @@ fn merge_manifest(
         )));
     }
     folder::check_engines(dir, (old.storage, old.log_engine), args.storage, log_engine)?;
-    Ok(old)
+    let placements = args.placements.unwrap_or(old.placements);
+    if placements < old.placements {
+        return Err(PlaygroundError::Invalid(format!(
+            "folder {} holds a playground of {} placement members, not {placements}: leave out --placements or \
+             choose another --dir",
+            dir.display(),
+            old.placements
+        )));
+    }
+    Ok(Manifest { placements, ..old })
 }
 
 fn current_program() -> Result<PathBuf, PlaygroundError> {

@@ -24,6 +24,7 @@ fn old() -> Option<Manifest> {
     Some(Manifest {
         format: 1,
         stores: 5,
+        placements: 2,
         storage: Storage::Memory,
         log_engine: LogEngine::Rocksdb,
     })
@@ -38,16 +39,19 @@ fn an_old_folder_keeps_its_layout() {
     assert!(error.contains("storage memory, not rocksdb"), "{error}");
     let error = manifest(&["--log-engine", "raft-engine"], old()).unwrap_err();
     assert!(error.contains("engine rocksdb, not raft-engine"), "{error}");
+    assert!(manifest(&["--placements", "1"], old()).unwrap_err().contains("2 placement members"));
+    assert_eq!(manifest(&["--placements", "3"], old()).unwrap().placements, 3);
     assert_eq!(manifest(&[], None).unwrap().stores, 3);
     assert_eq!(manifest(&[], None).unwrap().log_engine, LogEngine::RaftEngine);
     let older: Manifest = toml::from_str("format = 1\nstores = 3\nstorage = 'memory'").unwrap();
-    assert_eq!(older.log_engine, LogEngine::Rocksdb);
+    assert_eq!((older.log_engine, older.placements), (LogEngine::Rocksdb, 1));
 }
 
 #[test]
 fn wrong_flags_are_named() {
     for (words, expected) in [
         (&["--stores", "0"][..], "--stores"),
+        (&["--placements", "10"], "--placements"),
         (&["--regions", "0"], "--regions"),
         (&["--storage", "floppy"], "rocksdb, memory"),
         (&["--log-engine", "tape"], "rocksdb, raft-engine"),
@@ -63,7 +67,7 @@ fn wrong_flags_are_named() {
 fn commands_carry_everything_and_survive_a_shell() {
     let args = parse(&["--split-at", "a b,c'd", "--base-port", "9000"]).unwrap();
     let manifest = merge_manifest(Path::new("d"), None, &args, None).unwrap();
-    let placement = placement_spec(&args, Path::new("/p q"), &manifest, "/bin/placement".into());
+    let placement = placement_spec(1, &args, Path::new("/p q"), &manifest, "/bin/placement".into());
     assert_eq!(
         placement.command_line(),
         r"/bin/placement run --dir '/p q/placement' --addr 127.0.0.1:9000 --stores 3 --split-at 'a b,c'\''d'"

@@ -7,9 +7,10 @@ use super::plan::{ChildSpec, Plan};
 use crate::folder::Folder;
 use flotilla_client::pb;
 use flotilla_client::pb::kv_client::KvClient;
+use flotilla_client::pb::placement_members_client::PlacementMembersClient;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REGISTERED_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -36,7 +37,9 @@ pub async fn registered(spec: &ChildSpec) {
 
 async fn check(plan: &Plan) -> Result<(), String> {
     let stores = plan.store_addresses();
-    let routes = routes(&plan.placement_address()).await.map_err(|e| format!("placement: {e}"))?;
+    let members = plan.placement_addresses();
+    check_members(&members).await.map_err(|e| format!("placement: {e}"))?;
+    let routes = routes(&members[0]).await.map_err(|e| format!("placement: {e}"))?;
     let leaders = leaders_by_store(&routes, &stores, plan.regions_at_least())?;
     for (number, address) in stores.iter().enumerate() {
         let name = format!("store-{}", number + 1);
@@ -98,16 +101,31 @@ fn leaders_by_store(
     Ok(leaders)
 }
 
-async fn routes(address: &str) -> Result<pb::RoutesResponse, String> {
-    let channel = Endpoint::from_shared(format!("http://{address}"))
+/// Until all members vote, the loss of one may stop placement.
+async fn check_members(addresses: &[String]) -> Result<(), String> {
+    let mut client = PlacementMembersClient::new(connect(&addresses[0]).await?);
+    let list = client.list(pb::ListMembersRequest {}).await;
+    let members = list.map_err(|status| status.message().to_owned())?.into_inner().members;
+    let voters = members.iter().filter(|m| m.role == "voter" && m.state == "up").count();
+    if voters < addresses.len() {
+        return Err(format!("{voters} of {} members vote", addresses.len()));
+    }
+    Ok(())
+}
+
+async fn connect(address: &str) -> Result<Channel, String> {
+    Endpoint::from_shared(format!("http://{address}"))
         .map_err(|e| e.to_string())?
         .connect_timeout(CALL_TIMEOUT)
         .timeout(CALL_TIMEOUT)
         .tcp_nodelay(true)
         .connect()
         .await
-        .map_err(|_| format!("does not answer on {address}"))?;
-    let answer = KvClient::new(channel).routes(pb::RoutesRequest::default()).await;
+        .map_err(|_| format!("does not answer on {address}"))
+}
+
+async fn routes(address: &str) -> Result<pb::RoutesResponse, String> {
+    let answer = KvClient::new(connect(address).await?).routes(pb::RoutesRequest::default()).await;
     answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
 }
 

@@ -85,9 +85,13 @@ impl ServerRouter {
     }
 }
 
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+    let kind = headers.get(header::CONTENT_TYPE);
+    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
 fn refuse(health: &Health, request: &HttpRequest) -> HttpResponse {
-    let kind = request.headers().get(header::CONTENT_TYPE);
-    if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+    if is_grpc(request.headers()) {
         return health.refusal().into_http();
     }
     (StatusCode::SERVICE_UNAVAILABLE, health.state().text + "\n").into_response()

@@ -3,16 +3,18 @@
 //!
 //! It rises in two steps, so that no older program can meet what belongs to the new level:
 //!
-//! 1. Every store that was not given up has reported a program of that level. Each is asked to
-//!    *prepare*: from then on older programs refuse its folder.
+//! 1. Every placement member, and every store that was not given up, has reported a program of that
+//!    level. Each is asked to *prepare*: from then on older programs refuse its folder.
 //! 2. All have reported that they are prepared. This member's own folder is prepared, too, and the
 //!    new level is replicated.
 
 use super::MemberState;
 use crate::observe::Observed;
+use crate::pb::Greeting;
 use crate::recover::RecoveredState;
 use crate::state::{ClusterMap, Command, CommandResult};
 use flotilla_raftstore::FEATURE_LEVEL;
+use std::sync::atomic::Ordering;
 use tonic::Status;
 
 /// The largest level that every store has, according to `reported`; the cluster's own when a store
@@ -61,7 +63,26 @@ impl MemberState {
         Ok(())
     }
 
-    /// Raises the level once every store has prepared for it.
+    /// Of the level that all stores have, what all members have, too; greetings ask them to prepare for it.
+    pub(super) fn ask_members_to_prepare(&self, stores: u32) -> u32 {
+        let level = self.within_members(stores, |member| member.level);
+        self.peers.prepare.fetch_max(level, Ordering::Relaxed);
+        level
+    }
+
+    /// Lowers `level` to what every other member has, according to `reported`; to the cluster's own
+    /// while one is down.
+    fn within_members(&self, level: u32, reported: fn(&Greeting) -> u32) -> u32 {
+        let present = self.level();
+        if level <= present {
+            return level;
+        }
+        let others = self.members().into_iter().filter(|other| other.member != self.member);
+        let levels = others.map(|other| other.greeting.as_ref().map_or(present, reported));
+        levels.fold(level, u32::min)
+    }
+
+    /// Raises the level once every store and member has prepared for it.
     pub(crate) async fn raise_level_if_due(&self) -> Result<(), Status> {
         let due = {
             let observed = self.observed.lock();
@@ -69,7 +90,8 @@ impl MemberState {
             self.replicated
                 .read(|map| Some(lowest_level(map, prepared)).filter(|due| *due > map.level))
         };
-        match due {
+        let due = due.map(|level| self.within_members(level, |member| member.prepared));
+        match due.filter(|due| *due > self.level()) {
             Some(level) => self.raise_level(level).await,
             None => Ok(()),
         }

@@ -4,14 +4,18 @@
 //! ([`Observed`]); it goes through Raft only when the store's address or the members of a region that
 //! it leads have changed, and every other second while the store's log grows.
 
+mod greetings;
 pub(crate) mod kv;
+pub(crate) mod leader;
 mod levels;
+pub(crate) mod members;
 pub(crate) mod reachability;
 mod register;
 
 use crate::config::Address;
 use crate::convert::{region_from_pb, region_to_pb};
 use crate::folder::FormatFile;
+use crate::members::peers::Peers;
 use crate::metrics::Metrics;
 use crate::observe::{Freshness, Observed};
 use crate::pb::placement_server::Placement;
@@ -33,6 +37,9 @@ pub(crate) struct MemberState {
     pub(crate) member: u64,
     pub(crate) cluster: ClusterId,
     pub(crate) replicated: ReplicatedMap,
+    pub(crate) peers: Peers,
+    /// The term of the leadership that the observations are of.
+    pub(crate) observed_term: Mutex<Option<u64>>,
     pub(crate) observed: Mutex<Observed>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Metrics,
@@ -202,6 +209,7 @@ impl MemberState {
             term,
         };
         HeartbeatResponse {
+            placement: Vec::new(),
             splits: Vec::new(),
             merges: Vec::new(),
             stores: observed.store_infos(map, now),
@@ -246,6 +254,6 @@ impl Placement for PlacementService {
         &self,
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        self.0.heartbeat(request.into_inner()).await.map(Response::new)
+        self.0.answer_in_term(self.0.heartbeat(request.into_inner())).await.map(Response::new)
     }
 }

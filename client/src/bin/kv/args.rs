@@ -8,6 +8,7 @@ use flotilla_client::settings::{all_given, given};
 use crate::admin::GroupCommand;
 use crate::common::{Common, at_least_one};
 use crate::metadata;
+use crate::placement::PlacementCommand;
 use crate::records::RecordCommand;
 use crate::store::StoreCommand;
 
@@ -72,6 +73,9 @@ Example:
     /// Orders about one store
     #[command(subcommand, after_help = "Example:\n  kv store remove 3")]
     Store(StoreCommand),
+    /// The placement driver itself
+    #[command(subcommand, after_help = "Example:\n  kv placement members")]
+    Placement(PlacementCommand),
     /// What an operator does: look at a group's replicas, change them, move its leadership
     #[command(subcommand, after_help = "Example:\n  kv admin group describe 1")]
     Admin(AdminCommand),

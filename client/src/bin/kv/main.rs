@@ -14,6 +14,7 @@ mod files;
 mod load;
 mod metadata;
 mod output;
+mod placement;
 mod records;
 mod store;
 mod text;
@@ -143,6 +144,7 @@ async fn dispatch(cli: &Cli, out: &mut Output) -> Result<(), Failure> {
         Command::Regions => cluster::regions(&connect().await?, out).await,
         Command::Stores => cluster::stores(&connect().await?, out).await,
         Command::Store(command) => store::execute(&connect().await?, command, out).await,
+        Command::Placement(command) => placement::execute(&connect().await?, command, out).await,
         Command::Admin(AdminCommand::Group(command)) => {
             admin::execute(&connect().await?, command, out).await
         }

@@ -1,0 +1,198 @@
+//! How a newcomer finds its cluster, or decides that there is none.
+//!
+//! It founds one only if *every* other address of `--members` answers that it is a newcomer with the
+//! same list, and only the first of them does. Silence proves nothing: the cluster may be down.
+//! Members that expect one of theirs at this address greet it, and are followed even without
+//! `--members`: the first member of a cluster that has grown may still have its old command line.
+
+use super::GREETING_INTERVAL;
+use super::peers::{DOWN_AFTER, greet};
+use crate::client::{channel, reason};
+use crate::folder::Identity;
+use crate::pb::members_client::MembersClient;
+use crate::pb::members_server::Members;
+use crate::pb::{Greeting, JoinResponse};
+use crate::server::health::{Health, Phase};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Request, Response, Status};
+
+/// How long a newcomer listens for members before it founds a cluster.
+const LISTEN_TIME: Duration = GREETING_INTERVAL.saturating_mul(3);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An address, and who is there.
+type Answer = (String, Result<Greeting, String>);
+
+/// A process with an empty folder.
+pub(crate) struct Newcomer {
+    own: Greeting,
+    /// The address of the last member that expected another one here.
+    expected_by: Mutex<Option<(Instant, String)>>,
+}
+
+impl Newcomer {
+    pub(crate) fn new(own: Greeting) -> Newcomer {
+        Newcomer { own, expected_by: Mutex::default() }
+    }
+
+    /// Waits until a cluster has given this process an identity; `None`: it is to found one.
+    pub(crate) async fn find_cluster(&self, health: &Health) -> Option<Identity> {
+        sleep(LISTEN_TIME).await;
+        loop {
+            let text = match self.attempt().await {
+                Ok(identity) => return identity,
+                Err(why) => format!("waiting to join placement: {why}"),
+            };
+            if health.state().text != text {
+                tracing::warn!("{text}");
+                health.enter(Phase::Waiting, text);
+            }
+            sleep(GREETING_INTERVAL).await;
+        }
+    }
+
+    async fn attempt(&self) -> Result<Option<Identity>, String> {
+        let expected_by = self.expected_by.lock().clone();
+        let caller = expected_by.filter(|(at, _)| at.elapsed() < DOWN_AFTER).map(|(_, from)| from);
+        let answers = greet_all(&self.own, self.own.seeds.iter().chain(&caller)).await;
+        match choose(&self.own, &answers)? {
+            None => Ok(None),
+            Some(address) => {
+                self.join_at(address).await.map(Some).map_err(|why| format!("{address}: {why}"))
+            }
+        }
+    }
+
+    async fn join_at(&self, address: &str) -> Result<Identity, String> {
+        let mut client = MembersClient::new(channel(address)?);
+        let answer = timeout(JOIN_TIMEOUT, client.join(self.own.clone())).await;
+        let answer = answer.map_err(|_| "no answer in time")?.map_err(|status| reason(&status))?;
+        let JoinResponse { cluster, lineage, member } = answer.into_inner();
+        let cluster = cluster.parse().map_err(|e| format!("cluster id {cluster:?}: {e}"))?;
+        Ok(Identity::of_joined(cluster, lineage, member))
+    }
+}
+
+/// The address among `own.seeds` at which the member of this folder runs already.
+pub(crate) async fn find_original(own: &Greeting) -> Option<String> {
+    // As nobody: the others must not send this member's messages here.
+    let nobody = Greeting { address: own.address.clone(), ..Greeting::default() };
+    let same = |other: &Greeting| (other.member, other.lineage) == (own.member, own.lineage);
+    let answers = greet_all(&nobody, own.seeds.iter()).await;
+    answers.into_iter().find(|(_, answer)| answer.as_ref().is_ok_and(same)).map(|(at, _)| at)
+}
+
+async fn greet_all(own: &Greeting, addresses: impl Iterator<Item = &String>) -> Vec<Answer> {
+    let ask = async |address: &str| greet(channel(address)?, own.clone()).await;
+    let others = addresses.filter(|address| **address != own.address);
+    join_all(others.map(|address| async { (address.clone(), ask(address).await) })).await
+}
+
+/// The address at which to join; `None`: found the cluster. The error says what to wait for.
+fn choose<'a>(own: &Greeting, answers: &'a [Answer]) -> Result<Option<&'a str>, String> {
+    let heard = answers.iter().filter_map(|(at, answer)| Some((at, answer.as_ref().ok()?)));
+    let mut members = heard.clone().filter(|(_, other)| other.member != 0);
+    // The leader if it was heard: another member may be cut off from it.
+    if let Some((at, best)) = members.clone().max_by_key(|(_, m)| (m.member_max, m.synced)) {
+        if let Some((other, _)) = members.find(|(_, other)| other.lineage != best.lineage) {
+            return Err(format!(
+                "{at} and {other} are members of two placements: stop one, or take it out of --members"
+            ));
+        }
+        if own.recovers && best.member_max == 0 {
+            return Err(format!("a member runs at {at}: stop all old ones for --recover-from"));
+        }
+        return Ok(Some(at));
+    }
+    for (at, answer) in answers {
+        let other = answer.as_ref().map_err(|why| {
+            format!("{at}: {why}; a new cluster begins once all of --members run")
+        })?;
+        if other.address != *at {
+            return Err(format!("{at} calls itself {}: write that in --members", other.address));
+        }
+        if other.seeds != own.seeds {
+            let seeds = other.seeds.join(",");
+            return Err(format!("{at} is new and has --members '{seeds}': give all the same list"));
+        }
+    }
+    if !own.seeds.is_empty() && !own.seeds.contains(&own.address) {
+        return Err("no member runs yet, and --members does not name this one".to_owned());
+    }
+    let rank = |newcomer: &Greeting| (!newcomer.recovers, newcomer.address.clone());
+    match heard.map(|(_, other)| rank(other)).min().filter(|first| *first < rank(own)) {
+        Some((_, first)) => Err(format!("{first} founds the cluster")),
+        None => Ok(None),
+    }
+}
+
+#[tonic::async_trait]
+impl Members for Newcomer {
+    async fn greet(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
+        let other = request.into_inner();
+        if other.members.values().any(|address| *address == self.own.address) {
+            *self.expected_by.lock() = Some((Instant::now(), other.address));
+        }
+        Ok(Response::new(self.own.clone()))
+    }
+
+    async fn join(&self, _request: Request<Greeting>) -> Result<Response<JoinResponse>, Status> {
+        Err(Status::unavailable("it is no member yet itself"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn newcomer(address: &str) -> Greeting {
+        let seeds = ["a", "b", "c"].map(String::from).into();
+        Greeting { address: address.into(), seeds, ..Greeting::default() }
+    }
+
+    fn member(address: &str, lineage: u64) -> Greeting {
+        Greeting { member: 2, lineage, ..newcomer(address) }
+    }
+
+    /// What the newcomer at `a` does.
+    fn choice(b: Greeting, c: Option<Greeting>) -> String {
+        let answers = [("b".into(), Ok(b)), ("c".into(), c.ok_or("silent".into()))];
+        match choose(&newcomer("a"), &answers) {
+            Ok(None) => "founds".into(),
+            Ok(Some(at)) => format!("joins {at}"),
+            Err(why) => why,
+        }
+    }
+
+    #[test]
+    fn a_cluster_is_founded_only_when_all_are_new_and_agree() {
+        let (b, c) = (|| newcomer("b"), || newcomer("c"));
+        for (b, c, expected) in [
+            (b(), Some(c()), "founds"),
+            (b(), None, "c: silent"),
+            (b(), Some(Greeting { seeds: Vec::new(), ..c() }), "c is new and has --members ''"),
+            (b(), Some(newcomer("d")), "c calls itself d"),
+            (b(), Some(Greeting { recovers: true, ..c() }), "c founds"),
+            (b(), Some(member("c", 1)), "joins c"),
+            (member("b", 1), None, "joins b"),
+            (Greeting { member_max: 3, ..member("b", 1) }, Some(member("c", 1)), "joins b"),
+            (member("b", 1), Some(member("c", 2)), "c and b are members of two"),
+        ] {
+            let found = choice(b, c);
+            assert!(found.starts_with(expected), "{found}");
+        }
+    }
+
+    #[test]
+    fn only_the_first_of_the_list_founds() {
+        let founds = |own: &str| {
+            let others = ["a", "b", "c"].into_iter().filter(|at| *at != own);
+            let answers: Vec<_> = others.map(|at| (at.to_owned(), Ok(newcomer(at)))).collect();
+            choose(&newcomer(own), &answers) == Ok(None)
+        };
+        assert_eq!(["0", "a", "b", "c"].map(founds), [false, true, false, false]);
+    }
+}

@@ -1,0 +1,90 @@
+//! The changes of members that the leader makes by itself: a pure function, so that any leader goes
+//! on where the last one stopped.
+
+use crate::pb::Greeting;
+use flotilla_raftstore::{Change, OperationId, ReplicaId, ReplicaRole};
+
+/// A member as another one sees it.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberView {
+    pub(crate) member: u64,
+    pub(crate) replica: ReplicaId,
+    pub(crate) role: ReplicaRole,
+    /// As the map has it; empty if the leader that let it in was lost before it answered.
+    pub(crate) address: String,
+    /// `None`: it is down.
+    pub(crate) greeting: Option<Greeting>,
+}
+
+/// The next request, or nothing. `pending`: the change in progress.
+pub(crate) fn next_changes(members: &[MemberView], pending: Option<OperationId>) -> Vec<Change> {
+    if let Some(operation) = pending {
+        // It would hold up all other changes, its own replacement too.
+        let stuck = members.iter().any(|m| m.role == ReplicaRole::Joining && m.greeting.is_none());
+        return stuck.then_some(Change::Cancel(operation)).into_iter().collect();
+    }
+    let mut changes = Vec::new();
+    for learner in members.iter().filter(|m| m.role == ReplicaRole::Learner) {
+        let others_there = || {
+            members.iter().filter(|m| m.address == learner.address && m.member != learner.member)
+        };
+        let Some(greeting) = &learner.greeting else {
+            if learner.address.is_empty() || others_there().any(|m| m.member > learner.member) {
+                changes.push(Change::Remove(learner.replica));
+            }
+            continue;
+        };
+        if !greeting.synced || others_there().any(|m| m.greeting.is_some()) {
+            continue;
+        }
+        let replaced = others_there().find(|m| m.role.votes());
+        if replaced.is_some() || greeting.seeds.contains(&greeting.address) {
+            changes.push(Change::Promote(learner.replica));
+            changes.extend(replaced.map(|old| Change::Remove(old.replica)));
+        }
+    }
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ReplicaRole::{Joining, Learner, Voter};
+
+    /// Members from 1 on, with `--members a,b`; `synced` is `None` for one that is down.
+    fn plan(members: &[(ReplicaRole, &str, Option<bool>)], pending: Option<u128>) -> Vec<Change> {
+        let view = |(member, &(role, address, synced)): (u64, &(_, &str, Option<bool>))| {
+            let (address, seeds) = (address.to_owned(), vec!["a".into(), "b".into()]);
+            let greeting = Greeting { address: address.clone(), seeds, ..Greeting::default() };
+            let greeting = synced.map(|synced| Greeting { synced, ..greeting });
+            MemberView { member, replica: ReplicaId(member), role, address, greeting }
+        };
+        next_changes(&(1..).zip(members).map(view).collect::<Vec<_>>(), pending.map(OperationId))
+    }
+
+    const UP: Option<bool> = Some(true);
+    const PROMOTE_2: Change = Change::Promote(ReplicaId(2));
+    const REMOVE_1: Change = Change::Remove(ReplicaId(1));
+
+    #[test]
+    fn a_learner_votes_once_it_has_the_map_if_its_list_names_it() {
+        assert_eq!(plan(&[(Voter, "a", UP), (Learner, "b", UP)], None), [PROMOTE_2]);
+        for learner in [(Learner, "b", Some(false)), (Learner, "b", None), (Learner, "c", UP)] {
+            assert_eq!(plan(&[(Voter, "a", UP), learner], None), []);
+        }
+    }
+
+    #[test]
+    fn a_learner_replaces_the_voter_that_is_down_at_its_address() {
+        assert_eq!(plan(&[(Voter, "c", None), (Learner, "c", UP)], None), [PROMOTE_2, REMOVE_1]);
+        assert_eq!(plan(&[(Voter, "b", UP), (Learner, "b", UP)], None), []);
+    }
+
+    #[test]
+    fn joins_that_were_cut_off_are_cleared_away() {
+        assert_eq!(plan(&[(Learner, "", None)], None), [REMOVE_1]);
+        assert_eq!(plan(&[(Learner, "b", None), (Learner, "b", None)], None), [REMOVE_1]);
+        assert_eq!(plan(&[(Joining, "b", None)], Some(7)), [Change::Cancel(OperationId(7))]);
+        assert_eq!(plan(&[(Joining, "a", UP), (Learner, "b", UP)], Some(7)), []);
+    }
+}

@@ -1,0 +1,71 @@
+//! The first step of a start: the folder gets an identity, or is checked for one that may run.
+
+use super::NodeError;
+use crate::config::Settings;
+use crate::folder::{Folder, Identity, LockedFolder};
+use crate::members::join::{Newcomer, find_original};
+use crate::members::peers::newcomer_greeting;
+use crate::pb::Greeting;
+use crate::recover::{self, RecoveredState};
+use crate::server::health::Health;
+use flotilla_raftstore::ClusterId;
+
+/// Gives an empty folder its identity: as a member of a cluster that runs, or as the first of one
+/// that is new or rebuilt. Also returns what the stores know, if the map is to be rebuilt from that.
+pub(super) async fn open_folder(
+    settings: &Settings,
+    locked: LockedFolder,
+    newcomer: &Newcomer,
+    health: &Health,
+) -> Result<(Folder, Option<RecoveredState>), NodeError> {
+    let known = match locked.identity() {
+        Some(identity) => Some(identity),
+        None => newcomer.find_cluster(health).await,
+    };
+    let recovered = match settings.recover_from.as_slice() {
+        [] => None,
+        _ if known.is_some_and(|identity| !identity.recovering) => {
+            tracing::warn!("--recover-from is for an empty --dir: this one has its state");
+            None
+        }
+        stores => Some(recover::collect_state(stores).await?),
+    };
+    let cluster = recovered.as_ref().map(|state| state.cluster);
+    let identity = known.unwrap_or_else(|| {
+        Identity::of_founder(
+            cluster.unwrap_or_else(|| ClusterId(rand::random())),
+            cluster.is_some(),
+        )
+    });
+    if identity.removed {
+        return Err(NodeError::Removed { member: identity.member });
+    }
+    let mismatch =
+        |what: &str| NodeError::Mismatch(format!("folder {}: {what}", settings.dir.display()));
+    if identity.recovering && recovered.is_none() {
+        return Err(mismatch(
+            "it was begun with --recover-from, and has not learned yet what the stores know: give the flag again",
+        ));
+    }
+    if let Some(other) = cluster.filter(|cluster| *cluster != identity.cluster) {
+        return Err(mismatch(&format!(
+            "it was begun with --recover-from stores of cluster {}, and these are of cluster {other}: name the same \
+             ones, or choose an empty --dir",
+            identity.cluster
+        )));
+    }
+    let folder = locked.open(identity)?;
+    if let Some(address) = find_original(&greeting(settings, &folder)).await {
+        return Err(mismatch(&format!(
+            "it is a copy of that of member {}, which runs at {address}: a new member starts with an empty --dir",
+            identity.member
+        )));
+    }
+    Ok((folder, recovered))
+}
+
+/// The part of a member's greeting that never changes.
+pub(super) fn greeting(settings: &Settings, folder: &Folder) -> Greeting {
+    let (member, lineage) = (folder.identity().member, folder.lineage());
+    Greeting { member, lineage, ..newcomer_greeting(settings) }
+}

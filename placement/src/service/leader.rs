@@ -1,0 +1,152 @@
+//! A layer over all routes that has requests answered by a confirmed leader, whichever member gets
+//! them. A follower passes them on unread, gRPC and HTTP alike; so callers need not know who leads.
+
+use super::MemberState;
+use crate::members::member_of;
+use crate::pb::HeartbeatResponse;
+use crate::replicated::Unavailable;
+use crate::server::router::is_grpc;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, StatusCode, Version};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use flotilla_client::settled_status;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::Status;
+use tonic::codegen::Service;
+
+/// Marks a request that was passed on: two members may take each other for the leader.
+const FORWARDED: &str = "flotilla-forwarded";
+/// How often a request that was passed on looks whether its leader still leads.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Whether every member answers for itself.
+fn is_local(path: &str) -> bool {
+    const PAGES: [&str; 6] = ["/", "/livez", "/readyz", "/healthz", "/status", "/metrics"];
+    const CALLS: [&str; 5] = [
+        "/grpc.health.",
+        "/flotilla.raftstore.",
+        "/flotilla.placement.v1.Members/Greet",
+        "/flotilla.kv.v1.Kv/Call",
+        "/flotilla.kv.v1.Kv/Stream",
+    ];
+    PAGES.contains(&path)
+        || CALLS.iter().any(|prefix| path.starts_with(prefix))
+        || [".js", ".css"].iter().any(|suffix| path.ends_with(suffix))
+}
+
+pub(crate) async fn to_leader(
+    State(shared): State<Arc<MemberState>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if is_local(request.uri().path()) {
+        return next.run(request).await;
+    }
+    let grpc = is_grpc(request.headers());
+    let answer = match shared.leader().filter(|leader| *leader != shared.member) {
+        Some(leader) if !request.headers().contains_key(FORWARDED) => {
+            forward(&shared, leader, request).await
+        }
+        _ => match shared.confirm_leader().await {
+            Ok(()) => Ok(next.run(request).await),
+            Err(reason) => Err(settled_status(reason.to_string())),
+        },
+    };
+    answer.unwrap_or_else(|status| match grpc {
+        true => status.into_http(),
+        false => {
+            (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", status.message())).into_response()
+        }
+    })
+}
+
+async fn forward(
+    shared: &MemberState,
+    leader: u64,
+    mut request: Request,
+) -> Result<Response, Status> {
+    let lost = || format!("placement's leader, member {leader}, does not answer");
+    let channel = shared.peers.address(leader).and_then(|address| shared.peers.channel(&address));
+    let mut channel = channel.ok_or_else(|| settled_status(lost()))?;
+    request.headers_mut().insert(FORWARDED, HeaderValue::from_static("1"));
+    let version = std::mem::replace(request.version_mut(), Version::HTTP_2);
+    let call = async {
+        poll_fn(|context| channel.poll_ready(context)).await?;
+        channel.call(request.map(tonic::body::Body::new)).await
+    };
+    let deposed = async {
+        while shared.leader() == Some(leader) {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        }
+    };
+    let answer = tokio::select! {
+        answer = call => answer,
+        () = deposed => return Err(Status::unavailable(lost())),
+    };
+    let mut response = answer.map_err(|error| {
+        let mut causes = std::iter::successors(std::error::Error::source(&error), |c| c.source());
+        let never_sent = causes.any(|cause| cause.is::<tonic::ConnectError>());
+        if never_sent { settled_status(lost()) } else { Status::unavailable(lost()) }
+    })?;
+    *response.version_mut() = version;
+    Ok(response.map(Body::new))
+}
+
+impl MemberState {
+    /// The member that leads, as far as this one knows.
+    pub(crate) fn leader(&self) -> Option<u64> {
+        Some(member_of(self.replicated.view()?.leader?.store))
+    }
+
+    /// Whether requests to this member are answered, here or by its leader.
+    pub(crate) fn check_serving(&self) -> Result<(), Unavailable> {
+        let follows = self.leader().is_some_and(|leader| leader != self.member);
+        if follows && self.replicated.read(|map| map.cluster.is_some()) {
+            return Ok(());
+        }
+        self.replicated.check_ready()
+    }
+
+    /// Has a quorum confirm that this member leads. Afterwards its map is not older than this call,
+    /// and all its observations are of its present term.
+    pub(crate) async fn confirm_leader(&self) -> Result<(), Unavailable> {
+        self.replicated.check_ready()?;
+        self.replicated.read_barrier().await?;
+        self.follow_term();
+        self.replicated.check_ready()
+    }
+
+    /// Adds what the members have to say to the answer to a heartbeat. Its orders are withheld if the
+    /// leadership has ended while it was made.
+    pub(super) async fn answer_in_term(
+        &self,
+        heartbeat: impl Future<Output = Result<HeartbeatResponse, Status>>,
+    ) -> Result<HeartbeatResponse, Status> {
+        let term = *self.observed_term.lock();
+        let mut answer = heartbeat.await?;
+        if term.is_none() || self.replicated.leader_term() != term {
+            return Err(Status::unavailable("this placement member has just lost its leadership"));
+        }
+        answer.prepare = self.ask_members_to_prepare(answer.prepare);
+        if self.replicated.read(|map| map.members.len() > 1) {
+            answer.placement = self.members().into_iter().map(|member| member.address).collect();
+        }
+        Ok(answer)
+    }
+
+    /// Forgets what was observed under another leadership. Stores have reported to another member
+    /// since: they would count as silent, and their replicas be replaced.
+    pub(super) fn follow_term(&self) {
+        let mut observed_term = self.observed_term.lock();
+        let term = self.replicated.leader_term();
+        // A follower hears no store, and so never takes one for down.
+        if term.is_none() || *observed_term != term {
+            self.observed.lock().restart(self.now());
+            *observed_term = term;
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Changes of the members, on the leader: newcomers that join, an operator's orders, and what
+//! [`next_changes`] plans.
+
+use super::MemberState;
+use crate::config::{Address, MEMBERS_MAX};
+use crate::folder::MEMBERS_LEVEL;
+use crate::members::plan::{MemberView, next_changes};
+use crate::members::{GREETING_INTERVAL, member_of};
+use crate::pb::members_server::Members;
+use crate::pb::{Greeting, JoinResponse};
+use crate::state::Command;
+use flotilla_client::pb::placement_members_server::PlacementMembers;
+use flotilla_client::pb::{
+    AddMemberRequest, ListMembersRequest, ListMembersResponse, MemberChange, PlacementMember,
+    RemoveMemberRequest,
+};
+use flotilla_client::settled_status;
+use flotilla_raftstore::{Change, ChangeRefusal, GroupDesc, ReplicaId, ReplicaRole, StoreId};
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+impl MemberState {
+    /// The present members, for operators.
+    pub(crate) fn member_list(&self) -> Vec<PlacementMember> {
+        let leader = self.leader();
+        let row = |MemberView { member, role, address, greeting, .. }| {
+            let (state, level, address) = match greeting {
+                Some(heard) if heard.synced => ("up", heard.level, heard.address),
+                Some(heard) => ("syncing", heard.level, heard.address),
+                None => ("down", 0, address),
+            };
+            let (role, state, leader) = (role.to_string(), state.into(), leader == Some(member));
+            PlacementMember { member, address, role, state, leader, level }
+        };
+        self.members().into_iter().map(row).collect()
+    }
+
+    /// Makes the changes that are due whenever this member leads; runs until it is aborted.
+    pub(crate) async fn maintain_members(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(GREETING_INTERVAL).await;
+            if let Err(status) = self.make_due_changes().await {
+                tracing::trace!(reason = status.message(), "the members are not changed now");
+            }
+        }
+    }
+
+    async fn make_due_changes(&self) -> Result<(), Status> {
+        let _changing = self.peers.changing.lock().await;
+        let desc = self.led_group()?;
+        let members = self.members_in(&desc);
+        for view in &members {
+            if let Some(moved) = view.greeting.as_ref().filter(|g| g.address != view.address) {
+                return self.set_address(view.member, moved.address.clone()).await;
+            }
+        }
+        let changes = next_changes(&members, desc.membership.pending.as_ref().map(|p| p.operation));
+        if changes.is_empty() { Ok(()) } else { self.change_members(changes).await }
+    }
+
+    fn led_group(&self) -> Result<Arc<GroupDesc>, Status> {
+        let view = self.replicated.view().filter(|_| self.replicated.check_ready().is_ok());
+        let view = view.ok_or_else(|| settled_status("this placement member does not lead"))?;
+        Ok(Arc::clone(&view.record.desc))
+    }
+
+    async fn set_address(&self, member: u64, address: String) -> Result<(), Status> {
+        tracing::info!(member, address, "address of a placement member");
+        self.replicated.execute(&Command::Join { cluster: self.cluster, member, address }).await?;
+        Ok(())
+    }
+
+    async fn change_members(&self, changes: Vec<Change>) -> Result<(), Status> {
+        match self.replicated.change_members(changes.clone()).await? {
+            Ok(()) => {
+                tracing::info!(?changes, "the members of placement change");
+                Ok(())
+            }
+            Err(ChangeRefusal::NoVoter) => {
+                Err(Status::failed_precondition("it is the last voter: add another member first"))
+            }
+            Err(ChangeRefusal::QuorumLost { voters, live }) => {
+                Err(Status::failed_precondition(format!(
+                    "of {voters} voters only {live} would be up, no quorum: start or remove those that are down first"
+                )))
+            }
+            Err(ChangeRefusal::Pending { .. }) => {
+                Err(settled_status("another change of the members is under way"))
+            }
+            Err(other) => Err(settled_status(other.to_string())),
+        }
+    }
+
+    async fn admit(&self, newcomer: Greeting) -> Result<JoinResponse, Status> {
+        let address = newcomer.address.parse::<Address>().map_err(Status::invalid_argument)?;
+        let busy = |_| Status::unavailable("the members are being changed");
+        let _changing = self.peers.changing.try_lock().map_err(busy)?;
+        if self.replicated.read(|map| map.level < MEMBERS_LEVEL && map.stores.is_empty()) {
+            self.raise_level(MEMBERS_LEVEL).await?;
+        }
+        if self.level() < MEMBERS_LEVEL {
+            return Err(Status::unavailable(format!(
+                "the cluster has feature level {}, several members need {MEMBERS_LEVEL}: upgrade all stores",
+                self.level()
+            )));
+        }
+        self.check_level(&format!("the newcomer at {address}"), newcomer.level, 0).await?;
+        let desc = self.led_group()?;
+        check_room(&self.members_in(&desc), address.as_str())?;
+        // Raft refuses a replica id that was ever used, whichever leader used it.
+        let id = desc.replica_max().0 + 1;
+        let (replica, store) = (ReplicaId(id), StoreId(id));
+        self.change_members(vec![Change::AddLearner { replica, store }]).await?;
+        let member = member_of(store);
+        self.set_address(member, address.to_string()).await?;
+        let lineage = self.peers.own.lineage;
+        Ok(JoinResponse { cluster: self.cluster.to_string(), lineage, member })
+    }
+
+    async fn promote(&self, address: String) -> Result<MemberChange, Status> {
+        let members = self.members_in(&*self.led_group()?);
+        let found = members.iter().rfind(|view| view.address == address && view.greeting.is_some());
+        // Not a refusal: it may have been started a moment ago.
+        let found = found.ok_or_else(|| {
+            settled_status(format!(
+                "no member runs at {address}: start `placement run` there with an empty --dir and --members {}",
+                self.peers.own.address
+            ))
+        })?;
+        // One that replaces a voter is promoted together with the removal of that.
+        let replaces = members.iter().any(|view| view.address == address && view.role.votes());
+        if found.role == ReplicaRole::Learner && !replaces {
+            self.change_members(vec![Change::Promote(found.replica)]).await?;
+        }
+        Ok(MemberChange { member: found.member, address })
+    }
+
+    async fn remove_member(&self, member: u64) -> Result<MemberChange, Status> {
+        let address = self.address_of(member);
+        if address.is_empty() {
+            let text = format!("there is no member {member}: see `kv placement members`");
+            return Err(Status::failed_precondition(text));
+        }
+        let members = self.members_in(&*self.led_group()?);
+        if let Some(present) = members.iter().find(|view| view.member == member) {
+            self.change_members(vec![Change::Remove(present.replica)]).await?;
+        }
+        Ok(MemberChange { member, address })
+    }
+}
+
+fn check_room(members: &[MemberView], address: &str) -> Result<(), Status> {
+    if let Some(up) = members.iter().find(|m| m.address == address && m.greeting.is_some()) {
+        return Err(Status::unavailable(format!(
+            "{address} is the address of member {}, which does not count as down yet",
+            up.member
+        )));
+    }
+    if members.iter().filter(|m| m.address != address).count() >= MEMBERS_MAX {
+        let text = format!("there are {MEMBERS_MAX} members already: remove one");
+        return Err(Status::unavailable(text));
+    }
+    Ok(())
+}
+
+/// [`MemberState`] as the gRPC server needs it.
+#[derive(Clone)]
+pub(crate) struct MembersService(pub(crate) Arc<MemberState>);
+
+#[tonic::async_trait]
+impl Members for MembersService {
+    async fn greet(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
+        self.0.peers.record(request.get_ref());
+        Ok(Response::new(self.0.greeting()))
+    }
+
+    async fn join(&self, request: Request<Greeting>) -> Result<Response<JoinResponse>, Status> {
+        self.0.admit(request.into_inner()).await.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl PlacementMembers for MembersService {
+    async fn list(
+        &self,
+        request: Request<ListMembersRequest>,
+    ) -> Result<Response<ListMembersResponse>, Status> {
+        super::kv::check_cluster(self.0.cluster, &request)?;
+        Ok(Response::new(ListMembersResponse { members: self.0.member_list() }))
+    }
+
+    async fn add(
+        &self,
+        request: Request<AddMemberRequest>,
+    ) -> Result<Response<MemberChange>, Status> {
+        super::kv::check_cluster(self.0.cluster, &request)?;
+        let address =
+            request.get_ref().address.parse::<Address>().map_err(Status::invalid_argument)?;
+        self.0.promote(address.to_string()).await.map(Response::new)
+    }
+
+    async fn remove(
+        &self,
+        request: Request<RemoveMemberRequest>,
+    ) -> Result<Response<MemberChange>, Status> {
+        super::kv::check_cluster(self.0.cluster, &request)?;
+        self.0.remove_member(request.get_ref().member).await.map(Response::new)
+    }
+}

@@ -1,0 +1,5 @@
+//! Several placement members as real processes: leaders that are lost, members that change.
+
+mod changes;
+mod failover;
+mod harness;
