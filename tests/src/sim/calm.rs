@@ -57,7 +57,7 @@ impl World {
             entries.any(|entry| entry.kind == EntryKind::Membership && entry.index > applied)
         };
         let ordered =
-            |attempt: &super::clients::Attempt| attempt.operation == 0 && attempt.region == region;
+            |attempt: &super::clients::Attempt| attempt.operation == 0 && attempt.group == group;
         !self.clients.attempts.values().any(ordered)
             && !self.nodes.iter().any(|node| node.log.with_group(group, later) == Some(true))
     }

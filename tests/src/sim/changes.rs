@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Changes {
     /// By ticket: the request, and whether it repeats an earlier one.
     requests: BTreeMap<u64, (ChangeRequest, bool)>,
-    /// By region: the latest request.
-    last: BTreeMap<usize, ChangeRequest>,
+    /// By group: the latest request.
+    last: BTreeMap<GroupId, ChangeRequest>,
     operations: u128,
     /// Leader transfers by ticket: the leader's node, and its term.
     transfers: BTreeMap<u64, (usize, u64)>,
@@ -60,21 +60,21 @@ impl World {
         let group = self.regions[region].group;
         let Some(node) = self.leader_of(region) else { return };
         let Some(desc) = self.desc_on(node, group) else { return };
-        let again = self.changes.last.get(&region).filter(|_| self.rng.random_bool(0.2)).cloned();
+        let again = self.changes.last.get(&group).filter(|_| self.rng.random_bool(0.2)).cloned();
         let retried = again.is_some();
         let request = again.unwrap_or_else(|| self.draw_change(&desc));
         if let [Change::AddLearner { replica, .. }] = request.changes[..]
             && self.rng.random_bool(0.7)
         {
             let soon = self.rng.random_range(200 * MILLIS..2_000 * MILLIS);
-            self.after(soon, Event::RemoveLearner(region, replica));
+            self.after(soon, Event::RemoveLearner(group, replica));
         }
         self.request_change(region, node, &desc, request, retried);
     }
 
     /// Removes a learner soon after it was added: late messages to it must find its tombstone.
-    pub(super) fn remove_learner(&mut self, region: usize, replica: ReplicaId) {
-        let group = self.regions[region].group;
+    pub(super) fn remove_learner(&mut self, group: GroupId, replica: ReplicaId) {
+        let Some(region) = self.region_index(group) else { return };
         let Some(node) = self.leader_of(region) else { return };
         let Some(desc) = self.desc_on(node, group) else { return };
         if self.faults_active && !self.membership_frozen() && desc.replica(replica).is_some() {
@@ -103,7 +103,7 @@ impl World {
         if let Some(ticket) = ticket {
             self.note("change: ticket, group", node, [ticket, group.0, asked.changes.len() as u64]);
             self.trace.print_details(|| format!("{asked:?} of {desc:?}"));
-            self.changes.last.insert(region, asked.clone());
+            self.changes.last.insert(group, asked.clone());
             self.changes.requests.insert(ticket, (asked, retried));
         }
     }
@@ -281,8 +281,7 @@ impl World {
     }
 
     fn leads(&self, node: usize, group: GroupId) -> bool {
-        let region = self.regions.iter().position(|region| region.group == group);
-        region.and_then(|region| self.leader_of(region)) == Some(node)
+        self.region_index(group).and_then(|region| self.leader_of(region)) == Some(node)
     }
 
     /// The group's description as the node's replica has it.

@@ -3,11 +3,13 @@
 //! A client follows leader hints and repeats what was refused (refused means: not applied). It
 //! gives up when the outcome is unknown or it has waited too long. Keys rotate, so that no history
 //! of one key grows large.
+//!
+//! Each client keeps to one *key space*: the range of one of the cluster's first regions. Which
+//! regions serve it later is the matter of `routes.rs`.
 
 use super::clock::MILLIS;
-use super::codec::{self, Got, Key};
+use super::codec::{self, Got, Key, Page};
 use super::swarm::Plan;
-use super::watched::command_hash;
 use crate::history::set::{Add, Added, Read};
 use crate::history::{Action, Moment, OPEN, Operation, Outcome};
 use bytes::Bytes;
@@ -16,8 +18,9 @@ use flotilla_raftstore::{GroupId, Nanos, ReadMode};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-/// Registers of a region in use at a time.
+/// Registers of a key space in use at a time.
 const REGISTERS: u64 = 3;
 /// Operations after which a new register replaces an old one.
 const REGISTER_OPERATIONS: u32 = 60;
@@ -55,26 +58,19 @@ impl ClientOp {
     }
 }
 
-/// The result of a read.
-#[derive(Clone, Debug)]
-pub enum ReadResult {
-    /// A register.
-    Register(Got),
-    /// A set's elements.
-    Elements(Vec<u64>),
-    /// Everything.
-    All(Vec<(u64, Got)>, Vec<(u64, Vec<u64>)>),
-    /// The reader's error.
-    Refused(String),
-}
-
 /// An operation that has not ended yet.
 #[derive(Clone, Debug)]
 pub struct ActiveOperation {
     /// The client.
     pub client: usize,
-    /// Index of the region.
-    pub region: usize,
+    /// Index of the key space.
+    pub space: usize,
+    /// Its keys, without those that it has read already.
+    pub keys: Range<Bytes>,
+    /// The region in which the client looks for the first of them.
+    pub route: RegionMeta,
+    /// What it has read so far.
+    pub seen: Page,
     /// The operation itself.
     pub op: ClientOp,
     /// When it began.
@@ -83,12 +79,27 @@ pub struct ActiveOperation {
     pub ticket: u64,
     /// The consistency of a read.
     pub mode: ReadMode,
-    /// The log command of a write.
-    pub command: Bytes,
-    /// Its hash.
-    pub hash: u64,
+    /// Makes the log command of a write differ from all that were applied.
+    pub nonce: u64,
     /// Its result does not count: its group was recovered meanwhile.
     discarded: bool,
+}
+
+impl ActiveOperation {
+    /// The log command of a write.
+    #[must_use]
+    pub fn command(&self) -> Bytes {
+        let put = |value: u64| Action::Write(Some(value));
+        let (epoch, action) = match self.op {
+            ClientOp::Write(_, action) => (self.route.epoch, action),
+            ClientOp::Add(_, element) => (self.route.epoch, put(element)),
+            ClientOp::InvalidWrite(epoch, ref key) => {
+                return codec::write(self.route.region, epoch, key.clone(), put(0), self.nonce);
+            }
+            _ => unreachable!("a read is no command"),
+        };
+        codec::write(self.route.region, epoch, self.keys.start.clone(), action, self.nonce)
+    }
 }
 
 /// One attempt at a node.
@@ -98,8 +109,8 @@ pub struct Attempt {
     pub operation: u64,
     /// Index of the node.
     pub node: usize,
-    /// Index of the region.
-    pub region: usize,
+    /// The group that it is for.
+    pub group: GroupId,
     /// The incarnation of the node's process, once the request has arrived.
     pub incarnation: Option<u64>,
     /// The index that a read must see at least.
@@ -108,7 +119,7 @@ pub struct Attempt {
     pub lacks_space: bool,
 }
 
-/// The history of one region's clients.
+/// The history of one key space's clients.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     /// Operations on registers.
@@ -118,7 +129,7 @@ pub struct History {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Region {
+struct KeySpace {
     history: History,
     /// Histories before this one, each ended by a recovery of the group.
     ended: Vec<History>,
@@ -134,11 +145,17 @@ struct Region {
 
 /// All clients and their histories.
 pub struct Clients {
-    regions: Vec<RegionMeta>,
-    state: Vec<Region>,
-    /// By client: its region, and the node that it takes for the leader.
+    /// The first regions.
+    pub spaces: Vec<RegionMeta>,
+    state: Vec<KeySpace>,
+    /// By key space: acknowledged writes.
+    pub written: Vec<u64>,
+    /// By client: the regions as it last saw them.
+    pub routes: Vec<Vec<RegionMeta>>,
+    /// By client: its key space, and the node that it takes for the leader.
     clients: Vec<(usize, usize)>,
-    stores: usize,
+    /// The number of nodes.
+    pub stores: usize,
     /// Operations that have not ended yet.
     pub active: BTreeMap<u64, ActiveOperation>,
     /// Attempts without an outcome.
@@ -151,6 +168,7 @@ pub struct Clients {
     /// The last moment at each time that had one, ascending.
     moments: Vec<(u64, Moment)>,
     read_modes: bool,
+    regions_change: bool,
     next_value: u64,
     next_id: u64,
 }
@@ -160,14 +178,16 @@ impl Clients {
     #[must_use]
     pub fn new(plan: &Plan, regions: &[RegionMeta]) -> Self {
         let state = regions.iter().map(|_| {
-            let mut region = Region { registers_made: REGISTERS, ..Region::default() };
-            (0..REGISTERS).for_each(|r| region.registers[r as usize] = (r, 0));
-            region
+            let mut space = KeySpace { registers_made: REGISTERS, ..KeySpace::default() };
+            (0..REGISTERS).for_each(|r| space.registers[r as usize] = (r, 0));
+            space
         });
         let clients = (0..plan.clients * plan.groups)
             .map(|client| ((client % plan.groups) as usize, (client % plan.stores) as usize));
         Clients {
-            regions: regions.to_vec(),
+            spaces: regions.to_vec(),
+            written: vec![0; regions.len()],
+            routes: vec![regions.to_vec(); (plan.clients * plan.groups) as usize],
             state: state.collect(),
             clients: clients.collect(),
             stores: plan.stores as usize,
@@ -178,6 +198,7 @@ impl Clients {
             now: 0,
             moments: Vec::new(),
             read_modes: plan.read_modes,
+            regions_change: plan.regions.is_some(),
             next_value: 0,
             next_id: 0,
         }
@@ -214,7 +235,7 @@ impl Clients {
     /// The group that an attempt is for.
     #[must_use]
     pub fn group_of(&self, ticket: u64) -> GroupId {
-        self.attempts.get(&ticket).map_or(GroupId(0), |a| self.regions[a.region].group)
+        self.attempts.get(&ticket).map_or(GroupId(0), |attempt| attempt.group)
     }
 
     /// Attempts that wait in a node's process, which forgets them when it ends.
@@ -236,20 +257,20 @@ impl Clients {
 
     /// Begins a client's next operation; returns its id.
     pub fn begin(&mut self, client: usize, rng: &mut SmallRng) -> u64 {
-        let region = self.clients[client].0;
-        let op = self.draw_op(region, rng);
+        let space = self.clients[client].0;
+        let op = self.draw_op(space, rng);
         let mode =
             if self.read_modes && !op.is_write() { read_mode(rng) } else { ReadMode::Linearizable };
-        self.begin_op(client, region, op, mode)
+        self.begin_op(client, space, op, mode)
     }
 
-    /// Begins the final read of a region.
-    pub fn begin_final_read(&mut self, region: usize) -> u64 {
-        let client = self.clients.iter().position(|(r, _)| *r == region).expect("has clients");
-        self.begin_op(client, region, ClientOp::FinalRead, ReadMode::Linearizable)
+    /// Begins the final read of a key space.
+    pub fn begin_final_read(&mut self, space: usize) -> u64 {
+        let client = self.clients.iter().position(|(r, _)| *r == space).expect("has clients");
+        self.begin_op(client, space, ClientOp::FinalRead, ReadMode::Linearizable)
     }
 
-    fn begin_op(&mut self, client: usize, region: usize, op: ClientOp, mode: ReadMode) -> u64 {
+    fn begin_op(&mut self, client: usize, space: usize, op: ClientOp, mode: ReadMode) -> u64 {
         let (mut invoked, id) = (self.moment(), self.id());
         if let ReadMode::Stale { bound } = mode {
             // It equals a linearizable read that was begun that much earlier. The clocks may be 6 %
@@ -257,29 +278,31 @@ impl Clients {
             let age = bound.0 / 100 * 106;
             invoked = self.moment_at(self.now.saturating_sub(age));
         }
-        let meta = &self.regions[region];
-        let put = |value: u64| Action::Write(Some(value));
-        let (epoch, key, action) = match &op {
-            ClientOp::Write(r, action) => {
-                (meta.epoch, codec::key(meta, Key::Register(*r)), *action)
+        let route = self.spaces[space].clone();
+        let key = |key| codec::key(&route, key);
+        let keys = match op {
+            ClientOp::Write(r, _) | ClientOp::Get(r) => {
+                key(Key::Register(r))..key(Key::Register(r + 1))
             }
-            ClientOp::Add(set, e) => {
-                (meta.epoch, codec::key(meta, Key::Element(*set, *e)), put(*e))
-            }
-            ClientOp::InvalidWrite(epoch, key) => (*epoch, key.clone(), put(id)),
-            ClientOp::Get(_) | ClientOp::ReadSet(_) | ClientOp::FinalRead => {
-                (meta.epoch, Bytes::new(), Action::Read)
+            ClientOp::Add(set, e) => key(Key::Element(set, e))..key(Key::Element(set, e + 1)),
+            ClientOp::ReadSet(set) => key(Key::Element(set, 0))..key(Key::Element(set + 1, 0)),
+            ClientOp::InvalidWrite(..) | ClientOp::FinalRead => {
+                route.start.clone()..key(Key::Element(u64::MAX, 0))
             }
         };
-        let command = if op.is_write() {
-            codec::write(meta.region, epoch, key, action, id)
-        } else {
-            Bytes::new()
+        let active = ActiveOperation {
+            client,
+            space,
+            keys,
+            route,
+            seen: Page::default(),
+            op,
+            invoked,
+            ticket: 0,
+            mode,
+            nonce: id,
+            discarded: false,
         };
-        let hash = command_hash(&command);
-        let (ticket, discarded) = (0, false);
-        let active =
-            ActiveOperation { client, region, op, invoked, ticket, mode, command, hash, discarded };
         self.active.insert(id, active);
         id
     }
@@ -287,15 +310,15 @@ impl Clients {
     fn draw_op(&mut self, place: usize, rng: &mut SmallRng) -> ClientOp {
         self.next_value += 1;
         let value = self.next_value;
-        let region = &mut self.state[place];
+        let space = &mut self.state[place];
         let slot = rng.random_range(0..REGISTERS as usize);
-        let (register, used) = &mut region.registers[slot];
+        let (register, used) = &mut space.registers[slot];
         match rng.random_range(0..100) {
             kind @ 0..60 => {
                 *used += 1;
                 if *used > REGISTER_OPERATIONS {
-                    (*register, *used) = (region.registers_made, 0);
-                    region.registers_made += 1;
+                    (*register, *used) = (space.registers_made, 0);
+                    space.registers_made += 1;
                 }
                 match kind {
                     0..28 => ClientOp::Get(*register),
@@ -305,28 +328,42 @@ impl Clients {
                 }
             }
             60..82 => {
-                region.set_adds += 1;
-                if region.set_adds > SET_ADDS {
-                    region.set += 1;
-                    region.set_adds = 0;
+                space.set_adds += 1;
+                if space.set_adds > SET_ADDS {
+                    space.set += 1;
+                    space.set_adds = 0;
                 }
-                ClientOp::Add(region.set, value)
+                ClientOp::Add(space.set, value)
             }
-            82..97 => ClientOp::ReadSet(region.set),
+            82..97 => ClientOp::ReadSet(space.set),
+            // Outdated routes make such writes then, and a wrong epoch may become right.
+            _ if self.regions_change => ClientOp::ReadSet(space.set.saturating_sub(1)),
             _ => self.draw_invalid_write(place, rng),
         }
     }
 
     fn draw_invalid_write(&self, place: usize, rng: &mut SmallRng) -> ClientOp {
-        let meta = &self.regions[place];
+        let meta = &self.spaces[place];
         let key = codec::key(meta, Key::Register(0));
         let Epoch { version, members } = meta.epoch;
-        if self.regions.len() > 1 && rng.random_bool(0.5) {
-            let other = &self.regions[(place + 1) % self.regions.len()];
+        if self.spaces.len() > 1 && rng.random_bool(0.5) {
+            let other = &self.spaces[(place + 1) % self.spaces.len()];
             return ClientOp::InvalidWrite(meta.epoch, codec::key(other, Key::Register(0)));
         }
         let version = if rng.random_bool(0.5) { version - 1 } else { version + 1 };
         ClientOp::InvalidWrite(Epoch { version, members }, key)
+    }
+
+    /// A key among those that clients use now, or soon will.
+    pub fn draw_key(&self, rng: &mut SmallRng) -> Bytes {
+        let place = rng.random_range(0..self.spaces.len());
+        let space = &self.state[place];
+        let key = if rng.random_bool(0.5) {
+            Key::Register(space.registers_made - rng.random_range(0..=REGISTERS))
+        } else {
+            Key::Element(space.set, (self.next_value + 20).saturating_sub(rng.random_range(0..100)))
+        };
+        codec::key(&self.spaces[place], key)
     }
 
     /// The registers and sets that the operation reads.
@@ -336,9 +373,9 @@ impl Clients {
             ClientOp::Get(register) => (vec![register], Vec::new()),
             ClientOp::ReadSet(set) => (Vec::new(), vec![set]),
             _ => {
-                let region = &self.state[active.region];
-                let registers = region.first_register..region.registers_made;
-                (registers.collect(), (region.first_set..=region.set).collect())
+                let space = &self.state[active.space];
+                let registers = space.first_register..space.registers_made;
+                (registers.collect(), (space.first_set..=space.set).collect())
             }
         }
     }
@@ -348,7 +385,8 @@ impl Clients {
     pub fn end(&mut self, operation: u64, outcome: Outcome) {
         let Some(active) = self.active.remove(&operation) else { return };
         let now = self.moment();
-        self.state[active.region].history.note(&active, now, outcome);
+        self.written[active.space] += u64::from(matches!(outcome, Outcome::Written { .. }));
+        self.state[active.space].history.note(&active, now, outcome);
     }
 
     /// A region's group was recovered without its quorum, with everything up to `index`; writes
@@ -357,41 +395,34 @@ impl Clients {
     /// history.
     pub fn restart_history(&mut self, place: usize, index: u64) {
         let now = self.moment();
-        let region = &mut self.state[place];
-        for active in self.active.values_mut().filter(|active| active.region == place) {
-            region.history.note(active, now, Outcome::Unknown);
+        let space = &mut self.state[place];
+        for active in self.active.values_mut().filter(|active| active.space == place) {
+            space.history.note(active, now, Outcome::Unknown);
             active.discarded = true;
         }
-        for attempt in self.attempts.values_mut().filter(|attempt| attempt.region == place) {
+        for attempt in
+            self.attempts.values_mut().filter(|attempt| attempt.group == self.spaces[place].group)
+        {
             attempt.floor = attempt.floor.min(index);
         }
-        region.ended.push(std::mem::take(&mut region.history));
-        region.first_register = region.registers_made;
-        for register in &mut region.registers {
-            *register = (region.registers_made, 0);
-            region.registers_made += 1;
+        space.ended.push(std::mem::take(&mut space.history));
+        space.first_register = space.registers_made;
+        for register in &mut space.registers {
+            *register = (space.registers_made, 0);
+            space.registers_made += 1;
         }
-        (region.set, region.set_adds) = (region.set + 1, 0);
-        region.first_set = region.set;
+        (space.set, space.set_adds) = (space.set + 1, 0);
+        space.first_set = space.set;
     }
 
     /// Writes a read with its result into the history.
-    pub fn end_read(&mut self, operation: u64, seen: ReadResult) {
+    pub fn end_read(&mut self, operation: u64) {
         let Some(active) = self.active.remove(&operation).filter(|active| !active.discarded) else {
             return;
         };
         let completed = self.moment();
-        let (registers, sets) = match (&active.op, seen) {
-            (ClientOp::Get(register), ReadResult::Register(got)) => {
-                (vec![(*register, got)], Vec::new())
-            }
-            (ClientOp::ReadSet(set), ReadResult::Elements(elements)) => {
-                (Vec::new(), vec![(*set, elements)])
-            }
-            (_, ReadResult::All(registers, sets)) => (registers, sets),
-            _ => return,
-        };
-        let history = &mut self.state[active.region].history;
+        let Page { registers, sets } = active.seen;
+        let history = &mut self.state[active.space].history;
         for (key, got) in registers {
             let Got { value, mod_revision, revision } = got;
             history.operations.push(Operation {
@@ -409,10 +440,10 @@ impl Clients {
         }
     }
 
-    /// The histories of each region, once no operation is running.
+    /// The histories of each key space, once no operation is running.
     pub fn histories(&self) -> impl Iterator<Item = (usize, &History)> {
-        self.state.iter().enumerate().flat_map(|(place, region)| {
-            let all = region.ended.iter().chain([&region.history]);
+        self.state.iter().enumerate().flat_map(|(place, space)| {
+            let all = space.ended.iter().chain([&space.history]);
             all.map(move |history| (place, history))
         })
     }

@@ -3,13 +3,14 @@
 use crate::history::{Action, Outcome};
 use bytes::Bytes;
 use flotilla_client::pb;
-use flotilla_kvserver::kv::answer::{ApplyResult, records};
+use flotilla_kvserver::kv::answer::{ApplyResult, Refusal, records};
 use flotilla_kvserver::kv::command::Command;
-use flotilla_kvserver::kv::reader::ScanRange;
+use flotilla_kvserver::kv::reader::{ReadError, ScanRange};
 use flotilla_kvserver::kv::record::Record;
 use flotilla_kvserver::kv::{Epoch, Reader, RegionMeta};
 use flotilla_raftstore::{GroupId, ReplicaDesc, ReplicaId, ReplicaRole, StoreId};
 use prost::Message;
+use std::collections::BTreeMap;
 
 /// The ticket of requests whose outcome nobody waits for.
 pub const NO_TICKET: u64 = 0;
@@ -40,7 +41,7 @@ pub fn region(number: u64, count: u64, members: u64) -> RegionMeta {
         group: GroupId(group),
         start: bound(number),
         end: bound(number + 1),
-        epoch: Epoch { version: 2, members: 1 },
+        epoch: Epoch { version: 1, members: 1 },
         replicas: (1..=members).map(replica).collect(),
         lineage: Default::default(),
     }
@@ -90,12 +91,12 @@ pub fn write(region: u64, epoch: Epoch, key: Bytes, action: Action, nonce: u64) 
 }
 
 /// The state machine's answer to a command of one write, or the reason of a refusal.
-pub fn answer(bytes: Bytes) -> Result<Outcome, String> {
-    let revision = match ApplyResult::decode(&bytes) {
-        Some(ApplyResult::Written(revision)) => revision,
-        other => return Err(format!("{other:?}")),
+pub fn answer(bytes: Bytes) -> Result<Outcome, Refusal> {
+    let revision = match ApplyResult::decode(&bytes).expect("an answer can be read") {
+        ApplyResult::Written(revision) => revision,
+        ApplyResult::Refused(refusal) => return Err(refusal),
     };
-    let records = records(bytes).ok_or("its records cannot be read")?;
+    let records = records(bytes).expect("the records of an answer can be read");
     Ok(match records.first() {
         Some(record) if record.found => {
             let value = Some(number_in(&record.value));
@@ -116,36 +117,45 @@ pub struct Got {
     pub revision: u64,
 }
 
-/// Reads registers from one snapshot of the state.
-pub fn registers(
-    reader: &Reader,
-    meta: &RegionMeta,
-    registers: &[u64],
-) -> Result<Vec<(u64, Got)>, String> {
-    let keys: Vec<Bytes> = registers.iter().map(|r| key(meta, Key::Register(*r))).collect();
-    let gets = reader.gets(meta.region, meta.epoch, &keys).map_err(|e| format!("{e:?}"))?;
-    let got = |record: Option<Record>| {
-        let (value, mod_revision) = match record {
-            Some(record) => (Some(number_in(&record.value)), record.revision),
-            None => (None, 0),
-        };
-        Got { value, mod_revision, revision: gets.revision }
-    };
-    Ok(registers.iter().copied().zip(gets.records.into_iter().map(got)).collect())
+/// The result of a read.
+#[derive(Clone, Debug, Default)]
+pub struct Page {
+    /// By register.
+    pub registers: Vec<(u64, Got)>,
+    /// The elements of each set.
+    pub sets: BTreeMap<u64, Vec<u64>>,
 }
 
-/// Reads a set's elements from one snapshot of the state.
-pub fn elements(reader: &Reader, meta: &RegionMeta, set: u64) -> Result<Vec<u64>, String> {
-    let range = ScanRange {
-        start: key(meta, Key::Element(set, 0)),
-        end: key(meta, Key::Element(set + 1, 0)),
-        ..ScanRange::default()
-    };
-    let page = reader.scan(meta.region, meta.epoch, &range).map_err(|e| format!("{e:?}"))?;
-    if page.more {
-        return Err("a set does not fit one page".into());
+/// Reads what the region `route` has of these registers and sets of `space`, from the key `from` on.
+pub fn read(
+    reader: &Reader,
+    space: &RegionMeta,
+    route: &RegionMeta,
+    from: &Bytes,
+    (registers, sets): (Vec<u64>, Vec<u64>),
+) -> Result<Page, ReadError> {
+    let view = reader.open(route.region)?;
+    let keyed = registers.into_iter().map(|r| (r, key(space, Key::Register(r))));
+    let (registers, keys): (Vec<u64>, Vec<Bytes>) =
+        keyed.filter(|(_, key)| key >= from && route.contains(key)).unzip();
+    let mut page = Page::default();
+    if !keys.is_empty() {
+        let gets = view.gets(route.epoch, &keys)?;
+        let got = |record: Option<Record>| Got {
+            value: record.as_ref().map(|record| number_in(&record.value)),
+            mod_revision: record.map_or(0, |record| record.revision),
+            revision: gets.revision,
+        };
+        page.registers.extend(registers.into_iter().zip(gets.records.into_iter().map(got)));
     }
-    Ok(page.records.iter().map(|(_, record)| number_in(&record.value)).collect())
+    for set in sets {
+        let start = key(space, Key::Element(set, 0)).max(from.clone());
+        let end = key(space, Key::Element(set + 1, 0));
+        let found = view.scan(route.epoch, &ScanRange { start, end, ..ScanRange::default() })?;
+        assert!(!found.more, "a set fits one page");
+        page.sets.insert(set, found.records.iter().map(|(_, r)| number_in(&r.value)).collect());
+    }
+    Ok(page)
 }
 
 fn number_in(value: &[u8]) -> u64 {

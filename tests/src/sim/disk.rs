@@ -122,8 +122,13 @@ impl DurableLog {
             None => {}
         }
         self.append(&write.append)?;
-        if let Some(cut) = write.truncate {
-            self.truncate(cut)?;
+        match write.truncate {
+            // The log of a child begins at its split.
+            Some(start) if self.last_index() == 0 && write.record.is_some() => {
+                self.truncated = start
+            }
+            Some(cut) => self.truncate(cut)?,
+            None => {}
         }
         Ok(())
     }

@@ -7,10 +7,9 @@ use super::net::Delivery;
 use super::planted;
 use super::world::{Event, Work, World};
 use crate::sim::invariants::wire;
-use flotilla_raftstore::message::{DurableApplied, FetchTask, ShardMessage};
+use flotilla_raftstore::message::{FetchTask, ShardMessage};
 use flotilla_raftstore::{
-    Envelope, Event as Noted, Fatal, GroupId, Nanos, Payload, ReadCounts, StateMachine, StoreId,
-    reader,
+    Envelope, Event as Noted, Fatal, GroupId, Nanos, Payload, ReadCounts, StoreId, reader,
 };
 use rand::Rng;
 use std::collections::BTreeMap;
@@ -25,7 +24,7 @@ impl World {
             Work::LogDone => self.log_done(node),
             Work::ApplyStart => self.apply_start(node),
             Work::ApplyDone => self.apply_done(node),
-            Work::SyncStart => self.sync_start(node),
+            Work::SyncStart(begun) => self.sync_start(node, begun),
             Work::SyncDone => self.sync_done(node),
             Work::SnapshotMake(asker, id, sync) => self.snapshot_make(node, asker, id, sync),
             Work::SnapshotBlock(number) => self.snapshot_block(node, number),
@@ -308,8 +307,8 @@ impl World {
     fn apply_start(&mut self, node: usize) -> Result<(), Fatal> {
         let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
         let tasks = std::mem::take(&mut process.apply.queue);
-        let done = process.apply.worker.run_once(tasks)?;
-        process.apply.done = Some(done);
+        let outcome =
+            process.apply.worker.run_once(tasks).map(|done| process.apply.done = Some(done));
         let entries = process.recording.take_applied();
         let membership_callbacks = process.recording.take_membership_callbacks();
         self.violations.extend(process.recording.take_violations());
@@ -324,10 +323,17 @@ impl World {
         self.note("apply", node, [entries.len() as u64, 0, 0]);
         let full = self.nodes[node].engine.take_checkpoints();
         self.counts.add_many("checkpoints of full tables", full);
-        self.note_members(node, &entries, &membership_callbacks);
+        if outcome.is_ok() {
+            self.note_members(node, &entries, &membership_callbacks);
+        }
         let problems = self.invariants.applied(node, &self.nodes[node], entries);
         self.violations.extend(problems);
         self.record_recovered_groups();
+        if self.observe_regions(node) && self.plan.regions.is_some() {
+            // Any shard may own a child.
+            (0..self.config.shards).for_each(|shard| self.wake(node, shard));
+        }
+        outcome?;
         let longest = if self.nodes[node].slow_engine_until > self.now {
             (20 * self.plan.apply_max).max(300 * MILLIS)
         } else {
@@ -356,6 +362,7 @@ impl World {
         for (shard, applied) in done.applied {
             self.send_to_shard(node, shard, ShardMessage::Applied(applied));
         }
+        self.hasten_sync(node);
         if begins {
             self.begin_destroy(node);
         }
@@ -363,53 +370,14 @@ impl World {
         Ok(())
     }
 
-    fn sync_start(&mut self, node: usize) -> Result<(), Fatal> {
-        let target = &mut self.nodes[node];
-        let Some(process) = &mut target.process else { return Ok(()) };
-        process.syncing = Some(process.applied.clone());
-        target.engine.begin_slow_sync();
-        process.recording.sync()?;
-        self.counts.add_many("checkpoints by syncs", target.engine.take_checkpoints());
-        let longest = if target.slow_engine_until > self.now {
-            (20 * self.plan.sync_max).max(2 * SECONDS)
-        } else {
-            2 * self.plan.sync_max
-        };
-        let delay = self.rng.random_range(100 * MICROS..=longest);
-        self.work_after(delay, node, Work::SyncDone);
-        Ok(())
-    }
-
-    fn sync_done(&mut self, node: usize) -> Result<(), Fatal> {
-        let target = &mut self.nodes[node];
-        let Some(process) = &mut target.process else { return Ok(()) };
-        target.engine.complete_sync();
-        let durable = process.syncing.take().unwrap_or_default();
-        let mut by_shard: BTreeMap<usize, Vec<DurableApplied>> = BTreeMap::new();
-        let groups = durable.len() as u64;
-        for (group, (replica, index)) in durable {
-            let log_needed = process.recording.log_needed(group);
-            let durable = DurableApplied { group, replica, index, log_needed };
-            by_shard.entry(process.shard_of(group)).or_default().push(durable);
-        }
-        self.note("engine durable", node, [groups, 0, 0]);
-        for (shard, durable) in by_shard {
-            self.send_to_shard(node, shard, ShardMessage::DurableApplied(durable));
-        }
-        self.compare_content(node);
-        self.work_after(self.config.sync_interval_ms * MILLIS, node, Work::SyncStart);
-        Ok(())
-    }
-
     /// Checks I14 for every group of a node, if another replica was seen at the same index.
     pub(super) fn compare_content(&mut self, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
-        let hashes: Vec<_> = self
-            .regions
-            .iter()
-            .filter(|region| process.state_machine().region(region.region).is_some())
-            .map(|region| (region.group, process.state_machine().content_hash(region.group)))
-            .collect();
+        let machine = process.state_machine();
+        let readable =
+            machine.epochs().into_iter().filter(|(_, id, _)| machine.region(*id).is_some());
+        let hashes: Vec<_> =
+            readable.map(|(group, ..)| (group, machine.content_hash(group))).collect();
         for (group, content) in hashes {
             let problem = match content {
                 Ok((applied, hash)) => self.invariants.content(node, group, applied, hash),

@@ -7,6 +7,8 @@
 use super::disk::NO_SPACE;
 use bytes::Bytes;
 use flotilla_kvserver::kv::engine::{Change, Column, Engine, GroupChanges, Pair, RangeMove, View};
+use flotilla_kvserver::kv::record::GroupState;
+use flotilla_kvserver::kv::{RegionMeta, keys};
 use flotilla_raftstore::{Fatal, GroupId};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -49,6 +51,8 @@ struct Group {
     syncing: usize,
     /// Writes that are durable.
     durable_writes: u64,
+    /// The applied index in `durable`, once it was looked up.
+    durable_applied: Option<u64>,
 }
 
 impl Group {
@@ -59,6 +63,7 @@ impl Group {
     fn make_durable(&mut self, count: usize) {
         for changes in self.pending.drain(..count) {
             change(&mut self.durable, &changes);
+            self.durable_applied = None;
         }
         self.durable_writes += count as u64;
         self.syncing = self.syncing.saturating_sub(count);
@@ -173,9 +178,35 @@ impl SimEngine {
         std::mem::take(&mut self.inner.lock().violations)
     }
 
-    /// The number of writes of `group`, and how many of them are durable.
+    /// The applied index of `group` that a power cut would leave at least.
     #[must_use]
-    pub fn writes(&self, group: GroupId) -> (u64, u64) {
+    pub fn durable_applied(&self, group: GroupId) -> u64 {
+        let mut inner = self.inner.lock();
+        let Some(Group { durable, durable_applied, .. }) = inner.groups.get_mut(&group) else {
+            return 0;
+        };
+        *durable_applied.get_or_insert_with(|| {
+            let state = durable.get(&(Column::System, keys::state(group)));
+            state.map_or(0, |state| GroupState::decode(state).expect("it is whole").applied)
+        })
+    }
+
+    /// A record that lies outside the stored region of its group. In an engine with one key space
+    /// it would turn up in another region.
+    #[must_use]
+    pub fn stray_record(&self) -> Option<(GroupId, Bytes)> {
+        self.inner.lock().groups.iter().find_map(|(id, Group { visible, .. })| {
+            let meta = visible.get(&(Column::System, keys::meta(*id)));
+            let meta = meta.map(|text| RegionMeta::decode(*id, text).expect("it is whole"));
+            let owns = |key| meta.as_ref().is_some_and(|m| !m.is_merged() && m.contains(key));
+            let stray = visible.keys().find(|(column, key)| *column == Column::Data && !owns(key));
+            stray.map(|(_, key)| (*id, key.clone()))
+        })
+    }
+
+    /// The number of writes of `group`, and how many of them are durable.
+    #[cfg(test)]
+    fn writes(&self, group: GroupId) -> (u64, u64) {
         let inner = self.inner.lock();
         inner.groups.get(&group).map_or((0, 0), |g| (g.writes(), g.durable_writes))
     }

@@ -6,7 +6,7 @@ use super::world::{Event, World};
 use flotilla_raftstore::Role;
 use flotilla_raftstore::message::ShardMessage;
 use rand::Rng;
-use rand::seq::SliceRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 
 impl World {
     /// Injects the next fault, and schedules the one after it.
@@ -21,6 +21,16 @@ impl World {
         let next =
             self.rng.random_range(self.plan.fault_interval / 2..self.plan.fault_interval * 2);
         self.after(next, Event::Fault);
+    }
+
+    /// Injects one of the plan's faults outside the schedule.
+    pub(super) fn fault_at(&mut self, node: usize) {
+        if self.faults_active
+            && let Some(fault) = self.plan.faults.choose(&mut self.rng)
+        {
+            self.counts.add("faults amid splits and merges");
+            self.inject(*fault, node);
+        }
     }
 
     fn inject(&mut self, fault: Fault, node: usize) {

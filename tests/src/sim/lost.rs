@@ -218,9 +218,9 @@ impl World {
     }
 
     /// A request to recover is refused, for example since the group has a leader again.
-    pub(super) fn recovery_refused(&mut self, region: usize, ticket: u64) {
-        let ours = |loss: &QuorumLoss| loss.asked.get(region) == Some(&Some(ticket));
-        if self.loss.as_ref().is_some_and(ours) {
+    pub(super) fn recovery_refused(&mut self, ticket: u64) {
+        let asked = |loss: &QuorumLoss| loss.asked.iter().position(|asked| *asked == Some(ticket));
+        if let Some(region) = self.loss.as_ref().and_then(asked) {
             self.counts.add("orders to recover refused");
             self.cancel_recovery(region);
         }

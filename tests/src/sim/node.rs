@@ -9,6 +9,7 @@ use super::engine::SimEngine;
 use super::older::StoreFolder;
 use super::planted;
 use super::snapshots::{Fetch, SimSnapshots};
+use super::sync::Syncs;
 use super::table::SimBase;
 use super::watched::RecordingStateMachine;
 use flotilla_kvserver::kv::engine::{Engine, MemtableEngine};
@@ -70,6 +71,8 @@ pub struct Node {
     pub starts_confirmed: u64,
     /// An earlier copy of its folder.
     pub copy: Option<StoreFolder>,
+    /// It was never wiped, nor an older copy.
+    pub complete: bool,
 }
 
 /// A shard with its inbox.
@@ -127,8 +130,10 @@ pub struct Process {
     pub destroys: VecDeque<(usize, Applied)>,
     /// The state machine, with a record of the calls to it.
     pub recording: Arc<RecordingStateMachine>,
-    /// Applied indexes when the running engine sync began.
-    pub syncing: Option<BTreeMap<GroupId, (ReplicaId, u64)>>,
+    /// The thread that syncs it.
+    pub syncs: Syncs,
+    /// [`KvStateMachine::changes`] when its regions were last checked.
+    pub regions_seen: u64,
     /// Applied indexes as the apply worker publishes them.
     pub applied: BTreeMap<GroupId, (ReplicaId, u64)>,
     /// Outcomes that were not handled yet.
@@ -198,6 +203,7 @@ impl Node {
             starts: 0,
             starts_confirmed: 0,
             copy: None,
+            complete: true,
         }
     }
 
@@ -214,15 +220,16 @@ impl Node {
         self.paused_until = 0;
         self.stopping = false;
         let engine = self.open_engine();
+        let syncs = Syncs::new(Arc::clone(&engine));
         let state_machine = KvStateMachine::new(engine).map_err(|e| e.to_string())?;
+        state_machine.set_complete(self.complete);
         for region in regions.iter().filter(|region| self.must_be_created(region)) {
             state_machine.create_region(region).map_err(|e| e.to_string())?;
         }
         // Checkpoints of region creations do not count.
         self.engine.take_checkpoints();
-        let table = self.table_bytes_max > 0;
         let engine = Arc::clone(&self.engine);
-        let recording = Arc::new(RecordingStateMachine::new(state_machine, engine, table));
+        let recording = Arc::new(RecordingStateMachine::new(state_machine, engine));
         let log = Arc::clone(&self.log) as Arc<dyn LogStore>;
         let machine = Arc::clone(&recording) as Arc<dyn StateMachine>;
         let store = Arc::clone(&self.snapshots) as Arc<dyn SnapshotStore>;
@@ -247,7 +254,8 @@ impl Node {
             };
             let own = |g: &&RecoveredGroup| g.log.group.0 % config.shards as u64 == shard as u64;
             let groups = recovered.iter().filter(own).cloned().map(planted::in_recovered).collect();
-            let shard = Shard::new(parts, groups).map_err(|e| e.to_string())?;
+            let mut shard = Shard::new(parts, groups).map_err(|e| e.to_string())?;
+            shard.watch(Arc::clone(&machine));
             shards.push(ShardSlot { shard, inbox: Vec::new(), scheduled: false, stalled_until: 0 });
         }
         self.process = Some(Process {
@@ -262,7 +270,8 @@ impl Node {
             fetches_begun: 0,
             destroys: VecDeque::new(),
             recording,
-            syncing: None,
+            syncs,
+            regions_seen: 0,
             applied: recovered
                 .iter()
                 .map(|g| (g.log.group, (g.log.record.replica, g.applied)))
@@ -318,8 +327,9 @@ impl Node {
         self.engine.set_full(full);
     }
 
-    /// Remembers the replicas that placement must not create again.
+    /// The folder is about to be lost. Remembers the replicas that placement must not create again.
     pub(super) fn note_created(&mut self) {
+        self.complete = false;
         self.created.extend(self.log.groups());
     }
 

@@ -1,11 +1,14 @@
 //! The path of an operation: from a client to a node, through the product, and back.
 
-use super::clients::{ActiveOperation, Attempt, ClientOp, ReadResult};
+use super::clients::{Attempt, ClientOp};
 use super::clock::{MICROS, MILLIS, SECONDS};
-use super::codec;
+use super::codec::{self, Page};
+use super::watched::command_hash;
 use super::world::{Event, Work, World};
 use crate::history;
 use flotilla_kvserver::kv::Reader;
+use flotilla_kvserver::kv::answer::Refusal;
+use flotilla_kvserver::kv::reader::ReadError;
 use flotilla_raftstore::message::ShardMessage;
 use flotilla_raftstore::{Answer, Error, Fatal, Outcome, ReadMode, Reply, Request};
 use rand::Rng;
@@ -23,19 +26,20 @@ impl World {
         }
     }
 
-    /// Begins the final read of a region.
-    pub(super) fn final_read(&mut self, region: usize) {
-        let operation = self.clients.begin_final_read(region);
+    /// Begins the final read of a key space.
+    pub(super) fn final_read(&mut self, space: usize) {
+        let operation = self.clients.begin_final_read(space);
         self.after(OPERATION_TIMEOUT, Event::Timeout(operation));
         self.attempt(operation);
     }
 
     /// Starts the next attempt of an operation.
     fn attempt(&mut self, operation: u64) {
+        self.route(operation);
         let ticket = self.clients.id();
         let Some(active) = self.clients.active.get_mut(&operation) else { return };
         active.ticket = ticket;
-        let (client, region, mode) = (active.client, active.region, active.mode);
+        let (client, group, mode) = (active.client, active.route.group, active.mode);
         let anywhere = matches!(mode, ReadMode::Follower | ReadMode::Stale { .. });
         let node = if anywhere {
             self.rng.random_range(0..self.nodes.len())
@@ -43,7 +47,7 @@ impl World {
             self.clients.leader(client)
         };
         let (incarnation, floor, lacks_space) = (None, 0, false);
-        let attempt = Attempt { operation, node, region, incarnation, floor, lacks_space };
+        let attempt = Attempt { operation, node, group, incarnation, floor, lacks_space };
         self.clients.attempts.insert(ticket, attempt);
         let delay = self.rng.random_range(50 * MICROS..MILLIS);
         self.after(delay, Event::Request(node, ticket));
@@ -55,7 +59,7 @@ impl World {
             return self.after(until - self.now, Event::Request(node, ticket));
         }
         let Some(attempt) = self.clients.attempts.get(&ticket) else { return };
-        let group = self.regions[attempt.region].group;
+        let group = attempt.group;
         let operation = attempt.operation;
         let lacks_space = self.leads_without_space(node, group, operation);
         let Some(attempt) = self.clients.attempts.get_mut(&ticket) else { return };
@@ -74,7 +78,7 @@ impl World {
         };
         let reply = process.reply(ticket);
         let request = if active.op.is_write() {
-            let (command, takes_away) = (active.command.clone(), active.op.frees_space());
+            let (command, takes_away) = (active.command(), active.op.frees_space());
             Request::Propose { group, command, takes_away, reply }
         } else {
             if let ReadMode::Stale { .. } = active.mode {
@@ -112,10 +116,11 @@ impl World {
         let ticket = self.clients.id();
         let incarnation = Some(self.nodes[node].incarnation);
         let (operation, floor, lacks_space) = (0, 0, false);
-        let attempt = Attempt { operation, node, region, incarnation, floor, lacks_space };
+        let group = self.regions[region].group;
+        let attempt = Attempt { operation, node, group, incarnation, floor, lacks_space };
         self.clients.attempts.insert(ticket, attempt);
         let request = request(process.reply(ticket));
-        let shard = process.shard_of(self.regions[region].group);
+        let shard = process.shard_of(group);
         self.send_to_shard(node, shard, ShardMessage::Requests(vec![request]));
         Some(ticket)
     }
@@ -127,7 +132,7 @@ impl World {
             return;
         };
         self.note("outcome: ticket, ok", node, [ticket, u64::from(outcome.is_ok()), 0]);
-        let group = self.regions[attempt.region].group;
+        let group = attempt.group;
         match &outcome {
             Ok(Answer::ReadReady) => {
                 let problem = self.invariants.read_ready(node, group, attempt.floor);
@@ -137,7 +142,7 @@ impl World {
             }
             Ok(Answer::Applied(_)) => {
                 let active = self.clients.active.get(&attempt.operation);
-                if let Some(hash) = active.map(|l| l.hash) {
+                if let Some(hash) = active.map(|active| command_hash(&active.command())) {
                     let problem = self.invariants.acknowledge(node, group, hash);
                     self.violations.extend(problem);
                 }
@@ -159,7 +164,7 @@ impl World {
             Err(_) => {}
         }
         if outcome.as_ref().is_err_and(|error| !error.is_unknown()) {
-            self.recovery_refused(attempt.region, ticket);
+            self.recovery_refused(ticket);
         }
         self.clients.attempts.remove(&ticket);
         let delay = self.rng.random_range(50 * MICROS..MILLIS);
@@ -172,30 +177,12 @@ impl World {
         let Some(active) = self.clients.active.get(&attempt.operation) else { return Ok(()) };
         let Some(process) = &self.nodes[node].process else { return Ok(()) };
         let reader = Reader::new(process.state_machine().clone());
-        let seen = self.read_targets(&reader, active).unwrap_or_else(ReadResult::Refused);
+        let (space, targets) = (&self.clients.spaces[active.space], self.clients.targets(active));
+        let seen = codec::read(&reader, space, &active.route, &active.keys.start, targets);
         let delay = self.rng.random_range(50 * MICROS..MILLIS);
         self.note("read: ticket", node, [ticket, 0, 0]);
         self.after(delay, Event::ReadAnswer(ticket, seen));
         Ok(())
-    }
-
-    fn read_targets(
-        &self,
-        reader: &Reader,
-        active: &ActiveOperation,
-    ) -> Result<ReadResult, String> {
-        let meta = &self.regions[active.region];
-        let (registers, sets) = self.clients.targets(active);
-        let mut got = codec::registers(reader, meta, &registers)?;
-        let mut elements = Vec::new();
-        for set in sets {
-            elements.push((set, codec::elements(reader, meta, set)?));
-        }
-        Ok(match active.op {
-            ClientOp::Get(_) => ReadResult::Register(got.remove(0).1),
-            ClientOp::ReadSet(_) => ReadResult::Elements(elements.remove(0).1),
-            _ => ReadResult::All(got, elements),
-        })
     }
 
     /// The operation whose current attempt has this ticket.
@@ -212,6 +199,9 @@ impl World {
         match outcome {
             Ok(Answer::Applied(bytes)) => match (codec::answer(bytes), stale) {
                 (Ok(outcome), false) => self.end(operation, outcome),
+                (Err(Refusal::EpochNotMatch), false) if self.plan.regions.is_some() => {
+                    self.reroute(operation)
+                }
                 (Err(_), true) => {
                     self.counts.add("stale requests refused");
                     self.end(operation, history::Outcome::NotApplied);
@@ -236,13 +226,16 @@ impl World {
                     Error::Busy { .. } => Some(self.clients.leader(client)),
                     _ => None,
                 };
+                if hint.is_none() {
+                    self.refresh_routes(client);
+                }
                 self.clients.follow(client, hint, &mut self.rng);
                 self.retry(operation);
             }
         }
     }
 
-    fn retry(&mut self, operation: u64) {
+    pub(super) fn retry(&mut self, operation: u64) {
         let Some(active) = self.clients.active.get_mut(&operation) else { return };
         active.ticket = 0;
         let delay = self.rng.random_range(5 * MILLIS..100 * MILLIS);
@@ -255,14 +248,23 @@ impl World {
     }
 
     /// A read's result arrives at its client.
-    pub(super) fn client_read_answer(&mut self, ticket: u64, seen: ReadResult) {
+    pub(super) fn client_read_answer(&mut self, ticket: u64, seen: Result<Page, ReadError>) {
         let Some(operation) = self.waiting_for(ticket) else { return };
         let client = self.clients.active[&operation].client;
         let final_read = self.clients.active[&operation].op == ClientOp::FinalRead;
-        if let ReadResult::Refused(why) = &seen {
-            self.violations.push(format!("a good read was refused: {why}"));
+        let page = match seen {
+            Ok(page) => page,
+            Err(ReadError::NoRegion | ReadError::Refused(Refusal::EpochNotMatch))
+                if self.plan.regions.is_some() =>
+            {
+                return self.reroute(operation);
+            }
+            Err(why) => return self.violations.push(format!("a good read was refused: {why:?}")),
+        };
+        if self.turn_page(operation, page) {
+            return self.attempt(operation);
         }
-        self.clients.end_read(operation, seen);
+        self.clients.end_read(operation);
         self.counts.add(if final_read { "audits" } else { "reads answered" });
         self.schedule_next_operation(client);
     }
@@ -273,6 +275,7 @@ impl World {
         let Some(active) = self.clients.active.get(&operation) else { return };
         let (client, ticket) = (active.client, active.ticket);
         self.clients.follow(client, None, &mut self.rng);
+        self.refresh_routes(client);
         let refused = ticket == 0;
         self.counts.add("operations timed out");
         self.end(

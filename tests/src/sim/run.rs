@@ -9,10 +9,10 @@
 
 use super::clock::{MILLIS, SECONDS};
 use super::counts::Counts;
+use super::reshape;
 use super::swarm::Plan;
 use super::world::{Event, World};
 use crate::history::{Operation, linearizability, revision, set};
-use flotilla_kvserver::kv::RegionMeta;
 use flotilla_raftstore::GroupId;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -94,6 +94,12 @@ impl World {
 
     fn run_with_faults(&mut self) {
         self.start_cluster();
+        self.inject_faults();
+        self.recover();
+    }
+
+    /// Phase 1.
+    pub(super) fn inject_faults(&mut self) {
         self.after(self.plan.fault_interval, Event::Fault);
         if self.plan.apply_failure_interval > 0 {
             self.after(self.plan.apply_failure_interval, Event::ApplyFailure);
@@ -128,9 +134,7 @@ impl World {
         if let Some(at) = self.plan.loss_at {
             self.after(at, Event::LoseMajority);
         }
-        let storm_end = self.plan.fault_duration;
-        self.run_until(storm_end, |_| false);
-        self.recover();
+        self.run_until(self.now + self.plan.fault_duration, |_| false);
     }
 
     /// Phases 2 to 4.
@@ -151,14 +155,14 @@ impl World {
     fn expect_leaders(&mut self) {
         let election = self.config.election_ticks as u64 * self.config.tick_interval_ms * MILLIS;
         let until = self.now + 10 * election;
-        let regions = self.regions.len();
-        let led = |world: &World| (0..regions).all(|r| world.leader_of(r).is_some());
+        let led = |world: &World| (0..world.regions.len()).all(|r| world.leader_of(r).is_some());
         while !led(self) && self.now < until && self.violations.is_empty() {
             let slice = self.now + 100 * MILLIS;
             self.run_until(slice, |_| false);
         }
         if self.violations.is_empty() && !led(self) {
-            let without = (0..regions).filter(|region| self.leader_of(*region).is_none());
+            let without =
+                (0..self.regions.len()).filter(|region| self.leader_of(*region).is_none());
             let groups: String = without.map(|r| self.describe(self.regions[r].group)).collect();
             let what = "liveness: a group has no leader ten election timeouts on";
             self.violations.push(format!("{what}:{groups}"));
@@ -166,17 +170,13 @@ impl World {
         self.expect_writes();
     }
 
-    /// Clients must make progress in every group without help. Two seconds then add some normal
+    /// Clients must make progress in every key space without help. Two seconds then add some normal
     /// load.
     fn expect_writes(&mut self) {
-        let acknowledged = |world: &World| -> Vec<u64> {
-            let floor = |region: &RegionMeta| world.invariants.read_floor(region.group);
-            world.regions.iter().map(floor).collect()
-        };
-        let before = acknowledged(self);
+        let before = self.clients.written.clone();
         self.run_until(self.now + 2 * SECONDS, |_| false);
         let written = |world: &World| {
-            acknowledged(world).iter().zip(&before).all(|(now, before)| now > before)
+            world.clients.written.iter().zip(&before).all(|(now, before)| now > before)
         };
         if !self.run_until(self.now + 15 * SECONDS, written) && self.violations.is_empty() {
             let why = "liveness: a group has acknowledged no write since the faults ended";
@@ -202,10 +202,10 @@ impl World {
             self.expect_preferred_leaders();
         }
         (0..self.nodes.len()).for_each(|node| self.compare_content(node));
-        (0..self.regions.len()).for_each(|region| self.final_read(region));
+        (0..self.clients.spaces.len()).for_each(|space| self.final_read(space));
         let answered = |w: &World| w.clients.active.is_empty();
         let audited = self.run_until(self.now + 10 * SECONDS, answered)
-            && self.counts.get("audits") == self.regions.len() as u64;
+            && self.counts.get("audits") == self.plan.groups;
         if !audited && self.violations.is_empty() {
             self.violations.push("liveness: a final read got no answer".into());
         }
@@ -250,6 +250,7 @@ impl World {
 
     fn replicas_converged(&self) -> bool {
         self.regions.iter().all(|region| self.is_converged(region.group))
+            && self.unfinished_reshape().is_none()
     }
 
     /// All members have applied the same entries, no membership change is pending, and removed or
@@ -276,6 +277,7 @@ impl World {
         let groups = self.regions.iter().map(|region| region.group);
         groups
             .filter(|group| !self.is_converged(*group))
+            .chain(self.unfinished_reshape())
             .map(|group| self.describe(group))
             .collect()
     }
@@ -286,18 +288,28 @@ impl World {
         for node in 0..self.nodes.len() {
             let status = self.status_on(node, group);
             text.push_str(&format!("\n  store {}: {status:?}", node + 1));
+            if let Some(process) = &self.nodes[node].process {
+                text.push_str(&format!(
+                    "\n    {}",
+                    reshape::describe(&process.state_machine().regions())
+                ));
+            }
         }
         text
     }
 
     fn check_histories(&mut self) {
         let mut complaints = Vec::new();
-        for (region, history) in self.clients.histories() {
-            let mut verdicts = vec![("revisions", revision::check(&history.operations))];
+        for (space, history) in self.clients.histories() {
             let mut by_key: BTreeMap<u64, Vec<Operation>> = BTreeMap::new();
             for operation in &history.operations {
                 by_key.entry(operation.key).or_default().push(*operation);
             }
+            // Only the revisions of one key can be compared across splits and merges.
+            let mut verdicts: Vec<_> = match self.plan.regions {
+                None => vec![("revisions", revision::check(&history.operations))],
+                Some(_) => by_key.values().map(|ops| ("revisions", revision::check(ops))).collect(),
+            };
             verdicts.extend(
                 by_key.values().map(|ops| ("linearizability", linearizability::check(ops))),
             );
@@ -305,7 +317,7 @@ impl World {
                 history.sets.values().map(|(adds, reads)| ("set", set::check(adds, reads))),
             );
             complaints.extend(verdicts.into_iter().filter_map(|(checker, verdict)| {
-                verdict.violation().map(|why| format!("{checker}: region {region}: {why}"))
+                verdict.violation().map(|why| format!("{checker}: key space {space}: {why}"))
             }));
         }
         self.violations.extend(complaints);

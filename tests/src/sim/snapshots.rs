@@ -110,7 +110,7 @@ impl SnapshotStore for SimSnapshots {
 /// A snapshot that a store is fetching.
 pub struct Fetch {
     asker: Asker,
-    id: SnapshotId,
+    manifest: Manifest,
     from: StoreId,
     receiving: SnapshotReceiver,
     failures: u32,
@@ -131,15 +131,15 @@ impl World {
                     self.work_after(delay, node, Work::SnapshotMake(asker, id, sync));
                 }
                 SnapshotTask::Fetch { asker, from, manifest } => {
-                    let id = manifest.id;
-                    let receiving = SnapshotReceiver::resume(process.snapshots.store(), manifest);
+                    let receiving =
+                        SnapshotReceiver::resume(process.snapshots.store(), manifest.clone());
                     let receiving = receiving.expect("a simulated disk has room");
                     if receiving.next().is_some_and(|next| next > 0) {
                         self.counts.add("snapshot fetches resumed");
                     }
                     process.fetches_begun += 1;
                     let number = process.fetches_begun;
-                    let fetch = Fetch { asker, id, from, receiving, failures: 0 };
+                    let fetch = Fetch { asker, manifest, from, receiving, failures: 0 };
                     process.fetches.insert(number, fetch);
                     let delay = self.jitter();
                     self.work_after(delay, node, Work::SnapshotBlock(number));
@@ -210,19 +210,21 @@ impl World {
     pub(super) fn snapshot_block(&mut self, node: usize, number: u64) -> Result<(), Fatal> {
         let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
         let Some(mut fetch) = process.fetches.remove(&number) else { return Ok(()) };
-        if let Err(unwanted) = process.traffic.check(fetch.id) {
-            self.snapshot_end(node, fetch.id, SnapshotEvent::Received(Err(unwanted.to_string())));
+        let id = fetch.manifest.id;
+        if let Err(unwanted) = process.traffic.check(id) {
+            self.snapshot_end(node, id, SnapshotEvent::Received(Err(unwanted.to_string())));
             return Ok(());
         }
         let Some(next) = fetch.receiving.next() else {
             // A disk may corrupt a block that it has accepted.
-            let here = &self.nodes[node].snapshots;
             if self.faults_active && self.rng.random_bool(self.plan.snapshot_damage) {
-                here.damage(fetch.id, 0);
+                self.nodes[node].snapshots.damage(id, 0);
                 self.counts.add("snapshots damaged on disk");
             }
-            let Fetch { asker, id, receiving, .. } = fetch;
-            let received = receiving.finish().map_err(|error| error.to_string());
+            let Fetch { asker, manifest, receiving, .. } = fetch;
+            let worker = &self.nodes[node].process.as_ref().expect("it runs").snapshots;
+            let received = receiving.finish().and_then(|()| worker.inspect(&manifest));
+            let received = received.map_err(|error| error.to_string());
             self.note(
                 "snapshot here: group, ok",
                 node,
@@ -231,7 +233,7 @@ impl World {
             self.snapshot_end(node, id, SnapshotEvent::Received(received));
             return Ok(());
         };
-        match self.block_from(fetch.from, node, fetch.id, next) {
+        match self.block_from(fetch.from, node, id, next) {
             Ok(block) => {
                 fetch.receiving.take(&block).map_err(|e| Fatal::new("take a block", e))?;
                 fetch.failures = 0;
@@ -242,7 +244,7 @@ impl World {
             Err(error) if fetch.failures + 1 == ATTEMPTS => {
                 self.counts.add("snapshot fetches failed");
                 let received = Err(error.to_string());
-                self.snapshot_end(node, fetch.id, SnapshotEvent::Received(received));
+                self.snapshot_end(node, id, SnapshotEvent::Received(received));
             }
             Err(_) => {
                 fetch.failures += 1;
@@ -316,6 +318,7 @@ impl World {
             self.violations.extend(problem);
         }
         self.note("snapshot loaded: group", node, [asker.group.0, manifest.position.index, 0]);
+        self.observe_regions(node);
         self.compare_content(node);
         self.snapshot_note(node, asker, manifest.id, SnapshotEvent::Loaded(loaded));
         Ok(())

@@ -123,6 +123,17 @@ pub struct Plan {
     pub recover_offline: bool,
     /// Recovered groups get as many members as they had before.
     pub replace_lost_replicas: bool,
+    /// `None`: the regions stay as they were created.
+    pub regions: Option<RegionsPlan>,
+}
+
+/// How regions change.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RegionsPlan {
+    /// Mean time between random orders to split or merge, in nanoseconds; 0 = none.
+    pub order_interval: u64,
+    /// Share of the steps of splits and merges that a fault follows.
+    pub faults_at_steps: f64,
 }
 
 impl Plan {
@@ -170,6 +181,7 @@ impl Plan {
             damage_in_loss: false,
             recover_offline: false,
             replace_lost_replicas: false,
+            regions: None,
         };
         let plan = if rng.random_bool(0.25) { plan.with_changes(rng) } else { plan };
         let plan = plan.with_snapshots().with_reads().with_limits().with_storage_faults();
@@ -331,7 +343,8 @@ impl Plan {
     }
 }
 
-fn pick<'a, T>(rng: &mut SmallRng, from: &'a [T]) -> &'a T {
+/// One of `from`.
+pub(super) fn pick<'a, T>(rng: &mut SmallRng, from: &'a [T]) -> &'a T {
     &from[rng.random_range(0..from.len())]
 }
 

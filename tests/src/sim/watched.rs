@@ -3,7 +3,9 @@
 
 use super::engine::SimEngine;
 use flotilla_kvserver::kv::KvStateMachine;
+use flotilla_kvserver::kv::reshape::ReshapeCommand;
 use flotilla_raftstore::message::NotifiedRole;
+use flotilla_raftstore::reshape::Reshape;
 use flotilla_raftstore::{
     AppliedState, Error, Fatal, GroupApply, GroupDesc, GroupId, LeaderStop, LogPosition, ReplicaId,
     StateMachine,
@@ -23,23 +25,18 @@ pub struct AppliedEntry {
     pub position: LogPosition,
     /// Hash over its commands.
     pub content: u64,
-    /// One hash per command.
+    /// One hash per command of a client. Steps of merges may be repeated.
     pub commands: Vec<u64>,
     /// The membership that it sets.
     pub members: Option<Arc<GroupDesc>>,
     /// The commit index that is stored with it.
     pub commit: u64,
-    /// The number of the engine write that contains it.
-    pub engine_write: u64,
 }
 
 /// A [`KvStateMachine`] that records all calls and checks their order.
 pub struct RecordingStateMachine {
     inner: Arc<KvStateMachine>,
     engine: Arc<SimEngine>,
-    /// Applied entries first go to a table, and reach the engine with the next write of their
-    /// group.
-    table: bool,
     applied: Mutex<Vec<AppliedEntry>>,
     /// Memberships that the callback received.
     membership_callbacks: Mutex<Vec<GroupDesc>>,
@@ -95,19 +92,33 @@ pub fn command_hash(command: &[u8]) -> u64 {
 }
 
 impl RecordingStateMachine {
-    /// Records the calls to `inner`, which writes to `engine`, with or without a table.
+    /// Records the calls to `inner`, which writes to `engine`.
     #[must_use]
-    pub fn new(inner: Arc<KvStateMachine>, engine: Arc<SimEngine>, table: bool) -> Self {
+    pub fn new(inner: Arc<KvStateMachine>, engine: Arc<SimEngine>) -> Self {
         let (applied, membership_callbacks, callbacks) =
             (Mutex::default(), Mutex::default(), Mutex::default());
-        RecordingStateMachine { inner, engine, table, applied, membership_callbacks, callbacks }
+        RecordingStateMachine { inner, engine, applied, membership_callbacks, callbacks }
+    }
+
+    fn apply_and_note(&self, batch: &mut [GroupApply]) -> Result<(), Fatal> {
+        let applied = self.inner.apply(batch);
+        self.note_applied(batch);
+        applied
+    }
+
+    /// A sync returns when the one that is running has ended. Only splits and merges rely on that.
+    fn await_running_sync(&self) {
+        if self.inner.begin_sync().is_some() {
+            self.engine.complete_sync();
+        }
     }
 
     fn note_applied(&self, batch: &[GroupApply]) {
         let mut applied = self.applied.lock();
         let mut callbacks = self.callbacks.lock();
         for GroupApply { group, entries, commit, .. } in batch {
-            let engine_write = self.engine.writes(*group).0 + u64::from(self.table);
+            // A fatal error or a failure may have ended the batch early.
+            let reached = self.inner.recovered(*group).applied;
             if callbacks
                 .failed
                 .get(group)
@@ -115,11 +126,12 @@ impl RecordingStateMachine {
             {
                 callbacks.report(*group, "an entry applied behind a failure");
             }
-            for entry in entries {
+            for entry in entries.iter().filter(|entry| entry.position.index <= reached) {
                 callbacks.applied_term.insert(*group, entry.position.term);
-                let commands: Vec<u64> = entry.commands.iter().map(|c| command_hash(c)).collect();
+                let writes = entry.commands.iter().filter(|c| ReshapeCommand::decode(c).is_none());
+                let commands: Vec<u64> = writes.map(|c| command_hash(c)).collect();
                 let mut content = rustc_hash::FxHasher::default();
-                commands.iter().for_each(|hash| content.write_u64(*hash));
+                entry.commands.iter().for_each(|command| content.write(command));
                 if let Some(members) = &entry.members {
                     content.write(format!("{members:?}").as_bytes());
                 }
@@ -130,7 +142,6 @@ impl RecordingStateMachine {
                     commands,
                     members: entry.members.clone(),
                     commit: commit.index,
-                    engine_write,
                 });
             }
         }
@@ -207,26 +218,31 @@ impl StateMachine for RecordingStateMachine {
     fn apply(&self, batch: &mut [GroupApply]) -> Result<(), Fatal> {
         let due = self.callbacks.lock().failure_due.take();
         let Some(draw) = due else {
-            self.inner.apply(batch)?;
-            self.note_applied(batch);
-            return Ok(());
+            return self.apply_and_note(batch);
         };
         let mut passed = self.fail(batch, draw);
-        self.inner.apply(&mut passed)?;
-        self.note_applied(&passed);
+        self.apply_and_note(&mut passed)?;
         for apply in passed {
             let same = batch.iter_mut().find(|own| own.group == apply.group);
-            same.expect("it is a part of the batch").answers = apply.answers;
+            let same = same.expect("it is a part of the batch");
+            same.answers = apply.answers;
+            same.failure = apply.failure.or(same.failure.take());
         }
         Ok(())
     }
 
     fn sync(&self) -> Result<(), Fatal> {
+        self.await_running_sync();
         self.inner.sync()
+    }
+
+    fn reshape(&self) -> Option<&dyn Reshape> {
+        self.inner.reshape()
     }
 
     /// Durable when it returns.
     fn destroy(&self, group: GroupId) -> Result<(), Fatal> {
+        self.await_running_sync();
         self.inner.destroy(group)?;
         self.engine.make_group_durable(group);
         let mut callbacks = self.callbacks.lock();
@@ -250,6 +266,7 @@ impl StateMachine for RecordingStateMachine {
         position: LogPosition,
         from: &mut dyn Read,
     ) -> Result<(), Fatal> {
+        self.await_running_sync();
         self.inner.snapshot_load(group, position, from)?;
         self.engine.make_group_durable(group);
         Ok(())

@@ -7,19 +7,24 @@
 use super::changes::Changes;
 use super::clients::Clients;
 use super::clock::{Clocks, MICROS, MILLIS};
-use super::codec;
+use super::codec::{self, Page};
 use super::counts::Counts;
 use super::disk::NO_SPACE;
 use super::lost::QuorumLoss;
 use super::net::Net;
 use super::node::Node;
+use super::reshape::Reshapes;
 use super::swarm::Plan;
 use super::trace::Trace;
 use crate::sim::invariants::Invariants;
+use bytes::Bytes;
 use flotilla_kvserver::kv::RegionMeta;
+use flotilla_kvserver::kv::reader::ReadError;
 use flotilla_raftstore::message::{Asker, FetchTask};
 use flotilla_raftstore::snapshot::Manifest;
-use flotilla_raftstore::{Config, Envelope, Moment, Outcome, ReplicaId, SnapshotId, StoreId};
+use flotilla_raftstore::{
+    Config, Envelope, GroupId, Moment, Outcome, ReplicaId, SnapshotId, StoreId,
+};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::cmp::Reverse;
@@ -41,8 +46,8 @@ pub enum Work {
     ApplyStart,
     /// Its results are published.
     ApplyDone,
-    /// The maintenance thread begins an engine sync.
-    SyncStart,
+    /// The maintenance thread begins an engine sync, if it has begun just so many.
+    SyncStart(u64),
     /// The sync is done.
     SyncDone,
     /// A snapshot thread makes a snapshot.
@@ -77,7 +82,7 @@ pub enum Event {
     /// An answer arrives at its client.
     Answer(u64, Outcome),
     /// A read's answer arrives at its client.
-    ReadAnswer(u64, super::clients::ReadResult),
+    ReadAnswer(u64, Result<Page, ReadError>),
     /// An operation has timed out.
     Timeout(u64),
     /// A client retries its operation.
@@ -118,8 +123,14 @@ pub enum Event {
     Change,
     /// The operator brings every group to its final membership.
     SettleMembership,
-    /// A learner of a region (by index) is removed, soon after it was added.
-    RemoveLearner(usize, ReplicaId),
+    /// A learner is removed, soon after it was added.
+    RemoveLearner(GroupId, ReplicaId),
+    /// The next random split or merge.
+    Reshape,
+    /// A node proposes the command of an order.
+    Propose(usize, GroupId, Bytes),
+    /// A fault hits a node in the middle of a split or a merge.
+    FaultAt(usize),
     /// A node that was asked to stop ends, if it is still in this incarnation, and stays down for
     /// so long.
     StopProcess(usize, u64, u64),
@@ -157,7 +168,9 @@ pub struct World {
     pub(super) plan: Plan,
     pub(super) config: Arc<Config>,
     pub(super) rng: SmallRng,
+    /// The regions as the most advanced replica of each has them, in key order.
     pub(super) regions: Vec<RegionMeta>,
+    pub(super) reshapes: Reshapes,
     pub(super) nodes: Vec<Node>,
     pub(super) net: Net,
     pub(super) clients: Clients,
@@ -206,6 +219,7 @@ impl World {
             invariants: Invariants::new(&plan, &regions),
             changes: Changes::default(),
             membership_settled: plan.membership_frozen_at.is_none(),
+            reshapes: Reshapes::default(),
             loss: None,
             faults_active: true,
             diverged: false,
@@ -297,7 +311,10 @@ impl World {
             Event::Rebuild(node) => self.rebuild(node),
             Event::Change => self.next_change(),
             Event::SettleMembership => self.settle_membership(),
-            Event::RemoveLearner(region, replica) => self.remove_learner(region, replica),
+            Event::RemoveLearner(group, replica) => self.remove_learner(group, replica),
+            Event::Reshape => self.next_reshape(),
+            Event::Propose(node, group, command) => self.propose(node, group, command),
+            Event::FaultAt(node) => self.fault_at(node),
             Event::StopProcess(node, incarnation, time) => {
                 self.stop_process(node, incarnation, time)
             }
@@ -339,7 +356,7 @@ impl World {
             return self.retry_start_on_full_disk(node);
         }
         let (config, seed) = (Arc::clone(&self.config), self.plan.seed);
-        let started = self.nodes[node].start(&config, &self.regions, seed);
+        let started = self.nodes[node].start(&config, &self.clients.spaces, seed);
         let incarnation = self.nodes[node].incarnation;
         self.note("start", node, [incarnation, 0, 0]);
         if incarnation > 1 {
@@ -347,10 +364,8 @@ impl World {
         }
         match started {
             Ok(recovered) => {
-                let machine =
-                    self.nodes[node].process.as_ref().map(|p| p.state_machine().regions());
-                let problems =
-                    self.invariants.started(node, &recovered, &machine.unwrap_or_default());
+                self.observe_start(node);
+                let problems = self.invariants.started(node, &recovered);
                 self.violations.extend(problems);
             }
             Err(why) if why.contains(NO_SPACE) => {
@@ -369,7 +384,7 @@ impl World {
         let tick = self.rng.random_range(0..self.config.tick_interval_ms * MILLIS);
         self.work_after(tick, node, Work::Tick);
         let sync = self.rng.random_range(0..self.config.sync_interval_ms * MILLIS);
-        self.work_after(sync, node, Work::SyncStart);
+        self.work_after(sync, node, Work::SyncStart(0));
         self.after_work(node);
     }
 

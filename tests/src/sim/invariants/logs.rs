@@ -131,6 +131,11 @@ impl GroupLogs {
 }
 
 impl Logs {
+    /// The log of a child begins behind the `index` of its split.
+    pub fn begin_at(&mut self, group: GroupId, index: u64) {
+        self.0.entry(group).or_default().log.entries.resize(index as usize, (0, 0));
+    }
+
     /// Records that `replica` applies its next entry.
     pub fn apply(&mut self, group: GroupId, replica: ReplicaId, entry: Entry<'_>) -> ApplyCheck {
         let logs = self.0.entry(group).or_default();

@@ -43,6 +43,11 @@ impl Configurations {
         Configurations { known: created.collect(), recovering: BTreeSet::new() }
     }
 
+    /// A split has made a group with these members.
+    pub fn born(&mut self, members: GroupDesc) {
+        self.known.insert(members.group, BTreeMap::from([(0, members)]));
+    }
+
     /// The latest one.
     ///
     /// # Panics

@@ -12,7 +12,7 @@
 //! | I8 | terms, votes, commit, applied and their durable values never go back; one leader per term; terms in a log never decrease | status, disk, recovery |
 //! | I9 | a failed sync ends the process; only replicas with a corrupted state are quarantined | `sim::disk`, `sim::effects`, status |
 //! | I10 | pending requests and the apply queue stay within their limits | status |
-//! | I11 | the regions of a store are those that were created, and do not overlap | recovery |
+//! | I11 | the regions of a store do not overlap; the latest ones cover every key once; a merged one never serves again | state machines ([`regions`]) |
 //! | I12 | a group's record never goes back; no replica returns after its removal; no replica id is used twice | `sim::disk`, status, members |
 //! | I13 | a membership version is the same on all replicas; quorums of successive ones intersect | calls to the state machines ([`members`]) |
 //! | I14 | replicas have equal content at equal applied index | content hashes |
@@ -23,6 +23,7 @@
 
 pub mod logs;
 pub mod members;
+pub mod regions;
 pub mod wire;
 
 use logs::{Entry, Logs};
@@ -56,15 +57,12 @@ struct Replica {
     durable_applied: u64,
     /// Last index given to the state machine.
     machine: u64,
-    /// (number of an engine write, applied index in it), ascending.
-    engine_writes: Vec<(u64, u64)>,
-    /// What the disk held of the state machine when the process started.
-    recovered: u64,
 }
 
 /// Checks all invariants of a simulated cluster.
 pub struct Invariants {
-    regions: Vec<RegionMeta>,
+    /// For each child: the index of its split.
+    births: FxHashMap<GroupId, u64>,
     replicas: BTreeMap<(usize, GroupId), Replica>,
     /// The leader of each (group, term), before and after a recovery of the group.
     leaders: BTreeMap<(GroupId, bool, u64), usize>,
@@ -97,7 +95,7 @@ impl Invariants {
     #[must_use]
     pub fn new(plan: &Plan, regions: &[RegionMeta]) -> Self {
         Invariants {
-            regions: regions.to_vec(),
+            births: FxHashMap::default(),
             replicas: BTreeMap::new(),
             leaders: BTreeMap::new(),
             logs: Logs::default(),
@@ -115,16 +113,8 @@ impl Invariants {
     }
 
     /// Checks the state that a process has recovered from its disks.
-    pub fn started(
-        &mut self,
-        node: usize,
-        recovered: &[RecoveredGroup],
-        regions: &[RegionMeta],
-    ) -> Vec<String> {
+    pub fn started(&mut self, node: usize, recovered: &[RecoveredGroup]) -> Vec<String> {
         let mut problems = Vec::new();
-        if !regions_match(regions, &self.regions) {
-            problems.push(format!("I11: store {} holds regions {regions:?}", node + 1));
-        }
         self.commands.remove(&node);
         // A replica whose creation was lost is created again.
         let held: BTreeSet<GroupId> = recovered.iter().map(|group| group.log.group).collect();
@@ -157,11 +147,18 @@ impl Invariants {
                 id: last.id,
                 durable_applied: group.applied,
                 machine: group.applied,
-                recovered: group.applied,
                 ..Replica::default()
             };
         }
         problems
+    }
+
+    /// A split has made a group with these members.
+    pub fn born(&mut self, members: GroupDesc) {
+        let index = members.membership.position.index;
+        self.births.insert(members.group, index);
+        self.logs.begin_at(members.group, index);
+        self.configurations.born(members);
     }
 
     /// A process has ended. What it had reported as durable must exist at the next start.
@@ -207,7 +204,8 @@ impl Invariants {
             let on_disk =
                 store.log.with_group(group, |log| (log.last_index(), log.truncated.index));
             let (log_end, cut) = on_disk.unwrap_or_default();
-            let (_, engine_durable) = store.engine.writes(group);
+            // Up to here the log of its parent stands in for log and state of a child.
+            let birth = self.births.get(&group).copied().unwrap_or(0);
             if !self.logs.follows_new_log(group, status.replica)
                 || !self.has_unapplied_recovery(store, group)
             {
@@ -227,7 +225,8 @@ impl Invariants {
             if last.id != status.replica {
                 *last = Replica { id: status.replica, ..Replica::default() };
             }
-            let durable_applied = last.durable_on_disk(engine_durable);
+            last.machine = last.machine.max(status.applied.min(birth));
+            let durable_applied = store.engine.durable_applied(group);
             let leads = status.role == Role::Leader;
             let rules: [(bool, &str); 13] = [
                 (
@@ -236,18 +235,19 @@ impl Invariants {
                 ),
                 (status.applied <= status.commit, "I4: applied ≤ commit"),
                 (status.applied <= status.persisted, "I4: applied ≤ persisted"),
-                (status.persisted <= log_end, "I4: persisted ≤ end of the log on disk"),
+                (status.persisted <= log_end.max(birth), "I4: persisted ≤ end of the log on disk"),
                 (status.durable_applied <= status.applied, "I4: durable applied ≤ applied"),
                 (
-                    status.durable_applied <= durable_applied,
+                    status.installing || status.durable_applied <= durable_applied,
                     "I4: durable applied ≤ what the engine holds on disk",
                 ),
                 (
-                    status.installing || status.first_index <= status.durable_applied + 1,
+                    status.installing
+                        || status.first_index <= status.durable_applied.max(birth) + 1,
                     "I5: log start ≤ durable + 1",
                 ),
                 (
-                    status.installing || cut <= durable_applied,
+                    status.installing || cut <= durable_applied.max(birth),
                     "I5: log start on disk ≤ durable applied on disk + 1",
                 ),
                 (status.term >= last.term, "I8: the term never goes back"),
@@ -322,7 +322,6 @@ impl Invariants {
                 ));
             }
             replica.machine = index;
-            replica.engine_writes.push((entry.engine_write, index));
             let AppliedEntry { position, content, .. } = entry;
             let commands_in = Entry { position, content, commands: &entry.commands, is_recovery };
             let check = self.logs.apply(group, replica.id, commands_in);
@@ -385,8 +384,7 @@ impl Invariants {
         let replica = self.replicas.entry((node, group)).or_default();
         let known = self.logs.last(group, replica.id);
         let before = replica.machine;
-        (replica.machine, replica.recovered) = (index, index);
-        replica.engine_writes.clear();
+        replica.machine = index;
         let place = format!("store {} group {group}", node + 1);
         if index > known {
             return Some(format!("I1: {place}: a snapshot up to {index}, {known} are applied"));
@@ -461,7 +459,8 @@ impl Invariants {
         hash: u64,
     ) -> Option<String> {
         let replica = self.replicas.get(&(node, group)).map(|replica| replica.id);
-        if self.logs.follows_old_log(group, replica.unwrap_or_default()) {
+        // An interrupted install leaves some records, and no applied index.
+        if applied == 0 || self.logs.follows_old_log(group, replica.unwrap_or_default()) {
             return None;
         }
         let (other, by) = *self.contents.entry((group, applied)).or_insert((hash, node));
@@ -518,26 +517,4 @@ impl Invariants {
     pub fn applied_index(&self, node: usize, group: GroupId) -> u64 {
         self.replicas.get(&(node, group)).map_or(0, |r| r.machine)
     }
-}
-
-impl Replica {
-    /// Highest applied index in the first `durable` engine writes.
-    fn durable_on_disk(&mut self, durable: u64) -> u64 {
-        let count = self.engine_writes.partition_point(|(write, _)| *write <= durable);
-        if let Some((_, index)) = count.checked_sub(1).map(|i| self.engine_writes[i]) {
-            self.recovered = index;
-            self.engine_writes.drain(..count);
-        }
-        self.recovered
-    }
-}
-
-/// Whether `held` are distinct regions that were created.
-fn regions_match(held: &[RegionMeta], created: &[RegionMeta]) -> bool {
-    let same = |a: &RegionMeta, b: &RegionMeta| {
-        (a.region, a.group, &a.start, &a.end) == (b.region, b.group, &b.start, &b.end)
-    };
-    let created_once = |region: &RegionMeta| created.iter().any(|other| same(region, other));
-    let groups: BTreeSet<GroupId> = held.iter().map(|region| region.group).collect();
-    held.iter().all(created_once) && groups.len() == held.len()
 }

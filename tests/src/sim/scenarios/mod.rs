@@ -12,6 +12,7 @@ mod lost;
 mod members;
 mod older;
 mod partitions;
+mod regions;
 mod restarts;
 
 use super::clock::{MILLIS, SECONDS};
@@ -213,6 +214,13 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: older::one_group,
         script: older::diverged,
         heals: false,
+    },
+    Scenario {
+        name: "regions",
+        about: "the seed's mix of faults, while regions split, merge and move: at random, or by placement",
+        plan: regions::plan,
+        script: regions::mix,
+        heals: true,
     },
 ];
 
