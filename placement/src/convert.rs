@@ -24,6 +24,18 @@ pub fn store_route(info: pb::StoreInfo, leaders: u64, replicas: u64) -> client::
     }
 }
 
+impl From<pb::Epoch> for Epoch {
+    fn from(pb::Epoch { version, members }: pb::Epoch) -> Epoch {
+        Epoch { version, members }
+    }
+}
+
+impl From<Epoch> for pb::Epoch {
+    fn from(Epoch { version, members }: Epoch) -> pb::Epoch {
+        pb::Epoch { version, members }
+    }
+}
+
 /// A replica as a message.
 #[must_use]
 pub fn replica_to_pb(replica: &ReplicaDesc) -> pb::Replica {
@@ -38,13 +50,14 @@ pub fn replica_from_pb(message: &pb::Replica) -> Result<ReplicaDesc, String> {
 }
 
 /// A region as a message.
-pub(crate) fn region_to_pb(region: &Region) -> pb::Region {
+#[must_use]
+pub fn region_to_pb(region: &Region) -> pb::Region {
     pb::Region {
         region: region.region,
         group: region.group.0,
         start: region.start.clone(),
         end: region.end.clone(),
-        epoch: Some(pb::Epoch { version: region.epoch.version, members: region.epoch.members }),
+        epoch: Some(region.epoch.into()),
         replicas: region.replicas.iter().map(replica_to_pb).collect(),
     }
 }
@@ -66,7 +79,7 @@ pub(crate) fn region_from_pb(message: &pb::Region) -> Result<Region, String> {
         group: GroupId(message.group),
         start: message.start.clone(),
         end: message.end.clone(),
-        epoch: Epoch { version: epoch.version, members: epoch.members },
+        epoch: epoch.into(),
         replicas,
     })
 }

@@ -1,12 +1,13 @@
-//! The placement driver: ids, regions, routes, leader balancing.
+//! The placement driver: ids, regions, routes, scheduling.
 //!
 //! It is not on the data path: while it is away stores keep serving, and answer requests for routes
 //! themselves.
 //!
 //! ```text
 //!  store ── Register ──► service ── Command ──► raftstore group ──► state_machine ──► ClusterMap
-//!        ── Heartbeat ─► service ──► observe (memory) ──► plan (pure) ──► orders in the answer
-//!  client ── Routes ───► service ──► ClusterMap + observe
+//!        ── Heartbeat ─► service ──► driver ──► observe (memory); the answer has the operators' orders
+//!  every 250 ms ───────► driver ──► plan (pure) ──► operators
+//!  client ── Routes ───► service ──► driver ──► ClusterMap + observe
 //! ```
 //!
 //! - [`state`] is what must never be lost: cluster id, stores, regions, id counters. It changes
@@ -15,12 +16,14 @@
 //!   only.
 //! - [`plan`] turns both into orders: functions without clock, lock or I/O.
 //! - `members` are the replicas of that group: how they find each other, join and are replaced.
+//! - [`driver`] joins the three and follows orders to their end, also without clock, lock or I/O.
 //! - [`node`] wires a process together; [`client`] is what stores call it with.
 //! - [`server`] is what every server process needs, stores too: data folder, port, signals, log lines.
 
 pub mod client;
 pub mod config;
 pub mod convert;
+pub mod driver;
 pub mod folder;
 mod identify;
 pub mod keys;

@@ -1,10 +1,12 @@
 //! `/metrics`: placement's own metrics, and those of `raftstore`. Names are constants here.
 
-use crate::observe::Observed;
+use crate::driver::Driver;
 use crate::replicated::ReplicatedMap;
+use crate::state::ClusterMap;
 use flotilla_raftstore::Nanos;
-use parking_lot::Mutex;
-use prometheus::{IntCounter, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
+use prometheus::{
+    Gauge, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
+};
 
 const STORES: &str = "flotilla_placement_stores";
 const REGIONS: &str = "flotilla_placement_regions";
@@ -15,6 +17,9 @@ const HEARTBEATS: &str = "flotilla_placement_heartbeats_total";
 const TRANSFERS: &str = "flotilla_placement_leader_transfers_total";
 const SLOW: &str = "flotilla_placement_slow_stores";
 const TRANSFERS_PENDING: &str = "flotilla_placement_leader_transfers_under_way";
+const OPERATORS: &str = "flotilla_placement_operators";
+const OPERATORS_ENDED: &str = "flotilla_placement_operators_ended_total";
+const PASS_SECONDS: &str = "flotilla_placement_pass_seconds";
 
 /// Counters that the service increases, and gauges that are set when the metrics are read.
 pub(crate) struct Metrics {
@@ -24,6 +29,9 @@ pub(crate) struct Metrics {
     pub(crate) registrations: IntCounter,
     pub(crate) heartbeats: IntCounter,
     pub(crate) transfers: IntCounter,
+    pub(crate) pass_seconds: Gauge,
+    operators: IntGauge,
+    operators_ended: IntCounterVec,
     stores: IntGaugeVec,
     regions: IntGauge,
     leaders: IntGauge,
@@ -41,6 +49,12 @@ impl Metrics {
             registrations: IntCounter::new(REGISTRATIONS, "New stores.")?,
             heartbeats: IntCounter::new(HEARTBEATS, "Heartbeats of stores.")?,
             transfers: IntCounter::new(TRANSFERS, "Orders to move a leader, given to stores.")?,
+            pass_seconds: Gauge::new(PASS_SECONDS, "Duration of the schedulers' last pass.")?,
+            operators: IntGauge::new(OPERATORS, "Running operators.")?,
+            operators_ended: IntCounterVec::new(
+                Opts::new(OPERATORS_ENDED, "Operators that have ended."),
+                &["kind", "state"],
+            )?,
             stores: IntGaugeVec::new(Opts::new(STORES, "Stores by state."), &["state"])?,
             regions: IntGauge::new(REGIONS, "Regions.")?,
             leaders: IntGauge::new(LEADERS, "Regions whose leader is known and up.")?,
@@ -61,17 +75,17 @@ impl Metrics {
         registry.register(Box::new(metrics.leads.clone()))?;
         registry.register(Box::new(metrics.pending_transfers.clone()))?;
         registry.register(Box::new(metrics.slow.clone()))?;
+        registry.register(Box::new(metrics.pass_seconds.clone()))?;
+        registry.register(Box::new(metrics.operators.clone()))?;
+        registry.register(Box::new(metrics.operators_ended.clone()))?;
+        // A metric without any value would not be listed.
+        metrics.operators_ended.with_label_values(&["move", "done"]);
         Ok(metrics)
     }
 
     /// Everything in Prometheus' text format.
-    pub(crate) fn text(
-        &self,
-        replicated: &ReplicatedMap,
-        observed: &Mutex<Observed>,
-        now: Nanos,
-    ) -> String {
-        self.observe(replicated, observed, now);
+    pub(crate) fn text(&self, replicated: &ReplicatedMap) -> String {
+        self.leads.set(replicated.is_leader().into());
         let mut families = self.registry.gather();
         families.extend(self.server.gather());
         families.extend(replicated.store().metrics().gather());
@@ -79,20 +93,22 @@ impl Metrics {
         text.expect("every registered metric has a name and values")
     }
 
-    fn observe(&self, replicated: &ReplicatedMap, observed: &Mutex<Observed>, now: Nanos) {
-        self.leads.set(replicated.is_leader().into());
-        replicated.read(|map| {
-            let observed = observed.lock();
-            self.stores.reset();
-            for store in map.stores.keys() {
-                let state = observed.liveness(*store, now).as_str();
-                self.stores.with_label_values(&[state]).inc();
-            }
-            let led = map.regions.keys().filter(|r| observed.leader(**r, now).is_some()).count();
-            self.regions.set(map.regions.len() as i64);
-            self.leaders.set(led as i64);
-            self.pending_transfers.set(observed.pending_transfers() as i64);
-            self.slow.set(observed.slow_stores(now) as i64);
-        });
+    /// Brings what the driver knows up to date.
+    pub(crate) fn observe(&self, driver: &mut Driver, map: &ClusterMap, now: Nanos) {
+        for ((kind, state), count) in driver.take_ends() {
+            self.operators_ended.with_label_values(&[kind, state.as_str()]).inc_by(count);
+        }
+        let observed = &driver.observed;
+        self.stores.reset();
+        for (store, _) in map.stores.iter().filter(|(_, record)| !record.unlisted) {
+            self.stores.with_label_values(&[observed.liveness(*store, now).as_str()]).inc();
+        }
+        let led: usize = map.stores.keys().map(|store| observed.leaders_on(*store, now)).sum();
+        self.regions.set(map.regions.len() as i64);
+        // Leaders report new regions before the map has them.
+        self.leaders.set(led.min(map.regions.len()) as i64);
+        self.pending_transfers.set(driver.pending_transfers() as i64);
+        self.operators.set(driver.operators().filter(|o| o.ended.is_none()).count() as i64);
+        self.slow.set(observed.slow_stores(now) as i64);
     }
 }

@@ -7,12 +7,13 @@
 mod open;
 
 use crate::config::{Address, Settings};
+use crate::driver::Driver;
 use crate::folder::{Folder, Identity, LockedFolder, REBUILD, UNFINISHED};
 use crate::members::join::Newcomer;
 use crate::members::peers::{Peers, newcomer_greeting};
 use crate::members::{GROUP, store_of};
 use crate::metrics::Metrics;
-use crate::observe::{Observed, Timing};
+use crate::observe::Timing;
 use crate::pb::members_server::MembersServer;
 use crate::pb::placement_server::{PlacementServer, SERVICE_NAME as PLACEMENT_SERVICE};
 use crate::recover::{RecoverError, RecoveredState};
@@ -190,6 +191,7 @@ impl Node {
             tokio::spawn(found_cluster(Arc::clone(&shared), address, on_fatal, recovered)),
             tokio::spawn(reachability::watch(Arc::clone(&shared))),
             tokio::spawn(Arc::clone(&shared).maintain_members()),
+            tokio::spawn(Arc::clone(&shared).run_schedulers()),
         ];
         let own = Arc::clone(&shared);
         let greetings = tokio::spawn(async move { own.greet_until_removed().await });
@@ -292,10 +294,8 @@ fn member_state(
     let timing = Timing {
         down_after: settings.store_down_after_ms * ms,
         replace_after: u64::try_from(settings.store_replace_after.as_nanos()).unwrap_or(u64::MAX),
-        disconnected_after: 2_000 * ms,
         settle: settings.leader_settle_ms * ms,
-        order_timeout: 5_000 * ms,
-        cooldown: 10_000 * ms,
+        ..Timing::default()
     };
     let now = flotilla_raftstore::Clock::now(&*clock);
     Ok(MemberState {
@@ -304,7 +304,8 @@ fn member_state(
         replicated,
         peers,
         observed_term: Mutex::default(),
-        observed: Mutex::new(Observed::new(timing, now)),
+        driver: Mutex::new(Driver::new(timing, now)),
+        operating: tokio::sync::Mutex::default(),
         clock,
         metrics: Metrics::new(connections.metrics())?,
         stores: settings.stores,

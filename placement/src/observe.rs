@@ -1,27 +1,24 @@
 //! The observed state of the cluster, from heartbeats: which stores are up, which replicas they
-//! have, who leads what, which transfers are pending. In memory only: after a restart the next
+//! have, who leads what, and how large and busy it is. In memory only: after a restart the next
 //! heartbeats bring it again.
 //!
-//! Without I/O and clock: time is an argument. The service calls it under a lock.
+//! Without I/O and clock: time is an argument. A heartbeat costs time for what it names only.
 
 mod copies;
-mod repairs;
+mod regions;
+mod view;
 mod warnings;
 
-use crate::pb::{HeartbeatRequest, TransferLeader};
-use crate::plan::leaders::{Condition, RegionView, StoreView, balance_leaders};
+use crate::pb::HeartbeatRequest;
 use crate::starts::Start;
-use crate::state::ClusterMap;
+use crate::state::{ClusterMap, Labels, check_labels};
 use copies::WaitingCopy;
 use flotilla_raftstore::{Nanos, StoreId};
-use repairs::Repairs;
+use regions::ObservedRegion;
+use rustc_hash::{FxHashMap, FxHashSet};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Leader transfers that may be pending at once, in any cluster ...
-const TRANSFERS_MAX: usize = 16;
-/// ... or one for so many regions, so that ten thousand are balanced as quickly as a thousand.
-const REGIONS_PER_TRANSFER: usize = 50;
 /// How often the end of a growing log is persisted, in nanoseconds.
 const LOG_END_PERSIST_INTERVAL: u64 = 2_000_000_000;
 /// Earlier processes of one store whose late heartbeats are still recognized as such.
@@ -43,6 +40,20 @@ pub struct Timing {
     pub order_timeout: u64,
     /// A region whose order has failed gets no other of its kind for so long.
     pub cooldown: u64,
+}
+
+impl Default for Timing {
+    fn default() -> Timing {
+        const SECOND: u64 = 1_000_000_000;
+        Timing {
+            down_after: 5 * SECOND,
+            replace_after: 600 * SECOND,
+            disconnected_after: 2 * SECOND,
+            settle: 2 * SECOND,
+            order_timeout: 5 * SECOND,
+            cooldown: 10 * SECOND,
+        }
+    }
 }
 
 /// Whether a store is up.
@@ -82,6 +93,16 @@ pub enum Freshness {
     SequenceGap,
 }
 
+/// What a store reports of its disk.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Disk {
+    pub slow: bool,
+    pub full: bool,
+    /// 0 = unknown.
+    pub capacity_bytes: u64,
+    pub available_bytes: u64,
+}
+
 #[derive(Debug, Default)]
 struct ObservedStore {
     last_heartbeat: Nanos,
@@ -89,8 +110,9 @@ struct ObservedStore {
     start_id: u64,
     sequence: u64,
     replaced: Vec<u64>,
-    slow: bool,
-    full: bool,
+    disk: Disk,
+    /// Those that it was started with.
+    labels: Labels,
     /// The feature level of its program, and the one that its folder is prepared for.
     levels: (u32, u32),
     start: Start,
@@ -101,45 +123,30 @@ struct ObservedStore {
     unreachable: Option<String>,
     /// Stores to which it has no connection.
     disconnected_from: BTreeSet<u64>,
-    hosted: BTreeSet<u64>,
+    hosted: FxHashSet<u64>,
     /// Groups whose replica there takes no part.
     quarantined: BTreeSet<u64>,
-    /// The store has the leaders up to this value of [`Observed::leader_version`].
-    leaders_sent: u64,
+    led: FxHashSet<u64>,
+    /// Regions whose leader it is to be told.
+    leader_news: FxHashSet<u64>,
+    /// Regions that it leads and that were newer than the map, and when it was asked for each.
+    undescribed: BTreeMap<u64, Option<Nanos>>,
 }
 
-/// The last known leader of a region. `store` is `None` once it has reported that it does not lead
-/// any more; the term stays, so that late heartbeats about earlier terms are recognized.
-#[derive(Debug)]
-struct ObservedLeader {
-    store: Option<u64>,
-    term: u64,
-    since: Nanos,
-    /// [`Observed::leader_version`] when it last changed.
-    version: u64,
-}
-
-#[derive(Debug)]
-struct PendingTransfer {
-    from: u64,
-    to: u64,
-    deadline: Nanos,
-    sent: bool,
-}
-
-/// What heartbeats have reported, and the pending leader transfers.
+/// What heartbeats have reported.
 #[derive(Debug)]
 pub struct Observed {
-    timing: Timing,
+    pub(crate) timing: Timing,
     started: Nanos,
     stores: BTreeMap<u64, ObservedStore>,
-    leaders: BTreeMap<u64, ObservedLeader>,
-    /// Counts changes of leaders.
-    leader_version: u64,
-    transfers: BTreeMap<u64, PendingTransfer>,
-    cooling_down: BTreeMap<u64, Nanos>,
+    /// Stands for the stores that were not heard.
+    unheard: ObservedStore,
+    /// Boxed, since half of a hash table may be empty.
+    regions: FxHashMap<u64, Box<ObservedRegion>>,
     copies: BTreeMap<StoreId, WaitingCopy>,
-    repairs: Repairs,
+    /// Stores whose address a new store took, until they are heard again. From feature level 2 on
+    /// the map keeps this, too.
+    wiped: BTreeSet<StoreId>,
 }
 
 impl Observed {
@@ -150,18 +157,11 @@ impl Observed {
             timing,
             started: now,
             stores: BTreeMap::new(),
-            leaders: BTreeMap::new(),
-            leader_version: 0,
-            transfers: BTreeMap::new(),
-            cooling_down: BTreeMap::new(),
+            unheard: ObservedStore::default(),
+            regions: FxHashMap::default(),
             copies: BTreeMap::new(),
-            repairs: Repairs::default(),
+            wiped: BTreeSet::new(),
         }
-    }
-
-    /// Forgets everything, for another term of placement.
-    pub fn restart(&mut self, now: Nanos) {
-        *self = Observed::new(self.timing, now);
     }
 
     /// How `heartbeat` relates to those before it.
@@ -185,7 +185,12 @@ impl Observed {
     }
 
     /// Records a heartbeat, if it is fresh; returns whether it was.
-    pub fn record_heartbeat(&mut self, heartbeat: &HeartbeatRequest, now: Nanos) -> bool {
+    pub fn record_heartbeat(
+        &mut self,
+        map: &ClusterMap,
+        heartbeat: &HeartbeatRequest,
+        now: Nanos,
+    ) -> bool {
         if self.freshness(heartbeat) != Freshness::Fresh {
             return false;
         }
@@ -206,7 +211,8 @@ impl Observed {
         seen.start_id = heartbeat.start_id;
         seen.last_heartbeat = now;
         seen.sequence = heartbeat.sequence;
-        (seen.slow, seen.full) = (heartbeat.slow, heartbeat.full);
+        let HeartbeatRequest { slow, full, capacity_bytes, available_bytes, .. } = *heartbeat;
+        seen.disk = Disk { slow, full, capacity_bytes, available_bytes };
         seen.levels = (heartbeat.level, heartbeat.prepared);
         seen.start = heartbeat.start.map(Start::from).unwrap_or_default();
         seen.log_end = heartbeat.log_end;
@@ -214,86 +220,40 @@ impl Observed {
         seen.quarantined = heartbeat.quarantined.iter().copied().collect();
         if !heartbeat.partial {
             seen.hosted.clear();
-            seen.leaders_sent = 0;
+            let labels = heartbeat.labels.clone().into_iter().collect();
+            match check_labels(&labels) {
+                Ok(()) => seen.labels = labels,
+                Err(reason) => tracing::error!(store = heartbeat.store, reason, "labels ignored"),
+            }
         }
         heartbeat.hosted_no_longer.iter().for_each(|region| _ = seen.hosted.remove(region));
         seen.hosted.extend(&heartbeat.hosted);
-        self.record_leaders(heartbeat, now);
-        if back {
-            // While it was down, other stores did not get the leaders on it.
-            self.resend_leaders(heartbeat.store);
-        }
+        self.wiped.remove(&StoreId(heartbeat.store));
+        self.record_regions(map, heartbeat, back, now);
         true
     }
 
-    fn record_leaders(&mut self, heartbeat: &HeartbeatRequest, now: Nanos) {
-        let store = heartbeat.store;
-        let leading: BTreeMap<u64, u64> =
-            heartbeat.leading.iter().map(|l| (l.region, l.term)).collect();
-        if heartbeat.partial {
-            for region in &heartbeat.led_no_longer {
-                let known = self.leaders.get_mut(region).filter(|known| known.store == Some(store));
-                known.into_iter().for_each(|known| known.store = None);
-            }
-        } else {
-            for (region, known) in &mut self.leaders {
-                if known.store == Some(store) && !leading.contains_key(region) {
-                    known.store = None;
-                }
-            }
-        }
-        self.leader_version += u64::from(!leading.is_empty());
-        for (region, term) in leading {
-            let known = self.leaders.entry(region).or_insert(ObservedLeader {
-                store: None,
-                term: 0,
-                since: now,
-                version: 0,
-            });
-            if term < known.term || (term == known.term && known.store.is_some()) {
-                // Outdated, or known already.
-                continue;
-            }
-            known.store = Some(store);
-            known.version = self.leader_version;
-            // A store that has led in this very term leads again only if heartbeats have overtaken
-            // each other.
-            if term == known.term {
-                continue;
-            }
-            known.term = term;
-            let ordered = self.transfers.remove(&region).is_some_and(|order| order.to == store);
-            if !ordered {
-                known.since = now;
-            }
-        }
+    fn seen(&self, store: StoreId) -> &ObservedStore {
+        self.stores.get(&store.0).unwrap_or(&self.unheard)
     }
 
-    fn resend_leaders(&mut self, store: u64) {
-        self.leader_version += 1;
-        let led = self.leaders.values_mut().filter(|known| known.store == Some(store));
-        led.for_each(|known| known.version = self.leader_version);
+    pub(crate) fn disk(&self, store: StoreId) -> Disk {
+        self.seen(store).disk
     }
 
-    /// The leaders that `store` does not know yet: region, leader and term.
-    pub fn leader_changes_for(&mut self, store: StoreId, now: Nanos) -> Vec<(u64, StoreId, u64)> {
-        let Some(seen) = self.stores.get_mut(&store.0) else { return Vec::new() };
-        let sent = std::mem::replace(&mut seen.leaders_sent, self.leader_version);
-        if sent == self.leader_version {
-            return Vec::new();
-        }
-        let news = self.leaders.iter().filter(|(_, known)| known.version > sent);
-        news.filter_map(|(region, _)| {
-            let (leader, term) = self.leader(*region, now)?;
-            Some((*region, leader, term))
-        })
-        .collect()
+    pub(crate) fn up_since(&self, store: StoreId) -> Nanos {
+        self.seen(store).up_since
+    }
+
+    /// For how long `store` was not heard here, in nanoseconds.
+    pub(crate) fn silence(&self, store: StoreId, now: Nanos) -> u64 {
+        since(self.seen(store).last_heartbeat.max(self.started), now)
     }
 
     /// Whether `store` has reported a replica of `region`.
     #[must_use]
     pub fn hosts(&self, store: StoreId, region: u64) -> bool {
-        self.stores.get(&store.0).is_some_and(|seen| seen.hosted.contains(&region))
+        self.seen(store).hosted.contains(&region)
     }
 
     /// Whether `store` is up.
@@ -305,33 +265,6 @@ impl Observed {
             None if since(self.started, now) <= 2 * self.timing.down_after => Liveness::Unknown,
             _ => Liveness::Down,
         }
-    }
-
-    /// The leader of `region` and its term, unless it is unknown or on a store that is down.
-    #[must_use]
-    pub fn leader(&self, region: u64, now: Nanos) -> Option<(StoreId, u64)> {
-        let known = self.leaders.get(&region)?;
-        let store = StoreId(known.store?);
-        (self.liveness(store, now) == Liveness::Up).then_some((store, known.term))
-    }
-
-    /// Plans transfers, and returns those for `store` that it has not got yet.
-    pub fn transfers_for(
-        &mut self,
-        store: StoreId,
-        map: &ClusterMap,
-        now: Nanos,
-    ) -> Vec<TransferLeader> {
-        self.leaders.retain(|region, _| map.regions.contains_key(region));
-        self.expire(now);
-        self.plan(map, now);
-        let mine = self.transfers.iter_mut().filter(|(_, o)| o.from == store.0 && !o.sent);
-        mine.map(|(region, order)| {
-            order.sent = true;
-            tracing::info!(region, from = order.from, to = order.to, "orders a leader transfer");
-            TransferLeader { region: *region, to_store: order.to }
-        })
-        .collect()
     }
 
     /// Whether the first heartbeat of a known store since this process started may still come.
@@ -370,7 +303,7 @@ impl Observed {
     /// Forgets everything about leaders, because stores were restored from copies: the next
     /// heartbeats report them.
     pub fn forget_leaders(&mut self) {
-        self.leaders.clear();
+        self.regions.clear();
         self.stores.clear();
     }
 
@@ -386,83 +319,9 @@ impl Observed {
     #[must_use]
     pub fn slow_stores(&self, now: Nanos) -> usize {
         let slow = |(store, seen): &(&u64, &ObservedStore)| {
-            seen.slow && self.liveness(StoreId(**store), now) == Liveness::Up
+            seen.disk.slow && self.liveness(StoreId(**store), now) == Liveness::Up
         };
         self.stores.iter().filter(slow).count()
-    }
-
-    /// The number of pending transfers.
-    #[must_use]
-    pub fn pending_transfers(&self) -> usize {
-        self.transfers.len()
-    }
-
-    fn expire(&mut self, now: Nanos) {
-        let until = Nanos(now.0 + self.timing.cooldown);
-        self.cooling_down.retain(|_, until| *until > now);
-        let cooling_down = &mut self.cooling_down;
-        self.transfers.retain(|region, order| {
-            let due = order.deadline > now;
-            if !due {
-                tracing::warn!(region, to = order.to, "a leader transfer was not seen done");
-                cooling_down.insert(*region, until);
-            }
-            due
-        });
-    }
-
-    fn plan(&mut self, map: &ClusterMap, now: Nanos) {
-        let unreachable = self.unreachable(now);
-        let view = |store: &StoreId| self.store_view(*store, unreachable.contains_key(store), now);
-        let stores: Vec<_> = map.stores.keys().map(view).collect();
-        let regions: Vec<_> =
-            map.regions.keys().map(|id| self.region_view(map, *id, now)).collect();
-        let deadline = Nanos(now.0 + self.timing.order_timeout);
-        let pending_max = TRANSFERS_MAX.max(regions.len() / REGIONS_PER_TRANSFER);
-        for order in balance_leaders(&stores, &regions, pending_max) {
-            let transfer =
-                PendingTransfer { from: order.from, to: order.to, deadline, sent: false };
-            self.transfers.insert(order.region, transfer);
-        }
-    }
-
-    fn store_view(&self, store: StoreId, unreachable: bool, now: Nanos) -> StoreView {
-        let settled = |seen: &ObservedStore| {
-            since(seen.up_since, now) >= self.timing.settle
-                && since(seen.last_heartbeat, now) <= self.timing.disconnected_after
-        };
-        let condition = match (self.liveness(store, now), self.stores.get(&store.0)) {
-            (Liveness::Down, _) => Condition::Down,
-            // A store that others do not reach cannot lead either.
-            (Liveness::Up, Some(seen)) if settled(seen) && (seen.slow || unreachable) => {
-                Condition::Slow
-            }
-            (Liveness::Up, Some(seen)) if settled(seen) => Condition::Ready,
-            _ => Condition::Settling,
-        };
-        StoreView { store: store.0, condition }
-    }
-
-    fn region_view(&self, map: &ClusterMap, id: u64, now: Nanos) -> RegionView {
-        let hosts = |store: &u64| self.hosts(StoreId(*store), id);
-        let leader = self.leader(id, now);
-        RegionView {
-            region: id,
-            leader: leader.map(|(store, _)| store.0),
-            stable: self
-                .leaders
-                .get(&id)
-                .is_some_and(|l| since(l.since, now) >= self.timing.settle),
-            candidates: map.regions[&id]
-                .replicas
-                .iter()
-                .filter(|r| r.role.votes())
-                .map(|r| r.store.0)
-                .filter(hosts)
-                .collect(),
-            transfer_target: self.transfers.get(&id).map(|order| order.to),
-            cooling_down: self.cooling_down.contains_key(&id),
-        }
     }
 }
 

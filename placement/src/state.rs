@@ -4,193 +4,32 @@
 //! commands give equal maps on every member. Ids come out of counters inside the map, so that an
 //! id is handed out by the very command that uses it, and never twice.
 
+mod command;
+mod index;
+mod policy;
+mod region;
+mod rule;
+mod store;
+
+pub use command::{Command, CommandResult};
+pub use index::Regions;
+pub use policy::{Limit, Policy, Scheduler};
+pub use region::{Epoch, MEMBERS_AS_CREATED, Region};
+pub use rule::{ISOLATION_LEVELS, Labels, Rule, Selector, VOTERS_MAX, check_labels, parse_labels};
+pub use store::{STORE_MAX, StoreChange, StoreRecord};
+
 use crate::keys;
 use crate::regions::{Layout, stores_of};
-use crate::starts::Starts;
-use bytes::Bytes;
-use flotilla_raftstore::{ClusterId, GroupId, ReplicaDesc, ReplicaId, ReplicaRole, StoreId};
+use flotilla_raftstore::{
+    ClusterId, GroupId, ReplicaDesc, ReplicaId, ReplicaRole, StoreId, planted,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A change of the map, as it goes through the log.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Command {
-    /// A placement member says who and where it is. The first one creates the cluster.
-    Join {
-        /// As its folder holds it.
-        #[serde(with = "cluster_text")]
-        cluster: ClusterId,
-        /// Its number, from 1.
-        member: u64,
-        /// Where others reach it.
-        address: String,
-    },
-    /// A store with an empty folder wants an id.
-    AddStore {
-        /// Chosen by the store: the same nonce gets the same id again.
-        nonce: String,
-        /// Where others reach it.
-        address: String,
-    },
-    /// A known store is reached elsewhere now.
-    MoveStore {
-        /// Which store.
-        store: StoreId,
-        /// Where others reach it.
-        address: String,
-    },
-    /// These stores never come back: their replicas were given up.
-    GiveUp {
-        /// Which.
-        stores: Vec<StoreId>,
-    },
-    /// Creates the first regions, unless there are regions.
-    CreateRegions {
-        /// How many stores must have joined.
-        stores: u32,
-        /// Where to cut.
-        layout: Layout,
-    },
-    /// A region has become this, as its leader says. Older news changes nothing.
-    ChangeRegion {
-        /// All of it.
-        region: Region,
-    },
-    /// All programs of the cluster have this feature level now, and no older one can come back. From
-    /// feature level 1 on, as all that follow.
-    RaiseLevel {
-        /// A lower one than the cluster has changes nothing.
-        level: u32,
-    },
-    /// A start of a store is confirmed.
-    ConfirmStart {
-        /// Which store.
-        store: StoreId,
-        /// What was known when this was decided: if it has changed since, the command is refused.
-        before: Option<Starts>,
-        /// What is known of its starts from now on.
-        starts: Starts,
-    },
-    /// A store of this cluster that is not known here, or not by what it registered with: this state is older than
-    /// the store.
-    AdoptStore {
-        /// The id that its folder holds.
-        store: StoreId,
-        /// What it registered with.
-        nonce: String,
-        /// Where others reach it.
-        address: String,
-    },
-    /// Ids of stores up to this one are in use, known here or not: none of them is given again.
-    ReserveStores {
-        /// The largest one that any store knows.
-        store: StoreId,
-    },
-    /// The map is made again from what the stores know. Only an empty one is.
-    Rebuild {
-        /// Stores with their ids; no map, whose keys would be text in JSON.
-        stores: Vec<(StoreId, StoreRecord)>,
-        /// Every region.
-        regions: Vec<Region>,
-    },
-}
-
-/// The result of a command.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "answer", rename_all = "snake_case")]
-pub enum CommandResult {
-    /// Done, or it had been so before.
-    Done,
-    /// The store's id, new or known by its nonce.
-    Store {
-        /// The id.
-        store: StoreId,
-    },
-    /// Refused; nothing changed.
-    Refused {
-        /// Names what does not fit.
-        reason: String,
-    },
-}
-
-/// [`Epoch::members`] of a new region; every change of its group's members adds one.
-pub const MEMBERS_AS_CREATED: u64 = 1;
-
-/// A region's epoch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Epoch {
-    /// Grows with every change of the range.
-    pub version: u64,
-    /// Grows with every change of the members.
-    pub members: u64,
-}
-
-/// A region with its replicas.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Region {
-    /// Its id.
-    pub region: u64,
-    /// The group that serves it.
-    pub group: GroupId,
-    /// First key.
-    #[serde(with = "keys::hex")]
-    pub start: Bytes,
-    /// First key behind it; empty = to the end of all keys.
-    #[serde(with = "keys::hex")]
-    pub end: Bytes,
-    /// Its epoch.
-    pub epoch: Epoch,
-    /// Its members.
-    pub replicas: Vec<ReplicaDesc>,
-}
-
-impl Region {
-    /// Whether `store` holds a replica.
-    #[must_use]
-    pub fn is_on(&self, store: StoreId) -> bool {
-        self.replicas.iter().any(|r| r.store == store)
-    }
-
-    /// How many more voters may fail if only those on stores that `work` count; `None`: they are no
-    /// quorum. In a joint configuration the weaker half decides.
-    pub fn spare_voters(&self, works: impl Fn(StoreId) -> bool) -> Option<usize> {
-        let of = |votes: fn(ReplicaRole) -> bool| {
-            let voters = || self.replicas.iter().filter(|r| votes(r.role));
-            voters().filter(|r| works(r.store)).count().checked_sub(voters().count() / 2 + 1)
-        };
-        of(ReplicaRole::votes).min(of(ReplicaRole::votes_in_old_config))
-    }
-
-    /// Its members are those that it was created with.
-    #[must_use]
-    pub fn is_as_created(&self) -> bool {
-        self.epoch.members == MEMBERS_AS_CREATED
-    }
-}
-
-/// Ids of stores stay below this: a larger one in a message is wrong, and must not use up the
-/// remaining ids.
-pub const STORE_MAX: u64 = 1 << 40;
-
-/// A registered store.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoreRecord {
-    /// Where others reach it.
-    pub address: String,
-    /// What it registered with.
-    pub nonce: String,
-    /// Given up: a store that comes back with this id is refused.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub lost: bool,
-    /// Its folder may lack replicas that it once had, as an older copy does: they are not created again, since they
-    /// would vote with an empty log.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub incomplete: bool,
-    /// What is known of its starts; nothing below feature level 1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub starts: Option<Starts>,
-}
+/// The feature level from which regions split and merge, and all schedulers run.
+pub const SCHEDULING_LEVEL: u32 = 2;
+/// Ids of regions and groups stay below this, and so below that of placement's own group.
+pub const GROUP_MAX: u64 = 1 << 51;
 
 /// The next free id of each kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -212,12 +51,18 @@ pub struct ClusterMap {
     pub members: BTreeMap<u64, String>,
     /// Stores by id.
     pub stores: BTreeMap<StoreId, StoreRecord>,
-    /// Regions by id.
-    pub regions: BTreeMap<u64, Region>,
+    /// Regions by key and by id.
+    pub regions: Regions,
     /// The feature level of the cluster, see [`flotilla_raftstore::feature`].
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub level: u32,
+    /// What operators have told the schedulers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub policy: Policy,
     next: Counters,
+    /// The ids that were given to splits by schedulers, as ranges: first id and the one behind.
+    #[serde(default, skip_serializing_if = "is_default")]
+    automatic: BTreeMap<u64, u64>,
 }
 
 impl Default for ClusterMap {
@@ -226,16 +71,18 @@ impl Default for ClusterMap {
             cluster: None,
             members: BTreeMap::new(),
             stores: BTreeMap::new(),
-            regions: BTreeMap::new(),
+            regions: Regions::default(),
+            policy: Policy::default(),
+            automatic: BTreeMap::new(),
             level: 0,
             next: Counters { store: 1, region: 1, group: 1, replica: 1 },
         }
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde asks")]
-fn is_zero(level: &u32) -> bool {
-    *level == 0
+/// Fields that are not in use are not written, since programs of lower feature levels refuse them.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 fn next_id(counter: &mut u64) -> u64 {
@@ -250,13 +97,9 @@ impl ClusterMap {
         match command {
             Command::Join { cluster, member, address } => self.join(cluster, member, address),
             Command::AddStore { nonce, address } => self.add_store(nonce, address),
-            Command::MoveStore { store, address } => match self.stores.get_mut(&store) {
-                Some(record) => {
-                    record.address = address;
-                    CommandResult::Done
-                }
-                None => CommandResult::Refused { reason: format!("there is no store {store}") },
-            },
+            Command::MoveStore { store, address } => {
+                self.change_store(store, |record| record.address = address)
+            }
             Command::GiveUp { stores } => self.give_up(&stores),
             Command::CreateRegions { stores, layout } => self.create_regions(stores, &layout),
             Command::ChangeRegion { region } => self.change_region(region),
@@ -282,6 +125,77 @@ impl ClusterMap {
                 CommandResult::Done
             }
             Command::Rebuild { stores, regions } => self.rebuild(stores, regions),
+            Command::ChangeRegions { regions } => {
+                regions.into_iter().for_each(|region| _ = self.change_region(region));
+                CommandResult::Done
+            }
+            Command::AllocateIds { count, above, automatic } => {
+                self.allocate_ids(count, above, automatic)
+            }
+            Command::ChangeStore { store, change } => {
+                self.change_store(store, |record| record.change(change))
+            }
+            Command::Switch { scheduler, on } => {
+                self.policy.switch(scheduler, on);
+                CommandResult::Done
+            }
+            Command::SetLimit { limit, value } => self.policy.set_limit(limit, value).into(),
+            Command::SetRule { rule } => self.policy.set_rule(rule).into(),
+            Command::RemoveRule { name } => {
+                self.policy.rules.remove(&name);
+                CommandResult::Done
+            }
+        }
+    }
+
+    /// Whether a scheduler has cut the border at which `region` begins. A region keeps its start
+    /// key for life, so its id tells.
+    #[must_use]
+    pub fn is_automatic(&self, region: u64) -> bool {
+        self.automatic.range(..=region).next_back().is_some_and(|(_, end)| region < *end)
+    }
+
+    /// The largest id of a region or group that is known to be in use.
+    #[must_use]
+    pub fn group_max(&self) -> u64 {
+        self.next.region.max(self.next.group) - 1
+    }
+
+    /// Whether `new` would change the map; the error says why it makes no sense.
+    pub fn is_news(&self, new: &Region) -> Result<bool, String> {
+        if self.level < SCHEDULING_LEVEL {
+            let known = self.regions.get(new.region);
+            let known = known.ok_or_else(|| format!("there is no region {}", new.region))?;
+            if new.epoch > known.epoch && new.end != known.end {
+                let end = keys::display(&new.end);
+                return Err(format!(
+                    "region {} keeps its range; told of the end {end}",
+                    new.region
+                ));
+            }
+        }
+        if new.region.max(new.group.0) >= GROUP_MAX {
+            return Err(format!(
+                "region {} of group {}: an id is too large",
+                new.region, new.group
+            ));
+        }
+        if let Some(odd) = new.replicas.iter().find(|r| !self.stores.contains_key(&r.store)) {
+            return Err(format!("region {} on store {}: not known", new.region, odd.store));
+        }
+        self.regions.is_news(new)
+    }
+
+    /// A copy of everything but the regions.
+    pub(crate) fn without_regions(&self) -> ClusterMap {
+        ClusterMap {
+            members: self.members.clone(),
+            stores: self.stores.clone(),
+            regions: Regions::default(),
+            policy: self.policy.clone(),
+            next: self.next.clone(),
+            automatic: self.automatic.clone(),
+            ..*self
         }
     }
 
@@ -343,17 +257,10 @@ impl ClusterMap {
             };
         }
         stores.iter().for_each(|(store, _)| self.reserve(*store));
-        for region in &regions {
-            let next = &mut self.next;
-            next.region = next.region.max(region.region.saturating_add(1));
-            next.group = next.group.max(region.group.0.saturating_add(1));
-            let largest = region.replicas.iter().map(|r| r.replica.0).max().unwrap_or_default();
-            next.replica = next.replica.max(largest.saturating_add(1));
-        }
         // Every region was created before: whatever is missing now was lost.
         let known = |(store, record)| (store, StoreRecord { incomplete: true, ..record });
         self.stores = stores.into_iter().map(known).collect();
-        self.regions = regions.into_iter().map(|region| (region.region, region)).collect();
+        regions.into_iter().for_each(|region| self.put_region(region));
         CommandResult::Done
     }
 
@@ -366,31 +273,45 @@ impl ClusterMap {
         CommandResult::Done
     }
 
+    fn change_store(
+        &mut self,
+        store: StoreId,
+        change: impl FnOnce(&mut StoreRecord),
+    ) -> CommandResult {
+        let record = self.stores.get_mut(&store);
+        record.map(change).ok_or_else(|| format!("there is no store {store}")).into()
+    }
+
     fn change_region(&mut self, new: Region) -> CommandResult {
-        let refused = |reason: String| CommandResult::Refused { reason };
-        let Some(known) = self.regions.get_mut(&new.region) else {
-            return refused(format!("there is no region {}", new.region));
-        };
-        if new.epoch <= known.epoch {
-            return CommandResult::Done;
+        let is_news = self.is_news(&new);
+        if is_news == Ok(true) {
+            self.put_region(new);
         }
-        if (new.group, &new.start, &new.end) != (known.group, &known.start, &known.end) {
-            return refused(format!(
-                "region {} is of group {} and keeps its range; told of group {}, {} to {}",
-                new.region,
-                known.group,
-                new.group,
-                keys::display(&new.start),
-                keys::display(&new.end)
-            ));
+        is_news.map(drop).into()
+    }
+
+    fn put_region(&mut self, region: Region) {
+        let next = &mut self.next;
+        next.region = next.region.max(region.region.saturating_add(1));
+        next.group = next.group.max(region.group.0.saturating_add(1));
+        let largest = region.replicas.iter().map(|r| r.replica.0).max().unwrap_or_default();
+        next.replica = next.replica.max(largest.saturating_add(1));
+        self.regions.overwrite(region);
+    }
+
+    fn allocate_ids(&mut self, count: u64, above: u64, automatic: bool) -> CommandResult {
+        let first = self.group_max().max(above).saturating_add(1);
+        let ids = first..first.saturating_add(count);
+        if ids.end > GROUP_MAX {
+            return CommandResult::Refused { reason: format!("no {count} ids above {above}") };
         }
-        if let Some(odd) = new.replicas.iter().find(|r| !self.stores.contains_key(&r.store)) {
-            return refused(format!("region {} on store {}: not known", new.region, odd.store));
+        if automatic {
+            let last = self.automatic.last_key_value().filter(|(_, end)| **end == first);
+            self.automatic.insert(last.map_or(first, |(first, _)| *first), ids.end);
         }
-        let largest = new.replicas.iter().map(|r| r.replica.0).max().unwrap_or_default();
-        self.next.replica = self.next.replica.max(largest.saturating_add(1));
-        *known = new;
-        CommandResult::Done
+        planted!("ids_not_counted", return CommandResult::Ids { ids, automatic });
+        (self.next.region, self.next.group) = (ids.end, ids.end);
+        CommandResult::Ids { ids, automatic }
     }
 
     fn create_regions(&mut self, stores: u32, layout: &Layout) -> CommandResult {
@@ -414,7 +335,7 @@ impl ClusterMap {
                 })
                 .collect();
             let epoch = Epoch { version: 1, members: MEMBERS_AS_CREATED };
-            self.regions.insert(region, Region { region, group, start, end, epoch, replicas });
+            self.regions.overwrite(Region { region, group, start, end, epoch, replicas });
         }
         CommandResult::Done
     }

@@ -1,76 +1,66 @@
 //! The cluster map as the state machine of a Raft group.
 //!
-//! `apply` runs on the apply thread, `sync` on the maintenance thread of `raftstore`; readers take
-//! a cheap snapshot (`Arc`) from any thread. The map lives in memory and is dumped whole to one
-//! checksummed file; the log replays what came after the dump.
-//!
-//! File `STATE`: one line `flotilla-placement-state FORMAT crc32c=HEX`, then JSON.
+//! `apply` runs on the apply thread and changes the map in place, `sync` on the maintenance thread
+//! of `raftstore`; readers share a lock. A sync appends the latest commands to the dump (`dump.rs`),
+//! and writes it anew only once they outweigh the map, so that the cost of a change does not grow
+//! with the number of regions. The log replays what came after the last sync.
 
-use crate::folder::{REBUILD, UNFINISHED};
-use crate::state::{ClusterMap, Command, CommandResult};
+mod dump;
+
+pub use dump::{DumpError, DumpStorage};
+
+use crate::state::{ClusterMap, Command, CommandResult, SCHEDULING_LEVEL};
 use bytes::Bytes;
+use dump::{DumpFile, Snapshot, json};
 use flotilla_raftstore::{
     AppliedState, Fatal, GroupApply, GroupId, LeaderStop, LogPosition, StateMachine, durable,
 };
 use parking_lot::{Mutex, RwLock};
-use serde::{Deserialize, Serialize};
-use std::fs;
-use std::io::{Read, Write};
-use std::path::{Path, PathBuf};
+use std::io::{self, Read, Write};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The dump's name in the data folder.
 pub const FILE: &str = "STATE";
-const MAGIC: &str = "flotilla-placement-state";
-const FORMAT: u32 = 1;
+/// A smaller dump gets no journal: writing it anew costs no more.
+const JOURNAL_FROM_BYTES: usize = 64 << 10;
 
-/// Why a dump cannot be used. Nothing was changed.
-#[derive(Debug, thiserror::Error)]
-pub enum DumpError {
-    /// It cannot be read.
-    #[error("{path}: {reason}", path = .path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        reason: std::io::Error,
-    },
-    /// It is of another format.
-    #[error("{path}: format {found}, this program knows {FORMAT}: start the newer program", path = .path.display())]
-    Newer {
-        /// The file.
-        path: PathBuf,
-        /// Its format.
-        found: u32,
-    },
-    /// Its content does not match its checksum, or does not parse.
-    #[error("{path}: damaged: {reason}; {REBUILD}", path = .path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What does not fit.
-        reason: String,
-    },
-}
-
-/// The map as of a log position.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Snapshot {
-    applied: LogPosition,
-    commit: LogPosition,
-    map: ClusterMap,
-}
-
-/// The state machine of the group that replicates the cluster map.
+/// The state machine of the group that replicates the cluster map. Locks are taken in the order of
+/// the fields.
 pub struct MapStateMachine {
     group: GroupId,
-    file: PathBuf,
-    current: RwLock<Arc<Snapshot>>,
-    dumped: Mutex<Arc<Snapshot>>,
+    dumped: Mutex<Dumped>,
+    current: RwLock<Snapshot>,
+    /// `None`: the next sync writes the dump anew.
+    journal: Mutex<Option<Journal>>,
     /// 0 while this member does not lead.
     leader_term: AtomicU64,
+}
+
+struct Dumped {
+    storage: Box<dyn DumpStorage>,
+    applied: LogPosition,
+}
+
+/// The commands since the last sync, and how many more bytes the dump's journal takes.
+struct Journal {
+    commands: Vec<Command>,
+    room: usize,
+}
+
+impl Journal {
+    /// For a dump of `map` that has `bytes` and no journal yet.
+    fn begin(map: &ClusterMap, bytes: usize) -> Option<Journal> {
+        let pays = map.level >= SCHEDULING_LEVEL && bytes >= JOURNAL_FROM_BYTES;
+        pays.then(|| Journal { commands: Vec::new(), room: bytes })
+    }
+
+    fn with(mut self, command: &Command, bytes: usize) -> Option<Journal> {
+        self.room = self.room.checked_sub(bytes)?;
+        self.commands.push(command.clone());
+        Some(self)
+    }
 }
 
 impl MapStateMachine {
@@ -79,20 +69,39 @@ impl MapStateMachine {
         let file = dir.join(FILE);
         // The log will be truncated up to what is read here, so the name must be durable first.
         durable::sync(dir).map_err(|reason| DumpError::Io { path: file.clone(), reason })?;
-        let snapshot = Arc::new(load(&file)?);
+        Self::with_storage(Box::new(DumpFile(file)), group)
+    }
+
+    /// As [`open`](Self::open), for a dump that lies elsewhere.
+    pub fn with_storage(
+        mut storage: Box<dyn DumpStorage>,
+        group: GroupId,
+    ) -> Result<Arc<Self>, DumpError> {
+        let path = storage.path().to_owned();
+        let failed = |reason| DumpError::Io { path: path.clone(), reason };
+        let ((snapshot, has_journal), mut bytes) = match storage.read().map_err(failed)? {
+            Some(content) => (Snapshot::decode(&path, &content)?, content.len()),
+            None => Default::default(),
+        };
+        if has_journal {
+            // Its last line may be torn, or not on the disk yet.
+            let content = snapshot.encode();
+            storage.replace(&content).map_err(failed)?;
+            bytes = content.len();
+        }
         Ok(Arc::new(MapStateMachine {
             group,
-            file,
-            current: RwLock::new(Arc::clone(&snapshot)),
-            dumped: Mutex::new(snapshot),
+            dumped: Mutex::new(Dumped { storage, applied: snapshot.applied }),
+            journal: Mutex::new(Journal::begin(&snapshot.map, bytes)),
+            current: RwLock::new(snapshot),
             leader_term: AtomicU64::new(0),
         }))
     }
 
-    /// Runs `read` on the map as applied here.
+    /// Runs `read` on the map as applied here; commands wait meanwhile. A reader never waits for
+    /// another one, so calls may nest and take other locks.
     pub fn read<T>(&self, read: impl FnOnce(&ClusterMap) -> T) -> T {
-        let snapshot = Arc::clone(&self.current.read());
-        read(&snapshot.map)
+        read(&self.current.read_recursive().map)
     }
 
     /// Whether this member leads and has applied everything of earlier terms.
@@ -101,7 +110,7 @@ impl MapStateMachine {
         self.leader_term().is_some()
     }
 
-    /// The term of that leadership.
+    /// The term, while [`is_leader`](Self::is_leader).
     #[must_use]
     pub fn leader_term(&self) -> Option<u64> {
         Some(self.leader_term.load(Ordering::Acquire)).filter(|term| *term > 0)
@@ -112,23 +121,54 @@ impl MapStateMachine {
             let reason = format!("group {}, only {} is known", batch.group, self.group);
             return Err(Fatal::new("apply a command", reason));
         }
-        let mut next = Snapshot::clone(&self.current.read());
+        let (mut current, mut journal) = (self.current.write(), self.journal.lock());
         for entry in &batch.entries {
-            if entry.position.index != next.applied.index + 1 {
-                let (at, last) = (entry.position.index, next.applied.index);
+            if entry.position.index != current.applied.index + 1 {
+                let (at, last) = (entry.position.index, current.applied.index);
                 return Err(Fatal::new("apply a command", format!("index {at} after {last}")));
             }
-            for command in &entry.commands {
-                let answer = next.map.apply(decode(command)?);
+            // All are read first: no sync must find half an entry applied.
+            let commands: Result<Vec<_>, _> = entry.commands.iter().map(|c| decode(c)).collect();
+            for (command, bytes) in commands?.into_iter().zip(&entry.commands) {
+                *journal = journal.take().and_then(|journal| journal.with(&command, bytes.len()));
+                let answer = current.map.apply(command);
                 if batch.answer {
-                    batch.answers.push(encode(&answer));
+                    batch.answers.push(json(&answer).into());
                 }
             }
-            next.applied = entry.position;
+            (current.applied, current.commit) = (entry.position, batch.commit);
         }
-        next.commit = batch.commit;
-        *self.current.write() = Arc::new(next);
         Ok(())
+    }
+
+    fn write_dump(&self, dumped: &mut Dumped) -> io::Result<()> {
+        let (current, mut journal) = (self.current.read_recursive(), self.journal.lock());
+        let (applied, appends) = (current.applied, journal.is_some());
+        if applied == dumped.applied {
+            return Ok(());
+        }
+        let content = match &mut *journal {
+            Some(journal) => current.journal_line(std::mem::take(&mut journal.commands)),
+            None => current.encode(),
+        };
+        *journal = journal.take().or_else(|| Journal::begin(&current.map, content.len()));
+        drop((current, journal));
+        let written = if appends {
+            dumped.storage.append(&content)
+        } else {
+            dumped.storage.replace(&content)
+        };
+        written.inspect_err(|_| *self.journal.lock() = None)?;
+        dumped.applied = applied;
+        Ok(())
+    }
+
+    fn install(&self, snapshot: Snapshot) -> Result<(), Fatal> {
+        {
+            let (mut current, mut journal) = (self.current.write(), self.journal.lock());
+            (*current, *journal) = (snapshot, None);
+        }
+        self.sync()
     }
 }
 
@@ -137,7 +177,7 @@ impl StateMachine for MapStateMachine {
         if group != self.group {
             return AppliedState::default();
         }
-        let snapshot = self.current.read();
+        let snapshot = self.current.read_recursive();
         AppliedState { applied: snapshot.applied.index, commit: snapshot.commit }
     }
 
@@ -146,31 +186,27 @@ impl StateMachine for MapStateMachine {
     }
 
     fn sync(&self) -> Result<(), Fatal> {
-        let snapshot = Arc::clone(&self.current.read());
         let mut dumped = self.dumped.lock();
-        if dumped.applied != snapshot.applied {
-            dump(&self.file, &snapshot)
-                .map_err(|e| Fatal::new(format!("write {}", self.file.display()), e))?;
-            *dumped = snapshot;
-        }
-        Ok(())
+        let written = self.write_dump(&mut dumped);
+        written.map_err(|e| Fatal::new(format!("write {}", dumped.storage.path().display()), e))
     }
 
     fn destroy(&self, group: GroupId) -> Result<(), Fatal> {
         if group != self.group {
             return Ok(());
         }
-        *self.current.write() = Arc::default();
-        self.sync()
+        self.install(Snapshot::default())
     }
 
     fn snapshot_save(&self, group: GroupId, out: &mut dyn Write) -> Result<Option<u64>, Fatal> {
-        let snapshot = Arc::clone(&self.dumped.lock());
-        if group != self.group || snapshot.applied.index == 0 {
+        let dumped = self.dumped.lock();
+        if group != self.group || dumped.applied.index == 0 {
             return Ok(None);
         }
-        out.write_all(&encode(&*snapshot)).map_err(|e| Fatal::new("write a snapshot", e))?;
-        Ok(Some(snapshot.applied.index))
+        let fatal = |e| Fatal::new("write a snapshot", e);
+        let Some(content) = dumped.storage.read().map_err(fatal)? else { return Ok(None) };
+        out.write_all(&content).map_err(fatal)?;
+        Ok(Some(dumped.applied.index))
     }
 
     fn snapshot_load(
@@ -180,15 +216,13 @@ impl StateMachine for MapStateMachine {
         from: &mut dyn Read,
     ) -> Result<(), Fatal> {
         let fatal = |e: &dyn std::fmt::Display| Fatal::new("read a snapshot", e);
-        let mut json = Vec::new();
-        from.read_to_end(&mut json).map_err(|e| fatal(&e))?;
-        let snapshot: Snapshot = serde_json::from_slice(&json).map_err(|e| fatal(&e))?;
+        let mut content = Vec::new();
+        from.read_to_end(&mut content).map_err(|e| fatal(&e))?;
+        let (snapshot, _) = Snapshot::decode(Path::new(FILE), &content).map_err(|e| fatal(&e))?;
         if group != self.group || snapshot.applied.index != position.index {
             return Err(fatal(&format!("it is of {:?}, not {position:?}", snapshot.applied)));
         }
-        let snapshot = Snapshot { applied: position, commit: position, ..snapshot };
-        *self.current.write() = Arc::new(snapshot);
-        self.sync()
+        self.install(Snapshot { applied: position, commit: position, ..snapshot })
     }
 
     fn on_leader_start(&self, _group: GroupId, term: u64) {
@@ -205,16 +239,12 @@ impl StateMachine for MapStateMachine {
 /// A command as it goes through the log.
 #[must_use]
 pub fn encode_command(command: &Command) -> Bytes {
-    encode(command)
+    json(command).into()
 }
 
 /// The result of a command, as `propose` returns it.
 pub fn decode_result(answer: &[u8]) -> Result<CommandResult, String> {
     serde_json::from_slice(answer).map_err(|e| format!("an answer that does not parse: {e}"))
-}
-
-fn encode(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("commands and answers have a JSON form").into()
 }
 
 /// A committed command that does not parse was written by a newer program: going on without it
@@ -223,41 +253,6 @@ fn decode(command: &[u8]) -> Result<Command, Fatal> {
     serde_json::from_slice(command).map_err(|e| {
         Fatal::new("read a command of the log", format!("{e}; start the newer program"))
     })
-}
-
-fn load(file: &Path) -> Result<Snapshot, DumpError> {
-    let path = file.to_path_buf();
-    let content = match fs::read(file) {
-        Ok(content) => content,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Snapshot::default()),
-        Err(reason) => return Err(DumpError::Io { path, reason }),
-    };
-    let damaged = |reason: &str| DumpError::Damaged { path: path.clone(), reason: reason.into() };
-    let end = content.iter().position(|b| *b == b'\n').ok_or_else(|| damaged("no first line"))?;
-    let (head, json) = (&content[..end], &content[end + 1..]);
-    let head = std::str::from_utf8(head).map_err(|_| damaged("the first line is not text"))?;
-    let fields: Vec<&str> = head.split(' ').collect();
-    if fields.len() < 2 || fields[0] != MAGIC {
-        return Err(damaged("the first line is not a placement state's"));
-    }
-    let found: u32 = fields[1].parse().map_err(|_| damaged("the format is not a number"))?;
-    if found != FORMAT {
-        return Err(DumpError::Newer { path, found });
-    }
-    let sum = fields.get(2).and_then(|f| f.strip_prefix("crc32c="));
-    let sum = sum.and_then(|digits| u32::from_str_radix(digits, 16).ok());
-    if sum != Some(crc32c::crc32c(json)) {
-        return Err(damaged("the checksum does not match"));
-    }
-    serde_json::from_slice(json).map_err(|e| damaged(&e.to_string()))
-}
-
-fn dump(file: &Path, snapshot: &Snapshot) -> std::io::Result<()> {
-    let json = serde_json::to_vec(snapshot)?;
-    let mut content =
-        format!("{MAGIC} {FORMAT} crc32c={:08x}\n", crc32c::crc32c(&json)).into_bytes();
-    content.extend_from_slice(&json);
-    durable::replace(file, UNFINISHED, &content)
 }
 
 #[cfg(test)]

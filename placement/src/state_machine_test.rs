@@ -3,6 +3,7 @@
 use super::*;
 use flotilla_raftstore::ApplyEntry;
 use flotilla_raftstore::StoreId;
+use std::fs;
 
 const GROUP: GroupId = GroupId(9);
 
@@ -73,8 +74,8 @@ fn a_damaged_or_newer_dump_is_refused_and_left_alone() {
         refused(&bad);
         refused(&good[..at]);
     }
-    let newer = String::from_utf8(good.clone()).unwrap().replacen("state 1 ", "state 2 ", 1);
-    assert!(refused(newer.as_bytes()).to_string().contains("format 2"));
+    let newer = String::from_utf8(good.clone()).unwrap().replacen("state 1 ", "state 3 ", 1);
+    assert!(refused(newer.as_bytes()).to_string().contains("format 3"));
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Tests of the cluster map.
 
 use super::*;
+use crate::starts::Starts;
+use bytes::Bytes;
 use std::collections::BTreeSet;
 
 fn add(map: &mut ClusterMap, n: u64) -> StoreId {
@@ -41,9 +43,9 @@ fn the_first_regions_are_created_once_when_all_stores_are_there() {
     assert_eq!(map, before);
 
     let replicas: BTreeSet<_> =
-        map.regions.values().flat_map(|r| &r.replicas).map(|r| r.replica).collect();
+        map.regions.iter().flat_map(|r| &r.replicas).map(|r| r.replica).collect();
     assert_eq!(replicas.len(), 72, "no replica id twice");
-    let groups: BTreeSet<_> = map.regions.values().map(|r| r.group).collect();
+    let groups: BTreeSet<_> = map.regions.iter().map(|r| r.group).collect();
     assert_eq!(groups.len(), 24);
     assert!(!groups.contains(&GroupId(0)));
 }
@@ -54,7 +56,7 @@ fn no_more_replicas_than_stores() {
         let mut map = ClusterMap::default();
         (1..=stores).for_each(|n| _ = add(&mut map, n));
         create(&mut map, stores as u32, 4);
-        for region in map.regions.values() {
+        for region in map.regions.iter() {
             let on: BTreeSet<_> = region.replicas.iter().map(|r| r.store).collect();
             assert_eq!(on.len(), region.replicas.len());
             assert_eq!(on.len() as u64, stores.min(3));
@@ -72,13 +74,13 @@ fn a_region_follows_its_leader_and_never_goes_back() {
         let answer = map.apply(Command::ChangeRegion { region: region.clone() });
         (answer, *map != before)
     };
-    let mut reported = map.regions[&1].clone();
+    let mut reported = map.regions[1].clone();
     assert!(reported.is_as_created());
     reported.epoch.members = 3;
     reported.replicas[0] =
         ReplicaDesc { replica: ReplicaId(90), store: StoreId(4), role: ReplicaRole::Learner };
     assert_eq!(change(&mut map, &reported), (CommandResult::Done, true));
-    assert_eq!(map.regions[&1], reported);
+    assert_eq!(map.regions[1], reported);
     assert!(reported.is_on(StoreId(4)) && !reported.is_as_created());
     assert_eq!(map.next.replica, 91, "ids of members that joined are not handed out again");
 
@@ -151,7 +153,7 @@ fn a_map_made_again_goes_on_behind_all_ids() {
     );
     let rebuild = Command::Rebuild {
         stores: old.stores.clone().into_iter().collect(),
-        regions: old.regions.values().cloned().collect(),
+        regions: old.regions.iter().cloned().collect(),
     };
     // As it goes through the log.
     let read = serde_json::from_slice(&serde_json::to_vec(&rebuild).unwrap()).unwrap();

@@ -1,7 +1,7 @@
 //! `/status`: the state of the cluster, as JSON.
 
+use crate::regions::REGIONS_MAX;
 use crate::service::MemberState;
-use crate::service::kv::routes;
 use flotilla_client::pb;
 use flotilla_raftstore::{QueueStatus, ReplicaStatus};
 use serde::Serialize;
@@ -15,7 +15,9 @@ struct Page {
     feature_level: u32,
     members: Vec<Member>,
     stores: Vec<Store>,
+    /// The first ones, as many as a cluster can be created with.
     regions: Vec<Region>,
+    region_count: usize,
     transfers_under_way: usize,
     raft: Vec<ReplicaStatus>,
     queues: QueueStatus,
@@ -76,7 +78,12 @@ struct Replica {
 /// The content of `/status`.
 pub(crate) fn json(shared: &MemberState) -> String {
     let replicated = &shared.replicated;
-    let routes = replicated.read(|map| routes(shared, map));
+    let (stores, regions, region_count, transfers_under_way) =
+        shared.with_driver(|driver, map, now| {
+            let first = map.regions.iter().take(REGIONS_MAX as usize);
+            let regions: Vec<_> = first.map(|region| driver.route(region, now)).collect();
+            (driver.store_routes(map, now), regions, map.regions.len(), driver.pending_transfers())
+        });
     let member = |pb::PlacementMember { member, address, role, state, leader, .. }| Member {
         member,
         address,
@@ -86,14 +93,15 @@ pub(crate) fn json(shared: &MemberState) -> String {
     };
     let members = shared.member_list().into_iter().map(member).collect();
     let page = Page {
-        cluster: routes.cluster,
+        cluster: shared.cluster.to_string(),
         member: shared.member,
         ready: shared.check_serving().is_ok(),
         feature_level: shared.level(),
         members,
-        stores: routes.stores.into_iter().map(store).collect(),
-        regions: routes.regions.into_iter().map(region).collect(),
-        transfers_under_way: shared.observed.lock().pending_transfers(),
+        stores: stores.into_iter().map(store).collect(),
+        regions: regions.into_iter().map(region).collect(),
+        region_count,
+        transfers_under_way,
         raft: replicated.store().describe(),
         queues: replicated.store().queues(),
     };

@@ -469,7 +469,7 @@ async fn regions_follow_what_their_leaders_say() {
         let answer = member.client.heartbeat(beat(store, 1)).await.unwrap();
         assert!(answer.create.iter().all(|r| r.region != region.region), "store {store}");
         assert!(store != gone || !answer.create.is_empty(), "the other regions are");
-        assert_eq!(answer.leaders.len(), 1, "store {store}");
+        assert!(answer.leaders.is_empty(), "store {store} hosts nothing");
     }
     // One that says what has changed since one that is not known here has to be whole; one that follows
     // is taken.
@@ -479,9 +479,10 @@ async fn regions_follow_what_their_leaders_say() {
     let hosted: Vec<u64> = routes.regions.iter().map(|r| r.region).collect();
     let answer = member.client.heartbeat(HeartbeatRequest { hosted, ..partial(2) }).await.unwrap();
     assert!(!answer.tell_all && answer.create.is_empty());
-    assert!(answer.leaders.is_empty(), "it was told before");
+    assert_eq!(answer.leaders.len(), 1);
     let answer = member.client.heartbeat(partial(3)).await.unwrap();
     assert!(answer.create.is_empty(), "what it hosts is remembered");
+    assert!(answer.leaders.is_empty(), "it was told before");
     // What makes no sense changes nothing, and the heartbeat counts all the same.
     let odd = Region { end: "q".into(), epoch: Some(Epoch { version: 9, members: 9 }), ..region };
     let odd = HeartbeatRequest { changed: vec![odd], ..leading(4) };

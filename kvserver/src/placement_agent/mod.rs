@@ -276,12 +276,6 @@ impl PlacementAgent {
             tracing::info!("nothing is left of the older copy that this folder was");
             folder.starts_mut().clear_outdated()?;
         }
-        let own = response.stores.iter().find(|info| info.store == self.context.member.store.0);
-        let why = own.map_or("", |own| own.unreachable.as_str());
-        if !why.is_empty() && !self.unreachable {
-            tracing::error!(reason = why, "others do not reach this store: check --advertise-addr");
-        }
-        self.unreachable = !why.is_empty();
         Ok(())
     }
 
@@ -364,7 +358,9 @@ impl PlacementAgent {
         folder: &Folder,
         response: pb::HeartbeatResponse,
     ) -> Result<(), AgentError> {
-        self.update_stores(folder, &response.stores);
+        if !response.same_stores {
+            self.update_stores(folder, &response.stores);
+        }
         self.context.directory.set_leaders(
             response.leaders.iter().map(|l| (l.region, StoreId(l.leader_store), l.term)),
         );
@@ -397,6 +393,12 @@ impl PlacementAgent {
     }
 
     fn update_stores(&mut self, folder: &Folder, stores: &[pb::StoreInfo]) {
+        let own = stores.iter().find(|info| info.store == self.context.member.store.0);
+        let why = own.map_or("", |own| own.unreachable.as_str());
+        if !why.is_empty() && !self.unreachable {
+            tracing::error!(reason = why, "others do not reach this store: check --advertise-addr");
+        }
+        self.unreachable = !why.is_empty();
         for info in stores.iter().filter(|info| info.store != self.context.member.store.0) {
             self.context.transport.set_address(StoreId(info.store), &info.address);
         }

@@ -56,6 +56,9 @@ pub fn repair(order: &pb::Repair, desc: &GroupDesc) -> Option<Vec<Change>> {
     Some(match order.change? {
         repair::Change::Add(to) => vec![Change::AddVoter { replica: new, store: StoreId(to) }],
         repair::Change::Replace(pb::Replacement { replica, to_store }) => {
+            if desc.replica(ReplicaId(replica))?.store == StoreId(to_store) {
+                return Some(vec![Change::Rebuild { replica: ReplicaId(replica), new }]);
+            }
             let add = Change::AddVoter { replica: new, store: StoreId(to_store) };
             let priority = desc.membership.priorities.get(&ReplicaId(replica));
             let priority = priority.map(|&priority| Change::SetPriority { replica: new, priority });

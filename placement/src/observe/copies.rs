@@ -76,16 +76,13 @@ impl Observed {
                 && self.stores[&store.0].last_heartbeat > asked
         };
         // Stores that were replaced stay in the map, and do not count.
-        let replicas = map.regions.values().flat_map(|region| &region.replicas);
-        let mut stores: BTreeSet<StoreId> = replicas.map(|replica| replica.store).collect();
-        if stores.is_empty() {
-            stores.extend(map.stores.keys());
-        }
+        let mut stores: BTreeSet<StoreId> = map.stores.keys().copied().collect();
+        stores.retain(|store| map.regions.is_empty() || map.regions.replicas_on(*store) > 0);
         stores.retain(|store| map.stores.get(store).is_some_and(|record| !record.lost));
         if stores.iter().filter(|store| is_newest(**store)).count() * 2 <= stores.len() {
             return Some("most stores".to_owned());
         }
-        let stuck = map.regions.values().filter(|region| region.is_on(copy)).find(|region| {
+        let stuck = map.regions.iter().filter(|region| region.is_on(copy)).find(|region| {
             region.spare_voters(|s| is_newest(s) && self.works(s, region, map, now)).is_none()
         });
         stuck.map(|region| format!("most stores of group {}", region.group))

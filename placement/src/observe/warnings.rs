@@ -1,5 +1,4 @@
-//! The state of each store as others see it, with what needs an operator. Every answer to a
-//! heartbeat has it, so each part takes one pass over the stores or the regions.
+//! The state of each store as others see it, with what needs an operator.
 
 use super::{Liveness, Observed, since};
 use crate::pb::StoreInfo;
@@ -8,10 +7,10 @@ use flotilla_raftstore::{Nanos, StoreId};
 use std::collections::BTreeMap;
 
 impl Observed {
-    /// All stores of `map`, by id.
+    /// All stores of `map`, by id, without what the schedulers have to say of them.
     #[must_use]
     pub fn store_infos(&self, map: &ClusterMap, now: Nanos) -> Vec<StoreInfo> {
-        let (mut unreachable, mut missing) = (self.unreachable(now), self.missing(map, now));
+        let mut unreachable = self.unreachable(now);
         let info = |(store, record): (&StoreId, &StoreRecord)| {
             let liveness = self.liveness(*store, now);
             let running = self.stores.get(&store.0).filter(|_| liveness == Liveness::Up);
@@ -20,17 +19,16 @@ impl Observed {
                 address: record.address.clone(),
                 state: if record.lost { "lost" } else { liveness.as_str() }.to_owned(),
                 unreachable: unreachable.remove(store).unwrap_or_default(),
-                missing: missing.remove(store).unwrap_or_default(),
-                repair: self.repairs.describe(*store),
                 waiting: self.why_copy_waits(*store, now).unwrap_or_default().to_owned(),
                 quarantined: running.iter().flat_map(|seen| &seen.quarantined).copied().collect(),
+                ..StoreInfo::default()
             }
         };
         map.stores.iter().map(info).collect()
     }
 
     /// Whether `store` runs, and its replica of `region` is neither quarantined nor missing.
-    pub(super) fn works(
+    pub(crate) fn works(
         &self,
         store: StoreId,
         region: &Region,
@@ -72,27 +70,5 @@ impl Observed {
             Some((StoreId(**store), seen.unreachable.clone().or_else(reported)?))
         });
         reasons.collect()
-    }
-
-    /// By store, the groups whose replica is gone: an older copy of its folder does not have it, or
-    /// the newest folder is back after another one had got it. It is not created again, since it
-    /// would vote with an empty log.
-    fn missing(&self, map: &ClusterMap, now: Nanos) -> BTreeMap<StoreId, Vec<u64>> {
-        let incomplete = map.stores.iter().filter(|(_, record)| record.incomplete);
-        let up = incomplete.filter(|(store, _)| self.liveness(**store, now) == Liveness::Up);
-        let mut missing: BTreeMap<_, _> = up.map(|(store, _)| (*store, Vec::new())).collect();
-        if missing.is_empty() {
-            return missing;
-        }
-        for region in map.regions.values() {
-            for voter in region.replicas.iter().filter(|r| r.role.votes()) {
-                if let Some(groups) = missing.get_mut(&voter.store)
-                    && !self.hosts(voter.store, region.region)
-                {
-                    groups.push(region.group.0);
-                }
-            }
-        }
-        missing
     }
 }

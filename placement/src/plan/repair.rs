@@ -1,189 +1,180 @@
-//! Repair: the replicas of stores that are gone are replaced on other stores.
+//! Repair: what regions have lost is made again.
 //!
 //! 1. If stores whose addresses others have taken leave any group without a quorum, nothing is
 //!    done. A wrong `--dir` on several machines looks like that, and the old folders still exist.
 //! 2. Groups come in the order of how many more failures they survive, the fewest first.
-//! 3. A voter goes to the ready store with the fewest replicas, a few at a time for each store.
-//!    The group's leader does the rest: learner, caught up, joint change.
-//! 4. A change that waits for a store that is gone is cancelled, and learners there are removed.
+//! 3. A voter on a store that is gone goes to the emptiest of the stores that suit it best. The
+//!    group's leader does the rest: learner, caught up, joint change. Learners there are removed.
+//! 4. A replica that a running store has lost is rebuilt, and a group with too few voters gets more.
 
-use crate::state::Region;
-use flotilla_raftstore::{GroupId, ReplicaDesc, ReplicaId, ReplicaRole, StoreId};
-use std::collections::BTreeMap;
+use super::Action;
+use super::pass::{Pass, Progress, Target};
+use super::view::Restraint::{Free, Held};
+use super::view::{ClusterView, RegionView, StoreState, StoreView, Symptom, Voters};
+use crate::state::SCHEDULING_LEVEL;
+use flotilla_raftstore::ReplicaRole;
 
-/// Replicas that one store receives at once.
-const INCOMING_MAX: usize = 4;
-
-/// What repair needs to know of a store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreHealth {
-    /// Whether it runs.
-    pub state: StoreState,
-    /// It is down, was not given up, and another store took its address.
-    pub displaced: bool,
-}
-
-/// Whether a store runs, and takes replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StoreState {
-    /// It runs, and may get replicas.
-    Ready,
-    /// It keeps its replicas and gets none: it has just started, is slow, full or not reached, or
-    /// is silent and may come back.
-    Waiting,
-    /// Its replicas are to be replaced.
-    Gone,
-}
-
-/// What repair needs to know of a region.
-#[derive(Clone, Copy, Debug)]
-pub struct RegionHealth<'a> {
-    /// Its members.
-    pub region: &'a Region,
-    /// See [`Region::spare_voters`].
-    pub spare_voters: Option<usize>,
-    /// It has a leader that can take an order now.
-    pub takes_orders: bool,
-    /// An order that its members do not show yet.
-    pub ordered: Option<Step>,
-}
-
-/// One change of a group's members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// A new voter on this store takes the place of this one.
-    Replace(ReplicaId, StoreId),
-    /// This learner is removed.
-    Remove(ReplicaId),
-    /// The change in progress is cancelled.
-    Cancel,
-}
-
-/// How the repair of a store goes. Later variants need an operator more urgently.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Progress {
-    /// Its replicas are being replaced.
-    Replacing,
-    /// No ready store is without a replica of this group.
-    NoTarget(GroupId),
-    /// This group cannot decide.
-    NoQuorum(GroupId),
-    /// Nothing is replaced anywhere, since new stores leave this group without a quorum.
-    Halted(GroupId),
-}
-
-/// The result of [`plan_repair`].
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct RepairPlan {
-    /// New orders by region, the most urgent first.
-    pub steps: Vec<(u64, Step)>,
-    /// Of the stores that are gone and still have replicas.
-    pub progress: BTreeMap<StoreId, Progress>,
-}
-
-/// Plans the next steps.
-#[must_use]
-pub fn plan_repair(
-    stores: &BTreeMap<StoreId, StoreHealth>,
-    regions: &[RegionHealth<'_>],
-) -> RepairPlan {
-    let is_gone =
-        |r: &&ReplicaDesc| stores.get(&r.store).is_some_and(|s| s.state == StoreState::Gone);
-    let is_displaced = |r: &ReplicaDesc| stores.get(&r.store).is_some_and(|s| s.displaced);
-    let halting = regions
-        .iter()
-        .find(|view| view.spare_voters.is_none() && view.region.replicas.iter().any(is_displaced));
-    let mut plan = RepairPlan::default();
-    if let Some(RegionHealth { region, .. }) = halting {
-        let replicas = regions.iter().flat_map(|view| &view.region.replicas);
-        let waiting = replicas.filter(|r| is_gone(r) || is_displaced(r));
-        plan.progress = waiting.map(|r| (r.store, Progress::Halted(region.group))).collect();
-        return plan;
-    }
-
-    let mut targets = Targets::new(stores, regions);
-    let mut damaged: Vec<_> =
-        regions.iter().filter(|view| view.region.replicas.iter().any(|r| is_gone(&r))).collect();
-    damaged.sort_by_key(|view| view.spare_voters);
-    for view in damaged {
-        let region = view.region;
-        let gone: Vec<_> = region.replicas.iter().filter(is_gone).collect();
-        let step = match view.spare_voters {
-            None => Err(Progress::NoQuorum(region.group)),
-            Some(_) if view.ordered.is_some() || !view.takes_orders => Ok(None),
-            Some(_) => next_step(region, &gone, &mut targets),
-        };
-        plan.steps.extend(step.ok().flatten().map(|step| (region.region, step)));
-        let progress = step.err().unwrap_or(Progress::Replacing);
-        for replica in gone {
-            let known = plan.progress.entry(replica.store).or_insert(progress);
-            *known = progress.max(*known);
+/// Finds what operators are told of even when repair is turned off.
+pub(super) fn survey(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
+    for region in regions_on(view, |store| store.up && store.record.incomplete) {
+        for (store, symptom) in missing(view, region) {
+            // The new regions of a split reach the heartbeats of followers a little later.
+            if pass.lasts(symptom, view.patience / 2) {
+                let groups = pass.plan.missing.entry(view.stores[store].id).or_default();
+                groups.push(region.region.group.0);
+            }
         }
     }
-    plan
+    pass.plan.missing.values_mut().for_each(|groups| groups.sort_unstable());
+    let stuck =
+        regions_on(view, |store| store.displaced).filter(|r| view.spare_voters(r).is_none());
+    if let Some(group) = stuck.map(|stuck| stuck.region.group).min() {
+        let waiting = view.stores.iter().filter(|store| is_gone(store) || store.displaced);
+        let waiting = waiting.filter(|store| view.map.regions.replicas_on(store.id) > 0);
+        pass.plan.progress = waiting.map(|store| (store.id, Progress::Halted(group))).collect();
+        pass.plan.halted = true;
+    }
 }
 
-/// `None`: the region has to wait.
+pub(super) fn repair(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
+    if pass.plan.halted {
+        return;
+    }
+    let all_kinds = view.map.level >= SCHEDULING_LEVEL;
+    let lacks = |store: &StoreView<'_>| all_kinds && pass.plan.missing.contains_key(&store.id);
+    let suspect: Vec<bool> = view.stores.iter().map(|s| is_gone(s) || lacks(s)).collect();
+    let mut damaged = Vec::new();
+    for region in view.regions_in_turn() {
+        if region.stats.frozen {
+            reunite(view, pass, region);
+        }
+        let short = all_kinds && region.voters.len() < view.fit(region).voters();
+        if short || view.stores_of(region).iter().any(|store| suspect[*store]) {
+            damaged.push((view.spare_voters(region), region));
+        }
+    }
+    damaged.sort_by_key(|(spare, _)| *spare);
+    for (_, region) in damaged {
+        if !evacuate(view, pass, region, is_gone) {
+            rebuild(view, pass, region);
+            add_voter(view, pass, region);
+        }
+    }
+}
+
+fn is_gone(store: &StoreView<'_>) -> bool {
+    store.state == StoreState::Gone
+}
+
+/// The regions with a replica on any of the `chosen` stores.
+pub(super) fn regions_on<'a>(
+    view: &'a ClusterView<'a>,
+    chosen: fn(&StoreView<'_>) -> bool,
+) -> impl Iterator<Item = &'a RegionView<'a>> {
+    let any = view.stores.iter().any(|s| chosen(s) && view.map.regions.replicas_on(s.id) > 0);
+    let regions = view.regions_in_turn().take_while(move |_| any);
+    regions.filter(move |region| view.stores_of(region).iter().any(|s| chosen(&view.stores[*s])))
+}
+
+/// Takes the next replica of `region` off the stores that it `leaves`; returns whether it has any.
+pub(super) fn evacuate(
+    view: &ClusterView<'_>,
+    pass: &mut Pass<'_>,
+    region: &RegionView<'_>,
+    leaves: fn(&StoreView<'_>) -> bool,
+) -> bool {
+    let mut leaving = view.stores_of(region);
+    leaving.retain(|store| leaves(&view.stores[*store]));
+    if leaving.is_empty() {
+        return false;
+    }
+    let progress = match view.spare_voters(region) {
+        None => Progress::NoQuorum(region.region.group),
+        Some(_) if pass.takes_orders(region, Held) => next_step(view, pass, region, &leaving),
+        Some(_) => Progress::Replacing,
+    };
+    for store in leaving {
+        let known = pass.plan.progress.entry(view.stores[store].id).or_insert(progress);
+        *known = progress.max(*known);
+    }
+    true
+}
+
 fn next_step(
-    region: &Region,
-    gone: &[&ReplicaDesc],
-    targets: &mut Targets,
-) -> Result<Option<Step>, Progress> {
-    let with_role = |role| gone.iter().find(|r| r.role == role).map(|r| r.replica);
-    if with_role(ReplicaRole::Joining).is_some() {
-        return Ok(Some(Step::Cancel));
-    }
-    if region.replicas.iter().any(|r| r.role == ReplicaRole::Joining || r.role.is_joint()) {
-        return Ok(None);
-    }
-    if let Some(learner) = with_role(ReplicaRole::Learner) {
-        return Ok(Some(Step::Remove(learner)));
-    }
-    Ok(targets.take(region)?.map(|store| Step::Replace(gone[0].replica, store)))
-}
-
-/// The ready stores.
-struct Targets(BTreeMap<StoreId, Load>);
-
-#[derive(Default)]
-struct Load {
-    replicas: usize,
-    /// Those of them that have not caught up yet.
-    incoming: usize,
-}
-
-impl Targets {
-    fn new(stores: &BTreeMap<StoreId, StoreHealth>, regions: &[RegionHealth<'_>]) -> Targets {
-        let ready = stores.iter().filter(|(_, store)| store.state == StoreState::Ready);
-        let mut targets = Targets(ready.map(|(id, _)| (*id, Load::default())).collect());
-        for view in regions {
-            for replica in &view.region.replicas {
-                targets.add(replica.store, replica.role == ReplicaRole::Joining);
-            }
-            if let Some(Step::Replace(_, store)) = view.ordered {
-                targets.add(store, true);
-            }
-        }
-        targets
-    }
-
-    fn add(&mut self, store: StoreId, incoming: bool) {
-        if let Some(load) = self.0.get_mut(&store) {
-            load.replicas += 1;
-            load.incoming += usize::from(incoming);
+    view: &ClusterView<'_>,
+    pass: &mut Pass<'_>,
+    region: &RegionView<'_>,
+    leaving: &[usize],
+) -> Progress {
+    if region.has_other_roles {
+        let role = if region.is_changing() { ReplicaRole::Joining } else { ReplicaRole::Learner };
+        let leaves = |id| leaving.iter().any(|store| view.stores[*store].id == id);
+        if let Some(one) = region.region.replicas.iter().find(|r| r.role == role && leaves(r.store))
+        {
+            pass.order(region, Action::Remove(one.store));
         }
     }
+    if pass.may_change(region, Held) {
+        let staying: Voters =
+            region.voters.iter().copied().filter(|s| !leaving.contains(s)).collect();
+        match pass.target(region, &staying) {
+            Target::Found(to) => pass.order_move(region, leaving[0], to),
+            Target::Busy => {}
+            Target::None => return Progress::NoTarget(region.region.group),
+        }
+    }
+    Progress::Replacing
+}
 
-    /// Chooses the store for a new replica of `region`. `None`: all that could take it are busy.
-    fn take(&mut self, region: &Region) -> Result<Option<StoreId>, Progress> {
-        let mut others = self.0.iter().filter(|(store, _)| !region.is_on(**store)).peekable();
-        others.peek().ok_or(Progress::NoTarget(region.group))?;
-        let free = others.filter(|(_, load)| load.incoming < INCOMING_MAX);
-        let best = free.min_by_key(|(_, load)| load.replicas).map(|(store, _)| *store);
-        Ok(best.inspect(|store| self.add(*store, true)))
+/// The voters that their stores have lost: an older copy of the folder does not have them, or the
+/// newest folder is back after another one had got them. They are not created again, since they
+/// would vote with an empty log.
+fn missing(view: &ClusterView<'_>, of: &RegionView<'_>) -> impl Iterator<Item = (usize, Symptom)> {
+    let (region, members) = (of.region.region, of.region.epoch.members);
+    of.voters.iter().filter_map(move |voter| {
+        let store = &view.stores[*voter];
+        let lost = store.up && store.record.incomplete && !store.hosted.contains(&region);
+        lost.then_some((*voter, Symptom::Missing { store: store.id, region, members }))
+    })
+}
+
+fn rebuild(view: &ClusterView<'_>, pass: &mut Pass<'_>, region: &RegionView<'_>) {
+    for (store, symptom) in missing(view, region) {
+        let due = pass.lasts(symptom, 2 * view.patience) && view.spare_voters(region).is_some();
+        if due && pass.is_open(store) && pass.may_change(region, Held) {
+            pass.order(region, Action::Rebuild(view.stores[store].id));
+        }
     }
 }
 
-#[cfg(test)]
-#[path = "repair_test.rs"]
-mod tests;
+fn add_voter(view: &ClusterView<'_>, pass: &mut Pass<'_>, region: &RegionView<'_>) {
+    let fit = view.fit(region);
+    // Unless a rule asks for it, one voter does not become two, which stop when either fails.
+    let wanted = fit.rule.replicas.is_some() || fit.best(fit.voters()).is_some();
+    if wanted && region.voters.len() < fit.voters() && pass.may_change(region, Free) {
+        match pass.target(region, &region.voters) {
+            Target::Found(to) => pass.order(region, Action::Add(view.stores[to].id)),
+            Target::Busy => {}
+            Target::None => {
+                pass.report(region, "too few replicas: add a store that suits the rule")
+            }
+        }
+    }
+}
+
+/// The leader of a frozen region learns from the left neighbour's replica on its own store whether
+/// to thaw. If that replica has moved away, one is brought back.
+fn reunite(view: &ClusterView<'_>, pass: &mut Pass<'_>, frozen: &RegionView<'_>) {
+    let (Some(left), Some(to)) = (view.left_of(frozen), frozen.leader) else { return };
+    let (region, version) = (frozen.region.region, frozen.region.epoch.version);
+    if !pass.lasts(Symptom::Frozen { region, version }, view.patience) {
+        return pass.reserve(left);
+    }
+    pass.report(frozen, "frozen for a merge that does not end: bring its stores back");
+    if !view.stores_of(left).contains(&to) && pass.may_change(left, Held) {
+        let needed = |s: &&usize| (view.stores[**s].works(left.region), frozen.voters.contains(s));
+        if let Some(from) = left.voters.iter().min_by_key(needed) {
+            pass.order_move(left, *from, to);
+        }
+    }
+}

@@ -2,8 +2,6 @@
 //! stores.
 
 use super::MemberState;
-use crate::convert::store_route;
-use crate::state::{ClusterMap, Region};
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::kv_server::Kv;
 use flotilla_client::pb::stores_server::Stores;
@@ -13,7 +11,6 @@ use flotilla_client::pb::{
 use flotilla_raftstore::{ClusterId, StoreId};
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use rustc_hash::FxHashMap;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -49,7 +46,9 @@ impl Kv for KvService {
     ) -> Result<Response<RoutesResponse>, Status> {
         check_cluster(self.0.cluster, &request)?;
         self.0.replicated.check_ready()?;
-        Ok(Response::new(self.0.replicated.read(|map| routes(&self.0, map))))
+        let routes =
+            self.0.with_driver(|driver, map, now| driver.routes(map, request.get_ref(), now));
+        routes.map(Response::new).map_err(Status::resource_exhausted)
     }
 }
 
@@ -91,48 +90,4 @@ fn refuse(request: &pb::Request) -> pb::Response {
         ..pb::Error::default()
     };
     pb::Response { id: request.id, error: Some(error), ..pb::Response::default() }
-}
-
-/// The cluster as known now: regions and stores from the map, leaders and states from heartbeats.
-pub(crate) fn routes(shared: &MemberState, map: &ClusterMap) -> RoutesResponse {
-    let now = shared.now();
-    let observed = shared.observed.lock();
-    let mut leaders: FxHashMap<u64, u64> = FxHashMap::default();
-    let mut replicas: FxHashMap<u64, u64> = FxHashMap::default();
-    let mut regions = Vec::with_capacity(map.regions.len());
-    for region in map.regions.values() {
-        let leader = observed.leader(region.region, now).map_or(0, |(store, _)| store.0);
-        *leaders.entry(leader).or_default() += 1;
-        region.replicas.iter().for_each(|r| *replicas.entry(r.store.0).or_default() += 1);
-        regions.push(route(region, leader));
-    }
-    let stores = observed.store_infos(map, now).into_iter().map(|info| {
-        let [leaders, replicas] =
-            [&leaders, &replicas].map(|of| *of.get(&info.store).unwrap_or(&0));
-        store_route(info, leaders, replicas)
-    });
-    RoutesResponse {
-        cluster: shared.cluster.to_string(),
-        stores: stores.collect(),
-        regions,
-        more: false,
-    }
-}
-
-fn route(region: &Region, leader_store: u64) -> pb::Region {
-    let replica = |r: &flotilla_raftstore::ReplicaDesc| pb::Replica {
-        replica: r.replica.0,
-        store: r.store.0,
-        role: r.role.to_string(),
-    };
-    let (version, members) = (region.epoch.version, region.epoch.members);
-    pb::Region {
-        region: region.region,
-        group: region.group.0,
-        start: region.start.clone(),
-        end: region.end.clone(),
-        epoch: Some(pb::Epoch { version, members }),
-        replicas: region.replicas.iter().map(replica).collect(),
-        leader_store,
-    }
 }

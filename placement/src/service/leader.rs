@@ -145,7 +145,9 @@ impl MemberState {
         let term = self.replicated.leader_term();
         // A follower hears no store, and so never takes one for down.
         if term.is_none() || *observed_term != term {
-            self.observed.lock().restart(self.now());
+            let mut driver = self.driver();
+            driver.restart(self.now());
+            driver.set_term(term.unwrap_or_default());
             *observed_term = term;
         }
     }

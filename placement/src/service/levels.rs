@@ -20,6 +20,9 @@ use tonic::Status;
 /// The largest level that every store has, according to `reported`; the cluster's own when a store
 /// is missing there.
 fn lowest_level(map: &ClusterMap, reported: impl Fn(u64) -> Option<u32>) -> u32 {
+    if map.level >= FEATURE_LEVEL {
+        return map.level;
+    }
     let stores = map.stores.iter().filter(|(_, record)| !record.lost);
     let levels = stores.map(|(store, _)| reported(store.0).unwrap_or_default());
     levels.min().unwrap_or_default().min(FEATURE_LEVEL).max(map.level)
@@ -85,7 +88,7 @@ impl MemberState {
     /// Raises the level once every store and member has prepared for it.
     pub(crate) async fn raise_level_if_due(&self) -> Result<(), Status> {
         let due = {
-            let observed = self.observed.lock();
+            let observed = self.observed();
             let prepared = |store| observed.levels(store).map(|(_, prepared)| prepared);
             self.replicated
                 .read(|map| Some(lowest_level(map, prepared)).filter(|due| *due > map.level))

@@ -1,8 +1,8 @@
 //! The gRPC service for stores: registration and heartbeats.
 //!
 //! A registration is answered after its command was applied by Raft. A heartbeat changes memory
-//! ([`Observed`]); it goes through Raft only when the store's address or the members of a region that
-//! it leads have changed, and every other second while the store's log grows.
+//! ([`Driver`]); it goes through Raft only when the store's address or a region that
+//! it leads has changed, and every other second while the store's log grows.
 
 mod greetings;
 pub(crate) mod kv;
@@ -11,20 +11,19 @@ mod levels;
 pub(crate) mod members;
 pub(crate) mod reachability;
 mod register;
+mod schedule;
 
 use crate::config::Address;
-use crate::convert::{region_from_pb, region_to_pb};
+use crate::driver::Driver;
 use crate::folder::FormatFile;
 use crate::members::peers::Peers;
 use crate::metrics::Metrics;
-use crate::observe::{Freshness, Observed};
+use crate::observe::Freshness;
 use crate::pb::placement_server::Placement;
-use crate::pb::{
-    HeartbeatRequest, HeartbeatResponse, Leading, RegionLeader, RegisterRequest, RegisterResponse,
-};
+use crate::pb::{HeartbeatRequest, HeartbeatResponse, RegisterRequest, RegisterResponse};
 use crate::regions::Layout;
 use crate::replicated::{ReplicatedMap, Unavailable};
-use crate::state::{self, ClusterMap, Command, CommandResult};
+use crate::state::{ClusterMap, Command, CommandResult};
 use flotilla_raftstore::{Clock, ClusterId, Nanos, StoreId};
 use levels::level_to_prepare;
 use parking_lot::Mutex;
@@ -40,7 +39,9 @@ pub(crate) struct MemberState {
     pub(crate) peers: Peers,
     /// The term of the leadership that the observations are of.
     pub(crate) observed_term: Mutex<Option<u64>>,
-    pub(crate) observed: Mutex<Observed>,
+    pub(crate) driver: Mutex<Driver>,
+    /// Held from the check of a request by hand until its commands are applied.
+    pub(crate) operating: tokio::sync::Mutex<()>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Metrics,
     /// For the initial regions: how many stores must have joined, and where to split.
@@ -65,7 +66,8 @@ impl MemberState {
 
     /// The page `/metrics`.
     pub(crate) fn metrics_text(&self) -> String {
-        self.metrics.text(&self.replicated, &self.observed, self.now())
+        self.with_driver(|driver, map, now| self.metrics.observe(driver, map, now));
+        self.metrics.text(&self.replicated)
     }
 
     pub(crate) fn check_cluster(&self, cluster: &str, who: &str) -> Result<(), Status> {
@@ -93,8 +95,8 @@ impl MemberState {
     pub(crate) async fn create_regions(&self) -> Result<(), Status> {
         let due = |map: &ClusterMap| {
             // A store that was registered with an earlier placement may have regions.
-            let new = map.stores.values().all(|record| !record.incomplete);
-            map.regions.is_empty() && new && map.stores.len() >= self.stores as usize
+            let new = || map.stores.values().all(|record| !record.incomplete);
+            map.regions.is_empty() && new() && map.stores.len() >= self.stores as usize
         };
         if self.has_lost_regions.load(Ordering::Relaxed) || !self.replicated.read(due) {
             return Ok(());
@@ -109,25 +111,6 @@ impl MemberState {
         }
     }
 
-    /// Takes over the regions that a store reports as their leader. What makes no sense is logged,
-    /// and the rest of the heartbeat is processed.
-    async fn change_regions(&self, request: &HeartbeatRequest) -> Result<(), Status> {
-        for changed in &request.changed {
-            let outcome = match region_from_pb(changed) {
-                Ok(region) => self.replicated.execute(&Command::ChangeRegion { region }).await?,
-                Err(reason) => CommandResult::Refused { reason },
-            };
-            let (store, region) = (request.store, changed.region);
-            match outcome {
-                CommandResult::Refused { reason } => {
-                    tracing::error!(store, region, reason, "what a store tells of a region is odd");
-                }
-                _ => tracing::info!(store, region, epoch = ?changed.epoch, "region changed"),
-            }
-        }
-        Ok(())
-    }
-
     async fn heartbeat(&self, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
         let address = request.address.parse::<Address>().map_err(Status::invalid_argument)?;
         self.replicated.check_ready()?;
@@ -137,11 +120,13 @@ impl MemberState {
         let store = StoreId(request.store);
         self.check_not_from_later(store).map_err(Status::unavailable)?;
         self.check_start(store, &request).await?;
-        let freshness = self.observed.lock().freshness(&request);
+        let freshness = self.observed().freshness(&request);
         match freshness {
             Freshness::Replaced => return Err(replaced(store, address.as_str())),
             // A late one may be outdated: ask for everything again.
-            Freshness::Stale | Freshness::SequenceGap => return Ok(request_full_heartbeat()),
+            Freshness::Stale | Freshness::SequenceGap => {
+                return Ok(HeartbeatResponse { tell_all: true, ..HeartbeatResponse::default() });
+            }
             Freshness::Fresh => {
                 _ = self.ensure_store(store, &request.nonce, address.to_string()).await?
             }
@@ -156,9 +141,15 @@ impl MemberState {
             )));
         }
         self.create_regions().await?;
-        self.change_regions(&request).await?;
+        let changes = self.with_driver(|driver, map, now| driver.changes(map, &request, now));
+        // A region that is refused is logged, and the rest of the heartbeat counts.
+        _ = self.replicate(changes).await?;
         self.metrics.heartbeats.inc();
-        let answer = self.replicated.read(|map| self.respond(store, &request, map));
+        let answer = self.with_driver(|driver, map, now| {
+            let answer = driver.heartbeat(map, &request, now);
+            HeartbeatResponse { prepare: level_to_prepare(map, &driver.observed), ..answer }
+        });
+        self.metrics.transfers.inc_by(answer.transfers.len() as u64);
         // The answer has orders that are not given again soon, and the level rises with a later one.
         if let Err(status) = self.raise_level_if_due().await {
             tracing::warn!(reason = status.message(), "the feature level was not raised");
@@ -175,58 +166,6 @@ impl MemberState {
         }
         Ok(())
     }
-
-    fn respond(
-        &self,
-        store: StoreId,
-        request: &HeartbeatRequest,
-        map: &ClusterMap,
-    ) -> HeartbeatResponse {
-        let now = self.now();
-        let mut observed = self.observed.lock();
-        if !observed.record_heartbeat(request, now) {
-            // A later one came while the map was changed.
-            return request_full_heartbeat();
-        }
-        let transfers = observed.transfers_for(store, map, now);
-        self.metrics.transfers.inc_by(transfers.len() as u64);
-        let repairs = observed.repairs_for(store, map, now);
-        let leaders = observed.leader_changes_for(store, now);
-        let may_create = map.stores.get(&store).is_some_and(|record| !record.incomplete);
-        let missing = |r: &&state::Region| {
-            may_create && r.is_as_created() && r.is_on(store) && !observed.hosts(store, r.region)
-        };
-        let later = |leading: &&Leading| {
-            let reported = leading.epoch.unwrap_or_default();
-            let known = map.regions.get(&leading.region).map(|r| r.epoch);
-            known.is_some_and(|known| {
-                (known.version, known.members) < (reported.version, reported.members)
-            })
-        };
-        let leader = |(region, leader, term): (u64, StoreId, u64)| RegionLeader {
-            region,
-            leader_store: leader.0,
-            term,
-        };
-        HeartbeatResponse {
-            placement: Vec::new(),
-            splits: Vec::new(),
-            merges: Vec::new(),
-            stores: observed.store_infos(map, now),
-            create: map.regions.values().filter(missing).map(region_to_pb).collect(),
-            transfers,
-            repairs,
-            leaders: leaders.into_iter().map(leader).collect(),
-            describe: request.leading.iter().filter(later).map(|l| l.region).collect(),
-            tell_all: false,
-            level: map.level,
-            prepare: level_to_prepare(map, &observed),
-        }
-    }
-}
-
-fn request_full_heartbeat() -> HeartbeatResponse {
-    HeartbeatResponse { tell_all: true, ..HeartbeatResponse::default() }
 }
 
 fn replaced(store: StoreId, address: &str) -> Status {

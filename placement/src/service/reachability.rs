@@ -29,7 +29,7 @@ pub(crate) async fn watch(shared: Arc<MemberState>) {
             continue;
         }
         let stores: Vec<(StoreId, String)> = {
-            let (observed, now) = (shared.observed.lock(), shared.now());
+            let (observed, now) = (shared.observed(), shared.now());
             let up = |store: &StoreId| observed.liveness(*store, now) == Liveness::Up;
             let all = shared.replicated.read(|map| {
                 map.stores.iter().map(|(id, s)| (*id, s.address.clone())).collect::<Vec<_>>()
@@ -46,7 +46,7 @@ pub(crate) async fn watch(shared: Arc<MemberState>) {
             let count = failures.entry(store).or_default();
             *count = if failure.is_some() { *count + 1 } else { 0 };
             let unreachable = failure.filter(|_| *count >= FAILURES_MIN);
-            shared.observed.lock().set_unreachable(store, unreachable);
+            shared.observed().set_unreachable(store, unreachable);
         }
     }
 }

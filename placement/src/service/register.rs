@@ -86,12 +86,12 @@ impl MemberState {
         };
         let known = self.starts(store);
         let last = known.map(|known| known.last).unwrap_or_default();
-        let last_log_end = self.observed.lock().log_end(store, last);
+        let last_log_end = self.observed().log_end(store, last);
         let verdict = judge_start(known.as_ref(), last_log_end, &start_request);
         let starts = match (&verdict, known) {
             (StartVerdict::Outdated(why), Some(known)) => {
                 let admitted = self.replicated.read(|map| {
-                    self.observed.lock().admit_copy(store, start.into(), why, map, self.now())
+                    self.observed().admit_copy(store, start.into(), why, map, self.now())
                 });
                 admitted.map_err(Status::out_of_range)?;
                 known.standing_in(&start_request, Some(rand::random::<u64>() >> 1))
@@ -105,10 +105,10 @@ impl MemberState {
                 return Err(Status::unavailable(reason));
             }
         }
-        self.observed.lock().forget_copy(store);
+        self.observed().forget_copy(store);
         if start_request.vouched {
             // Its groups may begin again at earlier terms than heartbeats have reported.
-            self.observed.lock().forget_leaders();
+            self.observed().forget_leaders();
         }
         let outdated = match verdict {
             StartVerdict::Outdated(why) => why,
@@ -150,7 +150,7 @@ impl MemberState {
             HeartbeatVerdict::Current => {
                 // Heartbeats are kept in memory only, but a copy must be recognized after a restart
                 // of placement, too.
-                let due = self.observed.lock().should_persist_log_end(store, log_end, self.now());
+                let due = self.observed().should_persist_log_end(store, log_end, self.now());
                 if let Some(known) =
                     before.filter(|k| due && k.stand_in.is_none() && k.log_end < log_end)
                 {
@@ -168,7 +168,7 @@ impl MemberState {
                 )));
             }
         }
-        self.observed.lock().restore_process(store, heartbeat.start_id);
+        self.observed().restore_process(store, heartbeat.start_id);
         Ok(())
     }
 
@@ -218,7 +218,7 @@ impl MemberState {
                 Ok(store)
             }
             CommandResult::Refused { reason } => Err(Status::failed_precondition(reason)),
-            CommandResult::Done => Err(Status::internal("a new store got no id")),
+            _ => Err(Status::internal("a new store got no id")),
         }
     }
 
@@ -232,7 +232,7 @@ impl MemberState {
             }
             map.stores.iter().filter(|(_, r)| !r.lost).map(|(store, _)| *store).collect()
         });
-        let (observed, now) = (self.observed.lock(), self.now());
+        let (observed, now) = (self.observed(), self.now());
         let unheard = stores.iter().find(|store| observed.may_still_report(**store, now));
         unheard.map_or(Ok(()), |store| {
             Err(Status::unavailable(format!(
@@ -250,7 +250,7 @@ impl MemberState {
             let here = map.stores.iter().filter(|(_, record)| record.address == address);
             here.map(|(store, _)| *store).collect()
         });
-        let (observed, now) = (self.observed.lock(), self.now());
+        let (observed, now) = (self.observed(), self.now());
         match at_address.iter().find(|store| observed.liveness(**store, now) != Liveness::Down) {
             None => Ok(at_address),
             Some(store) => Err(Status::unavailable(format!(
@@ -338,7 +338,7 @@ impl MemberState {
             ));
         }
         let alive = {
-            let (observed, now) = (self.observed.lock(), self.now());
+            let (observed, now) = (self.observed(), self.now());
             let down = |store: &StoreId| observed.liveness(*store, now) == Liveness::Down;
             stores.iter().copied().find(|store| !force && !down(store))
         };

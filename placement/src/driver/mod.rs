@@ -1,0 +1,254 @@
+//! What the leading member decides, without clock, lock or I/O: the gRPC services, the simulator
+//! and `make plan-sim` all run this. The caller passes the map and the time, and replicates the
+//! commands that it gets back; one that is late or lost is given again.
+//!
+//! 1. [`Driver::changes`] turns the regions that a heartbeat describes into commands.
+//! 2. [`Driver::heartbeat`] records the rest, and answers with the next order of each operator
+//!    whose region the store leads (`operator.rs`).
+//! 3. [`Driver::tick`] ends operators (`operators.rs`), and has the schedulers plan new ones.
+//! 4. [`Driver::request`] checks what a person asks for (`requests.rs`).
+//! 5. `report.rs` tells clients and people what is known.
+//!
+//! Nothing here needs to survive: an order holds for one epoch of its region, a group finishes what
+//! it has begun, and the next leader plans from what it finds.
+
+mod operator;
+mod operators;
+mod report;
+mod requests;
+mod store_requests;
+
+pub use operator::{Operator, OperatorState};
+pub use report::{Drain, StoreSummary};
+pub use requests::{Accepted, Refusal, Request};
+
+use crate::convert::{region_from_pb, region_to_pb};
+use crate::observe::{Freshness, Observed, Timing};
+use crate::pb::{HeartbeatRequest, HeartbeatResponse, StoreInfo};
+use crate::plan::fit::Fit;
+use crate::plan::view::ClusterView;
+use crate::plan::{Plan, plan};
+use crate::state::{ClusterMap, Command, CommandResult, GROUP_MAX, SCHEDULING_LEVEL};
+use flotilla_raftstore::{Nanos, StoreId};
+use operators::Operators;
+use report::Summary;
+use rustc_hash::FxHashSet;
+
+/// With the longest keys, so many regions still fit into one command.
+const REGIONS_PER_COMMAND: usize = 256;
+/// Far more ids than stores can have been given without any other store knowing.
+const IDS_SKIPPED: u64 = 1_000_000;
+
+/// The memory of the leading member.
+#[derive(Debug)]
+pub struct Driver {
+    /// What heartbeats have reported.
+    pub observed: Observed,
+    operators: Operators,
+    /// Of the last pass.
+    plan: Plan,
+    summary: Summary,
+    passes: usize,
+    /// What heartbeats are answered with, and the stores that have got it.
+    store_list: Vec<StoreInfo>,
+    have_store_list: FxHashSet<StoreId>,
+    /// Ids up to this one may be in use.
+    group_max: u64,
+    /// `group_max` covers what stores have not told.
+    group_max_is_safe: bool,
+}
+
+impl Driver {
+    /// Without any heartbeat yet.
+    #[must_use]
+    pub fn new(timing: Timing, now: Nanos) -> Driver {
+        Driver {
+            observed: Observed::new(timing, now),
+            operators: Operators::default(),
+            plan: Plan::default(),
+            summary: Summary::default(),
+            passes: 0,
+            store_list: Vec::new(),
+            have_store_list: FxHashSet::default(),
+            group_max: 0,
+            group_max_is_safe: false,
+        }
+    }
+
+    /// Forgets everything, because another member may have led meanwhile.
+    pub fn restart(&mut self, now: Nanos) {
+        *self = Driver::new(self.observed.timing, now);
+    }
+
+    /// Numbers operators by the leader's `term` from now on, so that whoever waits for one of an
+    /// earlier leader, or cancels it, does not meet another under its id.
+    pub fn set_term(&mut self, term: u64) {
+        self.operators.skip_ids_to(term * 1_000_000);
+    }
+
+    /// The commands for the regions that `heartbeat` describes. What makes no sense is logged and
+    /// left out.
+    pub fn changes(
+        &mut self,
+        map: &ClusterMap,
+        heartbeat: &HeartbeatRequest,
+        now: Nanos,
+    ) -> Vec<Command> {
+        if self.observed.freshness(heartbeat) != Freshness::Fresh {
+            return Vec::new();
+        }
+        let mut news = Vec::new();
+        for message in &heartbeat.changed {
+            let (store, region) = (heartbeat.store, message.region);
+            match region_from_pb(message).and_then(|new| Ok(map.is_news(&new)?.then_some(new))) {
+                Ok(Some(new)) => {
+                    tracing::info!(store, region, epoch = ?new.epoch, "region changed");
+                    self.operators.notice_change(map, &new, now);
+                    news.push(new);
+                }
+                Ok(None) => {}
+                Err(reason) => {
+                    tracing::error!(store, region, reason, "what a store tells of a region is odd");
+                }
+            }
+        }
+        if map.level < SCHEDULING_LEVEL {
+            return news.into_iter().map(|region| Command::ChangeRegion { region }).collect();
+        }
+        let batches = news.chunks(REGIONS_PER_COMMAND);
+        batches.map(|regions| Command::ChangeRegions { regions: regions.to_vec() }).collect()
+    }
+
+    /// Records `heartbeat`, and answers it. Best called once its [`changes`](Self::changes) are
+    /// applied.
+    pub fn heartbeat(
+        &mut self,
+        map: &ClusterMap,
+        heartbeat: &HeartbeatRequest,
+        now: Nanos,
+    ) -> HeartbeatResponse {
+        if !self.observed.record_heartbeat(map, heartbeat, now) {
+            return HeartbeatResponse { tell_all: true, ..HeartbeatResponse::default() };
+        }
+        let store = StoreId(heartbeat.store);
+        // A wrong figure must not use up the remaining ids.
+        if heartbeat.group_max < GROUP_MAX / 2 {
+            self.group_max = self.group_max.max(heartbeat.group_max);
+        }
+        if !heartbeat.partial || self.store_list.len() != map.stores.len() {
+            self.update_store_list(map, now);
+        }
+        let has_list = !self.have_store_list.insert(store);
+        let same_stores = has_list && heartbeat.partial && map.level >= SCHEDULING_LEVEL;
+        let may_create = map.stores.get(&store).is_some_and(|record| !record.incomplete);
+        let first_regions = map.regions.as_created_on(store).take_while(|_| may_create);
+        let absent = first_regions.filter(|region| !self.observed.hosts(store, *region));
+        let mut response = HeartbeatResponse {
+            create: absent.map(|region| region_to_pb(&map.regions[region])).collect(),
+            stores: if same_stores { Vec::new() } else { self.store_list.clone() },
+            same_stores,
+            leaders: self.observed.leader_news(heartbeat, now),
+            describe: self.observed.ask_to_describe(store, map, now),
+            level: map.level,
+            prepare: map.level,
+            ..HeartbeatResponse::default()
+        };
+        self.operators.add_orders(store, map, &self.observed, now, &mut response);
+        response
+    }
+
+    /// One pass of the schedulers over all regions. Returns the commands to replicate.
+    pub fn tick(&mut self, map: &ClusterMap, now: Nanos) -> Vec<Command> {
+        let mut commands = self.observed.store_changes(map, now);
+        self.observed.forget_merged(map);
+        self.operators.advance(map, &mut self.observed, now);
+        let (mut plan, summary) = {
+            let view = self.view(map, now);
+            let plan = plan(&view);
+            let summary = Summary::of(&view, &plan);
+            (plan, summary)
+        };
+        if plan.halted {
+            self.operators.halt(now);
+        }
+        for (region, action, scheduler) in std::mem::take(&mut plan.orders) {
+            let operator = Operator::new(&map.regions[region], action, Some(scheduler), now);
+            self.operators.start(operator, &self.observed);
+        }
+        for (store, progress) in &plan.progress {
+            if self.plan.progress.get(store) != Some(progress) {
+                let replicas = report::describe(*store, *progress);
+                tracing::warn!(%store, replicas, "a store is gone or draining");
+            }
+        }
+        (self.plan, self.summary) = (plan, summary);
+        self.passes += 1;
+        self.update_store_list(map, now);
+        commands.extend(self.ask_for_ids(map, now));
+        commands
+    }
+
+    /// Takes the result of a command of [`tick`](Self::tick) or [`request`](Self::request). Each
+    /// result must be given at most once.
+    pub fn applied(&mut self, result: &CommandResult) {
+        if let CommandResult::Ids { ids, automatic } = result
+            && ids.start > self.group_max
+        {
+            self.operators.assign_ids(ids.clone(), *automatic);
+        }
+    }
+
+    fn view<'a>(&'a self, map: &'a ClusterMap, now: Nanos) -> ClusterView<'a> {
+        let stores = self.observed.store_views(map, now);
+        let fits = Fit::all(&map.policy, &stores);
+        ClusterView {
+            regions: self.observed.region_views(map, &stores, &fits, &self.operators.claims(), now),
+            map,
+            stores,
+            fits,
+            symptoms: &self.plan.symptoms,
+            now,
+            patience: self.observed.timing.down_after,
+            round: self.passes,
+        }
+    }
+
+    fn update_store_list(&mut self, map: &ClusterMap, now: Nanos) {
+        let list = self.store_infos(map, now);
+        if list != self.store_list {
+            self.store_list = list;
+            self.have_store_list.clear();
+        }
+    }
+
+    /// The commands that get ids for the splits that have none.
+    fn ask_for_ids(&mut self, map: &ClusterMap, now: Nanos) -> Vec<Command> {
+        let mut commands = Vec::new();
+        for automatic in [false, true] {
+            let count = self.operators.ids_wanted(automatic);
+            if count > 0 {
+                let above = self.safe_group_max(map, now);
+                commands.push(Command::AllocateIds { count, above, automatic });
+            }
+        }
+        commands
+    }
+
+    /// The map may be a restored backup, and cannot tell. Stores name the ids that they have used,
+    /// but a silent store, or the log of a group without a leader, may hold later ones. Then a wide
+    /// range is left out; its width comes from the clock, in case one backup is restored twice.
+    fn safe_group_max(&mut self, map: &ClusterMap, now: Nanos) -> u64 {
+        if !std::mem::replace(&mut self.group_max_is_safe, true) {
+            let mut stores =
+                map.stores.iter().filter(|(_, record)| !record.lost && !record.unlisted);
+            let all_told = stores.all(|(store, _)| self.observed.levels(store.0).is_some())
+                && map.regions.is_whole()
+                && map.regions.iter().all(|region| self.observed.is_current(region, now));
+            if !all_told {
+                self.group_max =
+                    self.group_max.max(map.group_max()) + (1 + now.0 % 997) * IDS_SKIPPED;
+            }
+        }
+        self.group_max
+    }
+}
