@@ -90,6 +90,14 @@ pub fn writes(batch: &[u8]) -> Writes<'_> {
     Writes { batch, at: 0 }
 }
 
+/// The key of each write of a batch that was checked.
+pub fn keys(batch: &Bytes) -> impl Iterator<Item = Bytes> {
+    writes(batch).flatten().map(|write| match write.update.filter(|_| write.key.is_empty()) {
+        Some(update) => pb::Update::decode(batch.slice(update)).unwrap_or_default().key,
+        None => batch.slice(write.key),
+    })
+}
+
 /// The walk of [`writes`].
 pub struct Writes<'a> {
     batch: &'a [u8],
@@ -177,6 +185,8 @@ fn varint_at(bytes: &[u8], at: &mut usize) -> Result<u64, Malformed> {
 /// What a batch needs to be applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BatchNeeds {
+    /// How many writes it has.
+    pub count: usize,
     /// How many of its writes may take space: all but deletes.
     pub puts: usize,
     /// The feature level of the cluster.
@@ -208,7 +218,7 @@ pub fn check_batch(batch: &[u8]) -> Result<BatchNeeds, String> {
         }
         count += 1;
     }
-    Ok(needs)
+    Ok(BatchNeeds { count, ..needs })
 }
 
 fn check_lengths(key: &[u8], value_bytes: usize) -> Result<(), String> {

@@ -128,7 +128,10 @@ fn puts_are_counted() {
         (vec![delete.clone(), delete.clone()], 0),
         (vec![delete, put.clone(), put], 2),
     ] {
-        assert_eq!(check_batch(&encode(&writes)), Ok(BatchNeeds { puts, level: 0 }));
+        assert_eq!(
+            check_batch(&encode(&writes)),
+            Ok(BatchNeeds { count: writes.len(), puts, level: 0 })
+        );
     }
 }
 
@@ -142,7 +145,7 @@ fn encode_update(kind: i32, key_bytes: usize, value_bytes: usize, outer_key: &st
 #[test]
 fn updates_have_the_same_limits_and_a_feature_level() {
     let (update, unknown) = (encode_update(1, 1, 1, ""), encode_update(99, 1, 1, ""));
-    assert_eq!(check_batch(&update), Ok(BatchNeeds { puts: 1, level: 1 }));
+    assert_eq!(check_batch(&update), Ok(BatchNeeds { count: 1, puts: 1, level: 1 }));
     assert!(check_batch(&unknown).unwrap().level > flotilla_raftstore::FEATURE_LEVEL);
     for (key, value, accepted) in
         [(4096, 1 << 20, true), (0, 1, false), (4097, 1, false), (1, (1 << 20) + 1, false)]
@@ -152,7 +155,7 @@ fn updates_have_the_same_limits_and_a_feature_level() {
     }
     // Programs that know no updates would take it for a delete: so do we.
     let delete = check_batch(&encode_update(1, 1, 1, "key"));
-    assert_eq!(delete, Ok(BatchNeeds::default()));
+    assert_eq!(delete, Ok(BatchNeeds { count: 1, puts: 0, level: 0 }));
 }
 
 #[test]

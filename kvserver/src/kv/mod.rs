@@ -13,6 +13,7 @@
 //! 7. Regions split and merge (`reshape`); `catalog.rs` keeps those of a store from overlapping.
 //!
 //! Layouts of keys and records are in `keys.rs` and `record.rs`; `hash.rs` compares replicas.
+//! `stats` measures regions for placement.
 
 pub mod answer;
 mod apply;
@@ -30,6 +31,7 @@ pub mod reshape;
 mod salvage;
 mod snapshot;
 mod state_machine;
+pub mod stats;
 mod update;
 
 pub use catalog::SyncPoint;

@@ -15,6 +15,7 @@ use super::record::GroupState;
 use super::region::{Epoch, MergeState, RegionMeta};
 use super::region_map::{Group, RegionMap};
 use super::reshape::{Region, Reshaped};
+use super::stats::LoadSampler;
 use super::{hash, keys, snapshot};
 use flotilla_raftstore::reshape::Reshape;
 use flotilla_raftstore::{
@@ -36,6 +37,7 @@ pub struct KvStateMachine {
     apply_lock: Mutex<()>,
     /// Deletes whose disk space was not reclaimed yet.
     garbage: Mutex<GarbageTracker>,
+    load: LoadSampler,
 }
 
 /// What has been applied and is not written yet.
@@ -60,9 +62,9 @@ impl KvStateMachine {
             catalog.read().regions.check_overlap(&meta)?;
             catalog.change(|catalog| catalog.insert_durable(Arc::new(meta), state));
         }
-        let (create_lock, apply_lock) = Default::default();
+        let (create_lock, apply_lock, load) = Default::default();
         let garbage = Mutex::new(GarbageTracker::new(Instant::now()));
-        Ok(Arc::new(KvStateMachine { engine, catalog, create_lock, apply_lock, garbage }))
+        Ok(Arc::new(KvStateMachine { engine, catalog, create_lock, apply_lock, garbage, load }))
     }
 
     /// Says whether the store's folder has a trace of every replica that it ever had. Until then it is
@@ -223,6 +225,12 @@ impl KvStateMachine {
             return Err(Fatal::new("hash a group's content", format!("no group {group} here")));
         };
         hash::content(&*self.engine.view(group), &known.meta)
+    }
+
+    /// Where requests are noted, for the statistics of their regions.
+    #[must_use]
+    pub fn load(&self) -> &LoadSampler {
+        &self.load
     }
 
     /// The engine's metrics.

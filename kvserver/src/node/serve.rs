@@ -4,7 +4,7 @@ use super::running::RunningStore;
 use super::server::StoreServer;
 use super::{FINISH_TIMEOUT, NodeError};
 use crate::folder::Folder;
-use crate::placement_agent::{AgentContext, PlacementAgent};
+use crate::placement_agent::{AgentContext, PlacementAgent, StatsReporter};
 use crate::process::{self, Stop};
 use flotilla_placement::client::PlacementClient;
 use flotilla_placement::server::connections::Connections;
@@ -38,6 +38,8 @@ impl RunningStore {
         describe::on_signal(describe, folder.files().path(), move || {
             Some(files.write(describe::FILE, &status.json()))
         });
+        let stats = StatsReporter::start(Arc::clone(&self.machine), folder.data_dir())
+            .map_err(|source| NodeError::Io { what: "measuring regions", source })?;
         server.serve(self.routes(&server));
         let context = AgentContext {
             client,
@@ -47,6 +49,7 @@ impl RunningStore {
             directory: Arc::clone(&self.directory),
             member: self.member.clone(),
             advertise: self.settings.advertise.clone(),
+            stats,
             start: self.start,
             identity_service: server.identity_service.clone(),
         };

@@ -26,7 +26,7 @@ impl Executor {
     }
 
     /// Blocks on the disk if the order leaves the keys to this store.
-    pub fn split(&self, order: pb::Split) {
+    pub fn split(&self, mut order: pb::Split) {
         let Some((meta, desc)) = self.subject(order.region) else { return };
         if !orders::is_settled_at(order.epoch, (&meta, &desc)) {
             return;
@@ -36,6 +36,12 @@ impl Executor {
         };
         if let Some(id) = order.ids.iter().find(used) {
             return tracing::warn!(region = meta.region, id, "not split: the new id is in use");
+        }
+        if order.keys.is_empty() {
+            match self.machine.split_keys(meta.region, order.ids.len() + 1) {
+                Ok(keys) => order.keys = keys,
+                Err(error) => return tracing::warn!(region = meta.region, %error, "not split"),
+            }
         }
         self.propose(&meta, orders::split(&order, (&meta, &desc)), "split");
     }

@@ -4,7 +4,7 @@
 //!    state, before the store takes part (`register.rs`).
 //! 2. Every second, and soon after a change of leadership, a heartbeat says what the store leads
 //!    and hosts: all of it after a start or an error, then what has changed (`report.rs`), so that many
-//!    idle regions cost nothing.
+//!    idle regions cost nothing. Their size and load go with it (`stats.rs`).
 //! 3. The response is carried out: addresses and leaders are stored, missing replicas created
 //!    (`convert.rs`), leaderships transferred, regions moved, split and merged (`execute.rs`). Where the
 //!    members of a region that is led here have changed,
@@ -19,9 +19,11 @@ mod identity;
 pub mod orders;
 mod register;
 mod report;
+mod stats;
 
 pub use identity::IdentityService;
 pub use register::{ConfirmContext, StartStatus, confirm_start};
+pub use stats::StatsReporter;
 
 use crate::config::Address;
 use crate::directory::Directory;
@@ -106,6 +108,8 @@ pub struct AgentContext {
     pub member: Member,
     /// Where others reach it.
     pub advertise: Address,
+    /// Measures its regions and its disk.
+    pub stats: StatsReporter,
     /// Whether placement has confirmed this start.
     pub start: StartStatus,
     /// Answers on the store's port who it is.
@@ -286,6 +290,7 @@ impl PlacementAgent {
         let changed = self.version.replace(version) != Some(version);
         if changed {
             self.regions = Arc::new(RegionReport::of(store, machine));
+            self.context.stats.set_regions(&self.regions);
         }
         changed
     }
@@ -321,7 +326,7 @@ impl PlacementAgent {
         } else {
             self.regions.heartbeat(before.map(|before| &**before))
         };
-        let request = pb::HeartbeatRequest {
+        let mut request = pb::HeartbeatRequest {
             cluster: self.context.member.cluster.clone(),
             store: self.context.member.store.0,
             address: self.context.advertise.to_string(),
@@ -343,6 +348,7 @@ impl PlacementAgent {
             quarantined: self.context.machine.quarantined().iter().map(|group| group.0).collect(),
             ..news
         };
+        self.context.stats.fill(&mut request, &self.regions);
         self.context.client.heartbeat(request).await
     }
 

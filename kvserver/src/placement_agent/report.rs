@@ -58,6 +58,16 @@ impl RegionReport {
         self.leading.contains_key(&region)
     }
 
+    /// The regions that it leads.
+    pub(super) fn led(&self) -> impl Iterator<Item = u64> {
+        self.leading.keys().copied()
+    }
+
+    /// The version of `region`, if it leads that.
+    pub(super) fn led_version(&self, region: u64) -> Option<u64> {
+        self.leading.get(&region).map(|(_, epoch)| epoch.version)
+    }
+
     /// The region fields of a heartbeat: everything, or only what differs from `before`.
     pub fn heartbeat(&self, before: Option<&RegionReport>) -> pb::HeartbeatRequest {
         let nothing = RegionReport::default();

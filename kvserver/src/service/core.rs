@@ -9,9 +9,10 @@ use super::routes::epoch_of;
 use crate::directory::Directory;
 use crate::kv::answer::{ApplyResult, records};
 use crate::kv::command::{
-    BATCH_BYTES_MAX, BatchNeeds, Command, KEY_BYTES_MAX, check_batch, check_key, writes,
+    BATCH_BYTES_MAX, BatchNeeds, Command, KEY_BYTES_MAX, check_batch, check_key, keys, writes,
 };
 use crate::kv::reader::{Gets, ReadError, Reader, RegionView, ScanPage, ScanRange};
+use crate::kv::stats::Access;
 use crate::kv::{Epoch, KvStateMachine};
 use bytes::Bytes;
 use flotilla_client::pb;
@@ -165,8 +166,10 @@ impl Core {
                 return Err(invalid("consistency is set, and neither gets nor scan".to_owned()));
             }
             (None, None) => {
-                let BatchNeeds { puts, level } = check_batch(&request.writes).map_err(invalid)?;
+                let BatchNeeds { count, puts, level } =
+                    check_batch(&request.writes).map_err(invalid)?;
                 self.check_level(level)?;
+                self.machine.load().note(Access::Write, count, keys(&request.writes));
                 let frees_space = puts == 0;
                 let command = Command { region, epoch, batch: request.writes }.encode();
                 let bytes = command.len();
@@ -177,15 +180,14 @@ impl Core {
             }
             (Some(gets), _) => {
                 let bytes = check_keys(&gets.keys).map_err(invalid)?;
+                self.machine.load().note(Access::Read, gets.keys.len(), gets.keys.iter());
                 (Operation::Gets(gets.keys), RaftRequest::ReadBarrier(mode), bytes)
             }
             (None, Some(scan)) => {
                 let bytes = scan.start.len() + scan.end.len();
-                (
-                    Operation::Scan(range(scan).map_err(invalid)?),
-                    RaftRequest::ReadBarrier(mode),
-                    bytes,
-                )
+                let range = range(scan).map_err(invalid)?;
+                self.machine.load().note(Access::Read, 1, [(&range.start).max(&meta.start)].iter());
+                (Operation::Scan(range), RaftRequest::ReadBarrier(mode), bytes)
             }
         };
         let inflight = InflightRequest { id, bytes, region, epoch, operation };

@@ -20,8 +20,8 @@
 use super::rocks::RocksView;
 use super::table::{Base, GroupCheckpoint, Merged, Throttle};
 use super::{
-    Column, KeyRange, OpenError, PageBuilder, Pair, RangeMove, RangeStats, RecordIter, RocksEngine,
-    View,
+    Column, Histogram, KeyRange, OpenError, PageBuilder, Pair, RangeMove, RangeStats, RecordIter,
+    RocksEngine, View,
 };
 use crate::kv::keys;
 use bytes::{Buf, Bytes};
@@ -260,6 +260,15 @@ impl Base for RocksBase {
 
     fn range_stats(&self, ranges: &[KeyRange]) -> Result<Vec<RangeStats>, Fatal> {
         self.engine.stats_of(ranges)
+    }
+
+    fn estimate(
+        &self,
+        _group: GroupId,
+        range: &KeyRange,
+        out: &mut Histogram,
+    ) -> Result<(), Fatal> {
+        self.engine.estimate_range(range, out)
     }
 
     fn close(&self) {

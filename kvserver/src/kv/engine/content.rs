@@ -14,7 +14,7 @@
 
 use super::moves::is_before;
 use super::table::{Layers, Merged, Throttle, hash_of};
-use super::{Column, KeyRange, OpenError};
+use super::{Amount, Column, Histogram, KeyRange, OpenError};
 use flotilla_raftstore::GroupId;
 use hashbrown::HashTable;
 use std::ops::Range;
@@ -79,6 +79,19 @@ impl GroupImage {
         }
         joined.push_range(self, Column::System, 0..self.system.len());
         joined.merge(data, system, throttle)
+    }
+
+    /// Adds the data of `range` to `out`. The offsets tell their bytes.
+    pub fn count(&self, range: &KeyRange, out: &mut Histogram) {
+        let mut rest = &self.data[self.positions(range)];
+        let step = rest.last().map_or(0, |last| (last - rest[0]) / out.resolution());
+        while let Some(&first) = rest.first() {
+            let records = rest.partition_point(|offset| *offset <= first + step);
+            let bytes =
+                self.value_range(rest[records - 1]).end - first - records * RECORD_HEAD_BYTES;
+            out.push(self.key(first), Amount { records: records as f64, bytes: bytes as f64 });
+            rest = &rest[records..];
+        }
     }
 
     /// Which of the records of `Column::Data` are in the range.

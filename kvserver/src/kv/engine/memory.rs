@@ -16,7 +16,7 @@
 use super::content::GroupImage;
 use super::moves::{RangeMove, is_before, origin, origins};
 use super::table::{Base, GroupCheckpoint, Throttle};
-use super::{Column, KeyRange, OpenError, PageBuilder, Pair, View, dump};
+use super::{Column, Histogram, KeyRange, OpenError, PageBuilder, Pair, View, dump};
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId, durable};
 use parking_lot::RwLock;
@@ -157,6 +157,14 @@ impl Base for MemoryBase {
                 break;
             }
         }
+        Ok(())
+    }
+
+    fn estimate(&self, group: GroupId, range: &KeyRange, out: &mut Histogram) -> Result<(), Fatal> {
+        let images = self.images.read();
+        let parts = images.parts(&images.moves, group, range.clone());
+        drop(images);
+        parts.iter().for_each(|(image, range)| image.count(range, out));
         Ok(())
     }
 

@@ -8,11 +8,14 @@
 //! - `memory.rs`: a base in memory, one sorted image for each group (`content.rs`), dumped to files
 //!   (`dump.rs`).
 //! - `moves.rs`: key ranges that pass from one group to another.
+//! - `histogram.rs`: how many records a range has, and where; RocksDB's in `estimate.rs`.
 //! - `ingest.rs`: SST files with the records of one region, which RocksDB ingests.
 
 mod checkpoint;
 mod content;
 mod dump;
+mod estimate;
+mod histogram;
 mod ingest;
 mod memory;
 pub mod moves;
@@ -20,6 +23,7 @@ mod rocks;
 pub mod table;
 
 pub use checkpoint::RocksBase;
+pub use histogram::{Amount, Histogram};
 pub use memory::MemoryBase;
 pub use moves::RangeMove;
 pub(super) use rocks::COMPACTION_BYTES_MAX;
@@ -228,6 +232,19 @@ pub trait Engine: Send + Sync {
     /// files counts, so a restart changes nothing. Default: zeros.
     fn range_stats(&self, ranges: &[KeyRange]) -> Result<Vec<RangeStats>, Fatal> {
         Ok(vec![RangeStats::default(); ranges.len()])
+    }
+
+    /// Fills the empty `out` with an estimate of the `Data` records of `group` in `range`. Blocks on
+    /// the disk. Default: reads them all.
+    fn estimate(
+        &self,
+        group: GroupId,
+        (start, end): &KeyRange,
+        out: &mut Histogram,
+    ) -> Result<(), Fatal> {
+        let (all, _) = self.view(group).scan(Column::Data, start, end, usize::MAX, usize::MAX)?;
+        all.iter().for_each(|(key, value)| out.push(key, Amount::of(key, value)));
+        Ok(())
     }
 
     /// Cancels compactions, because the process is about to end. Nothing is written afterwards.

@@ -14,8 +14,8 @@
 
 use super::table::{IdleDetector, Throttle};
 use super::{
-    Column, Engine, GroupChanges, KeyRange, OpenError, PageBuilder, Pair, RangeStats, RecordIter,
-    View, checkpoint, delete_range_by_scan, ingest, ingest_by_writing,
+    Column, Engine, GroupChanges, Histogram, KeyRange, OpenError, PageBuilder, Pair, RangeStats,
+    RecordIter, View, checkpoint, delete_range_by_scan, ingest, ingest_by_writing,
 };
 use crate::kv::command::KEY_BYTES_MAX;
 use crate::kv::keys;
@@ -369,6 +369,30 @@ impl RocksEngine {
         self.scan(Column::Data, up_to(end), start, take)
     }
 
+    /// Of the records of `[start, end)` in `data`, if there are any.
+    pub(super) fn first_and_last_key(
+        &self,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<Option<(Bytes, Bytes)>, Fatal> {
+        let mut options = up_to(end);
+        options.set_iterate_lower_bound(start.max(checkpoint::LOWEST_KEY));
+        let mut records = self.db.raw_iterator_cf_opt(self.family(Column::Data), options);
+        records.seek_to_first();
+        let keys = records.key().map(Bytes::copy_from_slice).and_then(|first| {
+            records.seek_to_last();
+            Some((first, Bytes::copy_from_slice(records.key()?)))
+        });
+        records.status().map(|()| keys).map_err(|e| self.read_error("scan the KV database", &e))
+    }
+
+    /// Bytes of `[start, end)` in the files of `data`, by their indexes.
+    pub(super) fn approximate_bytes(&self, start: &[u8], end: &[u8]) -> u64 {
+        let end = if end.is_empty() { &KEY_AFTER_ALL[..] } else { end };
+        let range = rocksdb::Range::new(start.max(checkpoint::LOWEST_KEY), end);
+        self.db.get_approximate_sizes_cf(self.family(Column::Data), &[range]).iter().sum()
+    }
+
     /// A snapshot of the database.
     pub(super) fn pinned(&self) -> RocksView<'_> {
         RocksView { engine: self, snapshot: self.db.snapshot() }
@@ -516,6 +540,15 @@ impl Engine for RocksEngine {
 
     fn range_stats(&self, ranges: &[KeyRange]) -> Result<Vec<RangeStats>, Fatal> {
         self.stats_of(ranges)
+    }
+
+    fn estimate(
+        &self,
+        _group: GroupId,
+        range: &KeyRange,
+        out: &mut Histogram,
+    ) -> Result<(), Fatal> {
+        self.estimate_range(range, out)
     }
 
     fn close(&self) {

@@ -2,7 +2,9 @@
 
 use super::layers::Layers;
 use super::throttle::Throttle;
-use crate::kv::engine::{Column, KeyRange, RangeMove, RangeStats, RecordIter, View};
+use crate::kv::engine::{
+    Amount, Column, Histogram, KeyRange, RangeMove, RangeStats, RecordIter, View,
+};
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId};
 
@@ -73,6 +75,19 @@ pub trait Base: Send + Sync {
     /// See [`crate::kv::engine::Engine::range_stats`].
     fn range_stats(&self, ranges: &[KeyRange]) -> Result<Vec<RangeStats>, Fatal> {
         Ok(vec![RangeStats::default(); ranges.len()])
+    }
+
+    /// See [`crate::kv::engine::Engine::estimate`].
+    fn estimate(
+        &self,
+        group: GroupId,
+        (start, end): &KeyRange,
+        out: &mut Histogram,
+    ) -> Result<(), Fatal> {
+        self.scan(group, Column::Data, start, end, &mut |key, value| {
+            out.push(key, Amount::of(key, value));
+            true
+        })
     }
 
     /// See [`crate::kv::engine::Engine::close`].

@@ -32,6 +32,7 @@ mod group;
 mod layers;
 mod metrics;
 mod records;
+mod sample;
 mod throttle;
 mod view;
 
@@ -42,8 +43,8 @@ pub use records::{Records, Sorted};
 pub use throttle::{IdleDetector, Throttle, ThrottleLevel};
 
 use super::{
-    Change, Column, Engine, GroupChanges, KeyRange, RangeMove, RangeStats, RecordIter, View,
-    delete_range_by_scan, ingest_by_writing,
+    Change, Column, Engine, GroupChanges, Histogram, KeyRange, RangeMove, RangeStats, RecordIter,
+    View, delete_range_by_scan, ingest_by_writing,
 };
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId, planted};
@@ -62,6 +63,10 @@ use view::MemtableView;
 /// Lock striping: a group belongs to the stripe `group % STRIPES`, so each group of a small store
 /// has a lock of its own.
 const STRIPES: usize = 256;
+
+/// Records of a table that are sampled for each bucket of a histogram, and at most.
+const SAMPLES_PER_BUCKET: usize = 8;
+const SAMPLES_MAX: usize = 8 << 10;
 
 type Stripe = BTreeMap<GroupId, GroupMemtable>;
 
@@ -262,6 +267,14 @@ impl Engine for MemtableEngine {
 
     fn range_stats(&self, ranges: &[KeyRange]) -> Result<Vec<RangeStats>, Fatal> {
         self.memtable.base.range_stats(ranges)
+    }
+
+    fn estimate(&self, group: GroupId, range: &KeyRange, out: &mut Histogram) -> Result<(), Fatal> {
+        let count = SAMPLES_MAX.min(SAMPLES_PER_BUCKET * out.resolution());
+        // The base first: a checkpoint that ends in between is then missed, not counted twice.
+        self.memtable.base.estimate(group, range, out)?;
+        out.correct(self.memtable.view(group).differences(range, count)?);
+        Ok(())
     }
 
     fn close(&self) {

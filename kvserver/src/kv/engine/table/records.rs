@@ -173,6 +173,11 @@ impl Records {
         Sorted::new(self, self.order(throttle))
     }
 
+    /// Every record, in the order of their hashes: the first ones are a random sample.
+    pub(super) fn unordered(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+        self.index.iter().map(|slot| (self.key(slot.offset), self.value(slot.offset)))
+    }
+
     /// Where the records are, ascending by key.
     pub(super) fn order(&self, throttle: &Throttle<'_>) -> Vec<Offset> {
         self.sort(self.index.iter().map(|slot| slot.offset).collect(), throttle)

@@ -32,7 +32,10 @@ impl MemtableView<'_> {
 type Layer<'a> = (&'a Records, &'a KeyRange);
 
 /// The newest change of `key`; `Some(None)`: deleted.
-fn newest<'a>(layers: impl Iterator<Item = Layer<'a>>, key: &[u8]) -> Option<Option<&'a [u8]>> {
+pub(super) fn newest<'a>(
+    layers: impl Iterator<Item = Layer<'a>>,
+    key: &[u8],
+) -> Option<Option<&'a [u8]>> {
     layers.filter(|(_, range)| contains(range, key)).find_map(|(records, _)| records.get(key))
 }
 
