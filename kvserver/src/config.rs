@@ -9,6 +9,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use flotilla_client::Addresses;
 use flotilla_client::settings::{given, unless_empty};
+use flotilla_placement::state::{Labels, parse_labels};
 use flotilla_raftstore::log::LogEngine;
 use flotilla_raftstore::transport::grpc::GrpcConfig;
 use serde::{Deserialize, Serialize};
@@ -106,6 +107,9 @@ pub struct RunArgs {
     /// Members of the placement driver, comma-separated
     #[arg(long, env = "FLOTILLA_PLACEMENT", value_name = "HOST:PORT[,…]")]
     pub placement: Vec<Addresses>,
+    /// Where the store stands, such as zone=a,rack=3: placement keeps replicas apart by these
+    #[arg(long, env = "FLOTILLA_LABELS", value_name = "NAME=VALUE[,…]")]
+    pub labels: Option<String>,
     /// What holds the data; an existing folder keeps its own [default: rocksdb]
     #[arg(long, env = "FLOTILLA_STORAGE")]
     pub storage: Option<Storage>,
@@ -145,6 +149,9 @@ pub struct File {
     pub advertise_addr: Option<Address>,
     /// As `--placement`, or as a list.
     pub placement: Addresses,
+    /// As `--labels`.
+    #[serde(deserialize_with = "unless_empty")]
+    pub labels: Option<String>,
     /// As `--storage`.
     #[serde(deserialize_with = "unless_empty")]
     pub storage: Option<Storage>,
@@ -263,6 +270,8 @@ pub struct Settings {
     pub advertise: Address,
     /// Placement members, at least one.
     pub placement: Vec<Address>,
+    /// Where the store stands.
+    pub labels: Labels,
     /// As asked for; `None` = what the folder holds, RocksDB for a new one.
     pub storage: Option<Storage>,
     /// Filter of log lines.
@@ -312,6 +321,8 @@ impl Settings {
         if placement.is_empty() {
             return Err(missing("placement", "PLACEMENT", "placement"));
         }
+        let labels = parse_labels(&args.labels.or(file.labels).unwrap_or_default())
+            .map_err(|e| SettingsError::OutOfRange(format!("labels: {e}")))?;
         let mut kv = file.kv;
         if let Some(mib) = args.kv_table_mib {
             kv.table_bytes_max = (mib as usize) << 20;
@@ -321,6 +332,7 @@ impl Settings {
             addr,
             advertise,
             placement,
+            labels,
             storage: args.storage.or(file.storage),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),

@@ -147,3 +147,13 @@ fn an_unreadable_file_is_named() {
         Settings::load(RunArgs { config: Some("/no/such/file.toml".into()), ..RunArgs::default() });
     assert!(error.unwrap_err().to_string().contains("/no/such/file.toml"));
 }
+
+#[test]
+fn labels_come_from_the_flag_or_the_file_and_are_checked() {
+    let file = format!("{ENOUGH}labels = 'zone=a,rack=3'\n");
+    assert_eq!(merge(&[], &file).unwrap().labels["rack"], "3");
+    let labels = merge(&["--labels", "zone=b"], &file).unwrap().labels;
+    assert_eq!(labels, [("zone".to_owned(), "b".to_owned())].into());
+    let error = merge(&["--labels", "zone"], ENOUGH).unwrap_err();
+    assert!(error.contains("\"zone\"") && error.contains("NAME=VALUE"), "{error}");
+}

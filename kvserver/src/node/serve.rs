@@ -49,6 +49,7 @@ impl RunningStore {
             directory: Arc::clone(&self.directory),
             member: self.member.clone(),
             advertise: self.settings.advertise.clone(),
+            labels: self.settings.labels.clone(),
             stats,
             start: self.start,
             identity_service: server.identity_service.clone(),

@@ -108,6 +108,8 @@ pub struct AgentContext {
     pub member: Member,
     /// Where others reach it.
     pub advertise: Address,
+    /// Where it stands.
+    pub labels: BTreeMap<String, String>,
     /// Measures its regions and its disk.
     pub stats: StatsReporter,
     /// Whether placement has confirmed this start.
@@ -349,6 +351,9 @@ impl PlacementAgent {
             ..news
         };
         self.context.stats.fill(&mut request, &self.regions);
+        if !request.partial {
+            request.labels.extend(self.context.labels.clone());
+        }
         self.context.client.heartbeat(request).await
     }
 
