@@ -51,16 +51,19 @@ PROFILE_FLAGS ?=
 BUDGET_FLAGS ?=
 
 .PHONY: bench bench-full bench-peers bench-compare bench-report idle move restart active powercuts inside microbench counts counts-update profile budget
-.PHONY: deps announce build demo examples test fmt seams clippy doc configuration unit released sweep sim mutants clean help
+.PHONY: deps deps-build announce build demo examples test fmt seams clippy doc configuration unit released sweep sim mutants clean help
 
-deps: ## install what a build needs and is missing (without root: say how)
+deps: ## install what a build and the tests need and is missing (without root: say how)
+	@scripts/deps --tests
+
+deps-build:
 	@scripts/deps
 
 announce:
 	@compgen -G '$(BIN)/build/librocksdb-sys-*/out/librocksdb.a' >/dev/null || echo \
 	  'the first build compiles RocksDB and takes 10 to 20 minutes on 2 cores (kept in $(CARGO_TARGET_DIR))'
 
-build: deps announce ## build all programs
+build: deps-build announce ## build all programs
 	cargo build $(CARGO_FLAGS) --workspace --bins --examples
 	@scripts/built-from '$(BIN)'
 
@@ -85,15 +88,15 @@ clippy: ## lint everything, warnings are errors
 doc: ## build the docs, warnings are errors
 	RUSTDOCFLAGS=-Dwarnings cargo doc $(CARGO_FLAGS) --workspace --no-deps
 
-configuration: deps announce ## write docs/configuration.md anew from the docs of the settings in the code
+configuration: deps-build announce ## write docs/configuration.md anew from the docs of the settings in the code
 	WRITE_PAGES=1 cargo test $(CARGO_FLAGS) --workspace --test configuration
 
 # The end-to-end tests start the programs that `build` made.
-unit: released build ## unit, doc and end-to-end tests
+unit: deps released build ## unit, doc and end-to-end tests
 	cargo test $(CARGO_FLAGS) --workspace
 
 # A cluster is upgraded from these programs. Built first: `build` puts its own in their place.
-released: deps announce
+released: deps-build announce
 	@scripts/released $(RELEASE) '$(CARGO_TARGET_DIR)/released/$(RELEASE)'
 
 sweep: build ## simulate fresh seeds for SIM_SECONDS
@@ -105,7 +108,7 @@ sim: build ## simulate SEEDS=FIRST..LAST; SCENARIO=list prints courses that have
 powercuts: build ## 100 real power cuts of stores on file systems of their own; needs root (10 minutes)
 	$(BIN)/powercuts $(POWERCUTS_FLAGS)
 
-mutants: deps announce ## plant known mistakes one by one; the simulation must find each
+mutants: deps-build announce ## plant known mistakes one by one; the simulation must find each
 	cargo build $(CARGO_FLAGS) --workspace \
 	  --features flotilla-tests/mutants --bin mutants
 	$(BIN)/mutants $(MUTANTS)
@@ -116,7 +119,7 @@ bench: build ## the published rows and latencies, side by side with ours (at mos
 bench-full: build ## every row three times, median, page and plots (28 minutes)
 	$(BIN)/throughput table --suite full --repeats 3 --seconds 6 --warmup 2 --out $(BENCH_OUT)/full $(BENCH_FLAGS)
 
-bench-peers: deps announce ## the same load on etcd and Dragonboat, which it builds with Go (8 minutes)
+bench-peers: deps-build announce ## the same load on etcd and Dragonboat, which it builds with Go (8 minutes)
 	@scripts/deps-peers '$(BIN)/peers'
 	cargo build $(CARGO_FLAGS) --workspace --bins --features flotilla-benches/peers
 	@scripts/built-from '$(BIN)'
@@ -148,7 +151,7 @@ active: build ## 24 busy groups alone and among 1,000 idle ones, side by side (7
 inside: build ## the engine alone: requests made inside three store processes (2 minutes)
 	$(BIN)/inside $(INSIDE_FLAGS)
 
-microbench: deps announce ## micro-benchmarks by time (at most 5 minutes)
+microbench: deps-build announce ## micro-benchmarks by time (at most 5 minutes)
 	cargo bench --locked --workspace --bench '*' -- --noplot
 
 counts: build ## instructions an operation, compared with docs/instructions.md (1 minute)

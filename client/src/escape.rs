@@ -59,6 +59,12 @@ pub fn escape(bytes: &[u8]) -> String {
     out
 }
 
+/// Makes a text safe to show. Unlike [`escape`] it keeps backslashes, so that a key in the text is
+/// not escaped twice.
+pub fn printable(text: &str) -> String {
+    text.split('\\').map(|part| escape(part.as_bytes())).collect::<Vec<_>>().join("\\")
+}
+
 /// Excludes control characters and those that change how others are displayed.
 fn is_printable(character: char) -> bool {
     !character.is_control()

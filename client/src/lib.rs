@@ -60,6 +60,8 @@ mod consistency;
 mod error;
 #[doc(hidden)]
 pub mod escape;
+#[doc(hidden)]
+pub mod json;
 mod operation;
 pub mod pb;
 mod queue;
@@ -68,9 +70,10 @@ pub mod rocketmq;
 mod routing;
 #[doc(hidden)]
 pub mod settings;
+mod warnings;
 
 pub use address::{Address, Addresses};
-pub use api::{Client, ClientBuilder, Got, Written, admin, recover};
+pub use api::{Client, ClientBuilder, Got, Written, admin, recover, scheduling};
 pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
 #[doc(hidden)]
 pub use connection::settled_status;
@@ -78,3 +81,5 @@ pub use connection::{Rpc, dial};
 pub use consistency::Consistency;
 pub use error::{Error, Refusal, Result};
 pub use operation::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+#[doc(hidden)]
+pub use warnings::warnings;

@@ -22,6 +22,7 @@
 
 pub mod client;
 pub mod config;
+mod console;
 pub mod convert;
 pub mod driver;
 pub mod folder;

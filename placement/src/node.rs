@@ -323,7 +323,7 @@ fn routes(health: &Health, shared: &Arc<MemberState>) -> Routes {
     let (status, metrics) = (Arc::clone(shared), Arc::clone(shared));
     let pages = http_pages(health, move || status::json(&status), move || metrics.metrics_text());
     let members = MembersService(Arc::clone(shared));
-    Routes::from(pages)
+    crate::console::routes(pages, shared)
         .add_service(health.service())
         .add_service(placement)
         .add_service(KvServer::new(clients.clone()))

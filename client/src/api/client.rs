@@ -30,6 +30,7 @@ pub(crate) struct ClientInner {
     pub(crate) router: Router,
     in_flight: AtomicUsize,
     in_flight_max: usize,
+    placement_index: AtomicUsize,
 }
 
 /// The result of a write.
@@ -76,7 +77,12 @@ impl Client {
     }
 
     pub(crate) fn new(router: Router, timeout: Duration, in_flight_max: usize) -> Self {
-        let inner = ClientInner { router, in_flight: AtomicUsize::new(0), in_flight_max };
+        let inner = ClientInner {
+            router,
+            in_flight: AtomicUsize::new(0),
+            in_flight_max,
+            placement_index: AtomicUsize::new(0),
+        };
         Client { inner: Arc::new(inner), timeout, consistency: Consistency::default() }
     }
 
@@ -203,6 +209,11 @@ impl Client {
 
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.inner.router.seeds().to_vec()
+    }
+
+    /// Which of the addresses has answered a call to placement last.
+    pub(crate) fn placement_index(&self) -> &AtomicUsize {
+        &self.inner.placement_index
     }
 
     /// Wraps a message for one call and names the cluster in its metadata.

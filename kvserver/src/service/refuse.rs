@@ -62,7 +62,10 @@ impl Core {
         match cause {
             Refusal::EpochNotMatch => self.epoch_not_match(region, asked),
             Refusal::KeyNotInRegion(number) => {
-                let message = format!("key {number} of the request is not in region {region}");
+                let message = format!(
+                    "key {number} of the request is not in region {region}, which may have been split: \
+                     nothing was applied; all keys of a request must lie in one region"
+                );
                 error(Kind::Invalid, message)
             }
             Refusal::Malformed(at) => {

@@ -71,7 +71,7 @@ impl Stores for KvService {
     }
 }
 
-pub(super) fn check_cluster<T>(ours: ClusterId, request: &Request<T>) -> Result<(), Status> {
+pub(crate) fn check_cluster<T>(ours: ClusterId, request: &Request<T>) -> Result<(), Status> {
     let Some(theirs) = request.metadata().get(CLUSTER_METADATA) else { return Ok(()) };
     let text = theirs.to_str().unwrap_or_default();
     if text.parse() == Ok(ours) {

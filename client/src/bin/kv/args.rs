@@ -6,11 +6,15 @@ use clap::{Args, Parser, Subcommand};
 use flotilla_client::settings::{all_given, given};
 
 use crate::admin::GroupCommand;
+use crate::cluster::RegionsArgs;
 use crate::common::{Common, at_least_one};
 use crate::metadata;
 use crate::placement::PlacementCommand;
 use crate::records::RecordCommand;
+use crate::region::RegionArgs;
+use crate::scheduling::{OperatorsArgs, RulesCommand, SchedulersCommand};
 use crate::store::StoreCommand;
+use crate::top::TopArgs;
 
 /// Reads and writes a Flotilla cluster.
 #[derive(Parser, Debug)]
@@ -65,8 +69,29 @@ Example:
     #[command(after_help = "Example:\n  kv status")]
     Status,
     /// Print every region: range, epoch, leader, replicas
-    #[command(after_help = "Example:\n  kv --json regions")]
-    Regions,
+    #[command(after_help = "Examples:\n  kv --json regions\n  kv regions --hot --store 2")]
+    Regions(RegionsArgs),
+    /// Split, merge or move a region, and wait until that is done
+    #[command(after_help = "Example:\n  kv region split --at users/")]
+    Region(RegionArgs),
+    /// Print the changes of regions that are under way
+    #[command(after_help = "Example:\n  kv operators --all")]
+    Operators(OperatorsArgs),
+    /// Print the schedulers and their limits, or change them
+    #[command(after_help = "Example:\n  kv schedulers off merge")]
+    Schedulers {
+        #[command(subcommand)]
+        command: Option<SchedulersCommand>,
+    },
+    /// Print the rules that bind keys to labelled stores, or change them
+    #[command(after_help = "Example:\n  kv rules set near --leaders zone=a")]
+    Rules {
+        #[command(subcommand)]
+        command: Option<RulesCommand>,
+    },
+    /// Watch stores, load, hot ranges, operators and alerts
+    #[command(after_help = "Example:\n  kv top")]
+    Top(TopArgs),
     /// Print every store: address, state, leaders, replicas
     #[command(after_help = "Example:\n  kv stores")]
     Stores,

@@ -1,5 +1,7 @@
 //! The flags of every subcommand, and how they are read.
 
+use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -71,6 +73,34 @@ impl Common {
     /// A bound of a range; none means no bound, which is empty on the wire.
     pub fn bound(&self, text: Option<&str>) -> Result<Bytes, Failure> {
         text.map_or(Ok(Bytes::new()), |text| self.bytes(text))
+    }
+}
+
+/// A number, or `None` for `default`.
+#[derive(Clone, Copy, Debug)]
+pub struct Setting(pub Option<u64>);
+
+impl FromStr for Setting {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let units = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("", 0)];
+        let number = units.into_iter().find_map(|(unit, shift)| {
+            text.strip_suffix(unit)?.trim().parse::<u64>().ok()?.checked_mul(1 << shift)
+        });
+        if number.is_some() || text == "default" {
+            return Ok(Setting(number));
+        }
+        Err("write a whole number, as in 1000 or 64MiB, or `default`")
+    }
+}
+
+impl fmt::Display for Setting {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Some(number) => write!(formatter, "{number}"),
+            None => formatter.write_str("the default"),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use flotilla_client::Error;
+use flotilla_client::{Error, Refusal};
 use serde_json::json;
 
 /// Every way to end without success.
@@ -25,6 +25,14 @@ impl Failure {
     /// An input or output file that cannot be used.
     pub fn file(path: &Path, error: &io::Error) -> Self {
         Failure::Usage(format!("{}: {error}", path.display()))
+    }
+
+    pub fn refused(message: String) -> Self {
+        Failure::Client(Error::NotApplied { kind: Refusal::Refused, message })
+    }
+
+    pub fn no_store(store: u64) -> Self {
+        Failure::refused(format!("there is no store {store}: see `kv stores`"))
     }
 
     pub fn exit_code(&self) -> u8 {
@@ -90,8 +98,6 @@ impl From<io::Error> for Failure {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_client::Refusal;
-
     use super::*;
 
     #[test]

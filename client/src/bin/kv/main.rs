@@ -1,8 +1,7 @@
 //! `kv`: reads and writes a Flotilla cluster from the command line.
 //!
 //! 1. `args` reads the command line, with texts as bytes.
-//! 2. A client connects, and a subcommand (`records`, `load`, `cluster`, `metadata`, `admin`) uses
-//!    it.
+//! 2. A client connects, and the module of the subcommand uses it.
 //! 3. `output` prints the answers; `failure` turns errors into exit codes and error objects.
 
 mod admin;
@@ -15,9 +14,14 @@ mod load;
 mod metadata;
 mod output;
 mod placement;
+mod progress;
 mod records;
+mod region;
+mod scheduling;
 mod store;
+mod tables;
 mod text;
+mod top;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -141,7 +145,16 @@ async fn dispatch(cli: &Cli, out: &mut Output) -> Result<(), Failure> {
             System::Rocketmq => metadata::export(&connect().await?, args, out).await,
         },
         Command::Status => cluster::status(&connect().await?, out).await,
-        Command::Regions => cluster::regions(&connect().await?, out).await,
+        Command::Regions(args) => cluster::regions(&connect().await?, common, args, out).await,
+        Command::Region(args) => args.run(&connect().await?, common, out).await,
+        Command::Operators(args) => scheduling::operators(&connect().await?, args, out).await,
+        Command::Schedulers { command } => {
+            scheduling::schedulers(&connect().await?, command.as_ref(), out).await
+        }
+        Command::Rules { command } => {
+            scheduling::rules(&connect().await?, common, command.as_ref(), out).await
+        }
+        Command::Top(args) => top::run(&connect().await?, args, out).await,
         Command::Stores => cluster::stores(&connect().await?, out).await,
         Command::Store(command) => store::execute(&connect().await?, command, out).await,
         Command::Placement(command) => placement::execute(&connect().await?, command, out).await,

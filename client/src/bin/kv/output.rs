@@ -127,7 +127,7 @@ pub fn table(header: &[&str]) -> Table {
 }
 
 /// Adds bytes as base64, and also as text if they are UTF-8.
-fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
         object.insert(name.to_owned(), json!(text));
     }

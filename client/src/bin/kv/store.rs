@@ -1,14 +1,64 @@
 //! `store`: orders about one store.
 
+use std::time::Duration;
+
 use clap::Subcommand;
-use flotilla_client::{Client, Error, Refusal, pb};
+use flotilla_client::pb::order_request::{Order, SetLabels, SetStoreLimit};
+use flotilla_client::{Client, Error, json, pb};
 use serde_json::json;
 
+use crate::common::Setting;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::progress::Progress;
+use crate::tables;
+
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Subcommand, Debug)]
 pub enum StoreCommand {
+    /// Move a store's leaders, then its replicas, to others, and wait until it is safe to stop
+    #[command(after_help = "\
+The drain goes on when this command is interrupted; give it again to wait again.
+
+Example:
+  kv store drain 3")]
+    Drain {
+        /// Its number, as `kv stores` shows it
+        store: u64,
+        /// Return when the order is taken; `kv top` shows how it goes on
+        #[arg(long)]
+        no_wait: bool,
+        /// Even if the other stores cannot take its replicas now
+        #[arg(long)]
+        force: bool,
+    },
+    /// End a drain: the store gets replicas and leaders again
+    #[command(after_help = "Example:\n  kv store undrain 3")]
+    Undrain {
+        /// Its number, as `kv stores` shows it
+        store: u64,
+    },
+    /// Print a store's labels, or change some
+    #[command(after_help = "Example:\n  kv store labels 3 zone=a,rack=7")]
+    Labels {
+        /// Its number, as `kv stores` shows it
+        store: u64,
+        /// Others stay; NAME= removes one
+        #[arg(value_name = "NAME=VALUE", value_delimiter = ',', value_parser = parse_label)]
+        labels: Vec<(String, String)>,
+        /// Even if a rule cannot be met then
+        #[arg(long)]
+        force: bool,
+    },
+    /// Set how many replicas a store receives at once
+    #[command(after_help = "Example:\n  kv store limit 3 16")]
+    Limit {
+        /// Its number, as `kv stores` shows it
+        store: u64,
+        /// A number, or `default` for the limit store-moves of `kv schedulers`
+        limit: Setting,
+    },
     /// Give up a stopped store for good: its replicas are replaced now, and its folder is refused
     #[command(after_help = "Example:\n  kv store remove 3")]
     Remove {
@@ -25,19 +75,88 @@ pub async fn execute(
     command: &StoreCommand,
     out: &mut Output,
 ) -> Result<(), Failure> {
-    let StoreCommand::Remove { store, force } = *command;
-    let refused = |message| Err(Error::NotApplied { kind: Refusal::Refused, message }.into());
+    let scheduling = client.scheduling();
+    match *command {
+        StoreCommand::Drain { store, no_wait, force } => {
+            scheduling.force(force).drain(store).await?;
+            if no_wait {
+                let line = format!("store {store} is being drained: see `kv top`");
+                return out.result(&json!({"store": store, "draining": true}), &line);
+            }
+            wait_until_drained(client, store, out).await
+        }
+        StoreCommand::Undrain { store } => {
+            scheduling.submit(Order::Undrain(store)).await?;
+            let line = format!("store {store} takes replicas and leaders");
+            out.result(&json!({"store": store, "draining": false}), &line)
+        }
+        StoreCommand::Labels { store, ref labels, force } => {
+            if !labels.is_empty() {
+                let order = SetLabels { store, labels: labels.iter().cloned().collect() };
+                scheduling.force(force).submit(Order::SetLabels(order)).await?;
+            }
+            let labels = find(scheduling.overview().await?, store)?.labels;
+            out.result(&json!({"store": store, "labels": labels}), &tables::labels(&labels))
+        }
+        StoreCommand::Limit { store, limit } => {
+            scheduling
+                .submit(Order::SetStoreLimit(SetStoreLimit { store, limit: limit.0 }))
+                .await?;
+            let line = format!("the limit of store {store} is {limit}");
+            out.result(&json!({"store": store, "limit": limit.0}), &line)
+        }
+        StoreCommand::Remove { store, force } => remove(client, store, force, out).await,
+    }
+}
+
+fn parse_label(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE, as in zone=a")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+fn find(overview: pb::Overview, store: u64) -> Result<pb::StoreDetail, Failure> {
+    let is_it = |detail: &pb::StoreDetail| detail.store.as_ref().is_some_and(|s| s.store == store);
+    overview.stores.into_iter().find(is_it).ok_or_else(|| Failure::no_store(store))
+}
+
+/// Ends well only when the store is safe to stop, because scripts stop it then.
+async fn wait_until_drained(client: &Client, store: u64, out: &mut Output) -> Result<(), Failure> {
+    let progress = Progress::new(out.json);
+    loop {
+        let overview = client.scheduling().overview().await.map_err(|error| Error::Unknown {
+            message: format!("store {store} may not be drained yet: {}", error.message()),
+        })?;
+        let detail = find(overview, store)?;
+        let Some(pb::DrainProgress { safe_to_stop, waits_for }) = &detail.drain else {
+            return Err(Failure::refused(format!("the drain of store {store} was called off")));
+        };
+        if *safe_to_stop {
+            let line = format!("store {store} is safe to stop; then: `kv store remove {store}`");
+            return out.result(&json::store_detail(&detail), &line);
+        }
+        let pb::Store { leaders, replicas, .. } = detail.store.unwrap_or_default();
+        let left = format!("store {store}: {leaders} leaders and {replicas} replicas left");
+        progress.show(&if waits_for.is_empty() { left } else { format!("{left}; {waits_for}") });
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+    }
+}
+
+async fn remove(client: &Client, store: u64, force: bool, out: &mut Output) -> Result<(), Failure> {
     let routes = client.routes().await?;
     let Some(pb::Store { replicas, .. }) = routes.stores.iter().find(|s| s.store == store) else {
-        return refused(format!("there is no store {store}: see `kv stores`"));
+        return Err(Failure::no_store(store));
     };
     if let Some(group) = group_that_needs(&routes, store).filter(|_| !force) {
-        return refused(format!(
+        return Err(Failure::refused(format!(
             "group {group} has no majority without store {store}: bring stores back, or see `kv admin group \
              recover --help`"
-        ));
+        )));
     }
-    client.admin().give_up_stores(&[store], force).await?;
+    match client.scheduling().force(force).submit(Order::RemoveStore(store)).await {
+        // A placement of an earlier release has this call only, and leaves the check above to us.
+        Err(Error::Unavailable { .. }) => client.admin().give_up_stores(&[store], force).await?,
+        other => drop(other?),
+    }
     if out.json {
         return out.object(&json!({"store": store, "state": "lost", "replicas": replicas}));
     }

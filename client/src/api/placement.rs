@@ -1,0 +1,95 @@
+//! A call to placement. Every member passes it on to the leading one, so the client's addresses are
+//! tried in turn until the deadline, beginning with the one that answered last.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+use super::client::Client;
+use crate::connection::{channel, settled_status, was_not_accepted};
+use crate::{Error, Refusal, Result};
+
+/// After so long a call that may be repeated goes to the next address.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Between two rounds over all addresses.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// What a call does, which decides what follows when its answer is lost.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Effect {
+    Reads,
+    Idempotent,
+    /// It is not sent again.
+    Once,
+}
+
+impl Client {
+    pub(super) async fn ask_placement<M: Clone, T, F>(
+        &self,
+        effect: Effect,
+        message: M,
+        ask: impl Fn(Channel, Request<M>) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = std::result::Result<Response<T>, Status>>,
+    {
+        let deadline = Instant::now() + self.timeout();
+        let (addresses, answered) = (self.addresses(), self.placement_index());
+        let first = answered.load(Ordering::Relaxed);
+        let mut failures = BTreeMap::new();
+        let mut maybe_applied = false;
+        for attempt in 0.. {
+            let index = (first + attempt) % addresses.len();
+            let until = match effect {
+                Effect::Once => deadline,
+                _ => deadline.min(Instant::now() + ATTEMPT_TIMEOUT),
+            };
+            let answer = match timeout_at(until, channel(&addresses[index])).await {
+                Ok(Ok(to)) => timeout_at(until, ask(to, self.request(message.clone())))
+                    .await
+                    .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))),
+                Ok(Err(why)) => Err(settled_status(why)),
+                Err(_) => Err(settled_status("no connection in time")),
+            };
+            let status = match answer {
+                Ok(answer) => {
+                    answered.store(index, Ordering::Relaxed);
+                    return Ok(answer.into_inner());
+                }
+                Err(status) => status,
+            };
+            let message = status.message().to_owned();
+            match status.code() {
+                Code::InvalidArgument => return Err(Error::Invalid { message }),
+                Code::FailedPrecondition => {
+                    return Err(Error::NotApplied { kind: Refusal::Refused, message });
+                }
+                _ => maybe_applied |= effect != Effect::Reads && !was_not_accepted(&status),
+            }
+            failures.insert(&addresses[index], status);
+            let no_members = failures.values().filter(|s| s.code() == Code::Unimplemented).count();
+            if no_members == addresses.len()
+                || (maybe_applied && effect == Effect::Once)
+                || Instant::now() + 2 * RETRY_PAUSE >= deadline
+            {
+                break;
+            }
+            if (attempt + 1) % addresses.len() == 0 {
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+        let message = failures.into_iter().map(describe).collect::<Vec<_>>().join("; ");
+        Err(if maybe_applied { Error::unknown(message) } else { Error::unavailable(message) })
+    }
+}
+
+fn describe((address, status): (&String, Status)) -> String {
+    match status.code() {
+        Code::Unimplemented => format!("{address} is a store, or a placement of an older release"),
+        _ => format!("{address}: {}", status.message()),
+    }
+}

@@ -1,0 +1,209 @@
+//! An operator's requests to placement: regions split, merged and moved, stores drained, and the
+//! schedulers with their limits and rules.
+//!
+//! ```no_run
+//! # async fn example(client: flotilla_client::Client) -> flotilla_client::Result<()> {
+//! let scheduling = client.scheduling();
+//! let new = scheduling.split_at(["orders/"]).await?;
+//! scheduling.transfer_leader(new[0], 2).await?;
+//! # Ok(()) }
+//! ```
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tonic::transport::Channel;
+
+use super::client::Client;
+use super::placement::Effect;
+use crate::connection::MESSAGE_BYTES_MAX;
+use crate::pb::error::Kind;
+use crate::pb::order_request::{
+    MoveReplica, Order, SetLimit, SplitAt, SplitInto, Switch, TransferLeader,
+};
+use crate::pb::scheduling_client::SchedulingClient;
+use crate::{Error, Refusal, Result, pb};
+
+/// Pauses between two looks at running operators double from the first to the second.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
+
+/// Requests to placement, which one of the client's addresses must lead to.
+///
+/// # Errors
+/// An order that cannot be, or is dangerous, ends as [`Refusal::Refused`] with the reason. One whose
+/// operator was cancelled, timed out, or was lost with placement's leader ends as
+/// [`Error::Unknown`], since a store may have begun with it: the routes tell.
+#[derive(Clone, Copy)]
+pub struct Scheduling<'a> {
+    client: &'a Client,
+    force: bool,
+}
+
+impl Client {
+    /// An operator's requests to placement.
+    pub fn scheduling(&self) -> Scheduling<'_> {
+        Scheduling { client: self, force: false }
+    }
+}
+
+impl pb::Operator {
+    /// Whether it has not ended yet.
+    pub fn is_running(&self) -> bool {
+        self.state == "running"
+    }
+}
+
+impl Scheduling<'_> {
+    /// The same with orders that are, or are not, taken though they are dangerous.
+    #[must_use]
+    pub fn force(self, force: bool) -> Self {
+        Scheduling { force, ..self }
+    }
+
+    /// Stores, the busiest regions, heat, operators and alerts.
+    pub async fn overview(&self) -> Result<pb::Overview> {
+        let ask = |to, request| async { service(to).get_overview(request).await };
+        self.client.ask_placement(Effect::Reads, pb::OverviewRequest {}, ask).await
+    }
+
+    /// Schedulers, limits and rules.
+    pub async fn policy(&self) -> Result<pb::Policy> {
+        let ask = |to, request| async { service(to).get_policy(request).await };
+        self.client.ask_placement(Effect::Reads, pb::PolicyRequest {}, ask).await
+    }
+
+    /// The operators with these ids; without ids all that run or ended lately.
+    pub async fn operators(&self, ids: &[u64]) -> Result<Vec<pb::Operator>> {
+        let ask = |to, request| async { service(to).list_operators(request).await };
+        let request = pb::OperatorsRequest { ids: ids.to_vec() };
+        Ok(self.client.ask_placement(Effect::Reads, request, ask).await?.operators)
+    }
+
+    /// Gives any order, and returns the ids of the operators that it has started.
+    pub async fn submit(&self, order: Order) -> Result<Vec<u64>> {
+        let effect = match order {
+            Order::Drain(_)
+            | Order::Undrain(_)
+            | Order::RemoveStore(_)
+            | Order::SetLabels(_)
+            | Order::SetStoreLimit(_)
+            | Order::Switch(_)
+            | Order::SetLimit(_)
+            | Order::SetRule(_) => Effect::Idempotent,
+            // A read finds a member that answers: a silent one would leave the outcome unknown.
+            _ => self.policy().await.map(|_| Effect::Once)?,
+        };
+        let ask = |to, request| async { service(to).submit(request).await };
+        let request = pb::OrderRequest { force: self.force, order: Some(order) };
+        let response = self.client.ask_placement(effect, request, ask).await?;
+        match response.error {
+            None => Ok(response.operators),
+            Some(error) if error.kind() == Kind::Invalid => Err(Error::invalid(error.message)),
+            Some(pb::Error { message, .. }) => {
+                let hint = if response.forceable { "; --force overrules this" } else { "" };
+                Err(Error::NotApplied { kind: Refusal::Refused, message: message + hint })
+            }
+        }
+    }
+
+    /// Waits until all of these operators are done, and shows them to `progress` meanwhile. The
+    /// client's timeout holds for each look at them; they have deadlines of their own.
+    pub async fn wait(
+        &self,
+        ids: &[u64],
+        mut progress: impl FnMut(&[pb::Operator]),
+    ) -> Result<Vec<pb::Operator>> {
+        let (mut running, mut done) = (ids.to_vec(), Vec::new());
+        let mut pause = POLL_INTERVAL_MIN;
+        while !running.is_empty() {
+            tokio::time::sleep(pause).await;
+            pause = (2 * pause).min(POLL_INTERVAL_MAX);
+            let operators = self.operators(&running).await.map_err(|error| {
+                Error::unknown(format!("the order was taken; since then: {}", error.message()))
+            })?;
+            if operators.len() < running.len() {
+                let lost = "placement has a new leader, which does not know the order";
+                return Err(Error::unknown(format!("{lost}: see `kv regions`")));
+            }
+            progress(&operators);
+            running.clear();
+            for operator in operators {
+                let pb::Operator { id, region, action, state, detail, .. } = &operator;
+                if operator.is_running() {
+                    running.push(*id);
+                } else if state == "done" {
+                    done.push(operator);
+                } else {
+                    let message = format!("region {region}: {action}: {state}: {detail}");
+                    return Err(Error::unknown(message));
+                }
+            }
+        }
+        done.sort_by_key(|operator| operator.id);
+        Ok(done)
+    }
+
+    /// Gives any order and waits, within the client's timeout, until it is done. Returns the ids of
+    /// new regions.
+    pub async fn carry_out(&self, order: Order) -> Result<Vec<u64>> {
+        let timeout = self.client.timeout();
+        let deadline = tokio::time::Instant::now() + timeout;
+        let ids = self.submit(order).await?;
+        let late = |_| Error::unknown(format!("operators {ids:?} still run after {timeout:?}"));
+        let done =
+            tokio::time::timeout_at(deadline, self.wait(&ids, |_| ())).await.map_err(late)??;
+        Ok(done.into_iter().flat_map(|operator| operator.new_regions).collect())
+    }
+
+    /// Makes a region begin at each key. Returns the ids of the new ones.
+    pub async fn split_at<K: Into<Bytes>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<Vec<u64>> {
+        let keys = keys.into_iter().map(Into::into).collect();
+        self.carry_out(Order::SplitAt(SplitAt { keys })).await
+    }
+
+    /// Cuts a region into parts of equal size, fewer if it has too few keys. Returns the ids of the
+    /// new ones.
+    pub async fn split_into(&self, region: u64, parts: u32) -> Result<Vec<u64>> {
+        self.carry_out(Order::SplitInto(SplitInto { region, parts })).await
+    }
+
+    /// Merges a region into its left neighbour.
+    pub async fn merge(&self, region: u64) -> Result<()> {
+        self.carry_out(Order::Merge(region)).await.map(drop)
+    }
+
+    /// Replaces a region's replica on one store by one on another.
+    pub async fn move_replica(&self, region: u64, from_store: u64, to_store: u64) -> Result<()> {
+        let order = MoveReplica { region, from_store, to_store };
+        self.carry_out(Order::MoveReplica(order)).await.map(drop)
+    }
+
+    /// Has a region led by its replica on a store.
+    pub async fn transfer_leader(&self, region: u64, to_store: u64) -> Result<()> {
+        self.carry_out(Order::TransferLeader(TransferLeader { region, to_store })).await.map(drop)
+    }
+
+    /// Starts to move leaders, then replicas, off a store. [`overview`](Self::overview) tells when it
+    /// is safe to stop.
+    pub async fn drain(&self, store: u64) -> Result<()> {
+        self.submit(Order::Drain(store)).await.map(drop)
+    }
+
+    /// Turns a scheduler on or off.
+    pub async fn switch(&self, scheduler: &str, on: bool) -> Result<()> {
+        self.submit(Order::Switch(Switch { scheduler: scheduler.to_owned(), on })).await.map(drop)
+    }
+
+    /// Sets a limit of the schedulers; `None` is its default.
+    pub async fn set_limit(&self, limit: &str, value: Option<u64>) -> Result<()> {
+        self.submit(Order::SetLimit(SetLimit { limit: limit.to_owned(), value })).await.map(drop)
+    }
+}
+
+fn service(channel: Channel) -> SchedulingClient<Channel> {
+    SchedulingClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}

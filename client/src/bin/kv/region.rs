@@ -1,0 +1,128 @@
+//! `region`: orders about regions, and the wait until they are done.
+
+use clap::{Args, Subcommand};
+use flotilla_client::pb::order_request::{MoveReplica, Order, SplitAt, SplitInto, TransferLeader};
+use flotilla_client::{Client, json, pb};
+
+use crate::common::Common;
+use crate::failure::Failure;
+use crate::output::Output;
+use crate::progress::Progress;
+
+#[derive(Args, Debug)]
+pub struct RegionArgs {
+    #[command(subcommand)]
+    command: RegionCommand,
+    /// Return when the order is taken; `kv operators` shows how it goes on
+    #[arg(long, global = true)]
+    no_wait: bool,
+    /// Even if it is dangerous, or against a rule
+    #[arg(long, global = true)]
+    force: bool,
+}
+
+#[derive(Subcommand, Debug)]
+enum RegionCommand {
+    /// Cut a region into parts of equal size, or any regions at keys
+    #[command(
+        after_help = "Examples:\n  kv region split 7 --parts 4\n  kv region split --at orders/ users/"
+    )]
+    Split {
+        /// Its number, as `kv regions` shows it
+        #[arg(required_unless_present = "at")]
+        region: Option<u64>,
+        /// How many parts; fewer if it has too few keys
+        #[arg(long, value_name = "N", default_value_t = 2)]
+        parts: u32,
+        /// Keys at which regions are to begin
+        #[arg(long, value_name = "KEY", num_args = 1.., conflicts_with_all = ["region", "parts"])]
+        at: Vec<String>,
+    },
+    /// Merge a region into its left neighbour; their replicas are brought together first
+    #[command(after_help = "Example:\n  kv region merge 7")]
+    Merge {
+        /// The right one of the two, which ceases to exist
+        region: u64,
+    },
+    /// Replace a region's replica on one store by one on another
+    #[command(after_help = "Example:\n  kv region move 7 --from 1 --to 4")]
+    Move {
+        /// Its number, as `kv regions` shows it
+        region: u64,
+        /// A store that has a replica of it
+        #[arg(long, value_name = "STORE")]
+        from: u64,
+        /// A store that has none
+        #[arg(long, value_name = "STORE")]
+        to: u64,
+    },
+    /// Have a region led on another store
+    #[command(after_help = "Example:\n  kv region transfer-leader 7 --to 2")]
+    TransferLeader {
+        /// Its number, as `kv regions` shows it
+        region: u64,
+        /// A store that has a voter of it
+        #[arg(long, value_name = "STORE")]
+        to: u64,
+    },
+}
+
+impl RegionArgs {
+    pub async fn run(
+        &self,
+        client: &Client,
+        common: &Common,
+        out: &mut Output,
+    ) -> Result<(), Failure> {
+        let scheduling = client.scheduling().force(self.force);
+        let ids = scheduling.submit(self.order(common)?).await?;
+        if ids.is_empty() {
+            let object = serde_json::json!({"operator": null, "state": "done"});
+            return out.result(&object, "nothing to do: it is so already");
+        }
+        if self.no_wait {
+            return ids.iter().try_for_each(|id| {
+                let object = serde_json::json!({"operator": id, "state": "running"});
+                out.result(&object, &format!("operator {id} has started: see `kv operators`"))
+            });
+        }
+        let progress = Progress::new(out.json);
+        let show = move |operators: &[pb::Operator]| {
+            if let Some(running) = operators.iter().find(|operator| operator.is_running()) {
+                progress.show(&describe(running, &running.detail));
+            }
+        };
+        for done in scheduling.wait(&ids, show).await? {
+            let mut line = describe(&done, "done");
+            if !done.new_regions.is_empty() {
+                let new: Vec<String> = done.new_regions.iter().map(u64::to_string).collect();
+                line += &format!("; new regions: {}", new.join(" "));
+            }
+            out.result(&json::operator(&done), &line)?;
+        }
+        Ok(())
+    }
+
+    fn order(&self, common: &Common) -> Result<Order, Failure> {
+        Ok(match self.command {
+            RegionCommand::Split { region: Some(region), parts, .. } => {
+                Order::SplitInto(SplitInto { region, parts })
+            }
+            RegionCommand::Split { ref at, .. } => {
+                let keys = at.iter().map(|key| common.bytes(key)).collect::<Result<_, _>>()?;
+                Order::SplitAt(SplitAt { keys })
+            }
+            RegionCommand::Merge { region } => Order::Merge(region),
+            RegionCommand::Move { region, from, to } => {
+                Order::MoveReplica(MoveReplica { region, from_store: from, to_store: to })
+            }
+            RegionCommand::TransferLeader { region, to } => {
+                Order::TransferLeader(TransferLeader { region, to_store: to })
+            }
+        })
+    }
+}
+
+fn describe(operator: &pb::Operator, step: &str) -> String {
+    format!("region {}: {}: {step}", operator.region, operator.action)
+}

@@ -1,0 +1,120 @@
+//! What operators see and say: the gRPC service `Scheduling`, and the page at `/`. All decisions are
+//! the driver's.
+//!
+//! 1. `orders` reads an order, which the driver takes or refuses.
+//! 2. `heat` samples the load over the key space, in a task of the leading member.
+//! 3. `report` describes the driver's state, for the service and for `page`.
+
+mod heat;
+mod orders;
+mod page;
+mod report;
+
+use crate::service::MemberState;
+use crate::service::kv::check_cluster;
+use flotilla_client::pb::error::Kind;
+use flotilla_client::pb::scheduling_server::{Scheduling, SchedulingServer};
+use flotilla_client::pb::{self, OperatorsRequest, OperatorsResponse, OrderRequest, OrderResponse};
+use heat::Heat;
+use parking_lot::Mutex;
+use std::sync::{Arc, Weak};
+use tonic::service::Routes;
+use tonic::{Request, Response, Status};
+
+struct Console {
+    shared: Arc<MemberState>,
+    heat: Mutex<Heat>,
+}
+
+/// Adds the service and the page to `pages`. Samples are taken for as long as the routes exist.
+pub(crate) fn routes(pages: axum::Router, shared: &Arc<MemberState>) -> Routes {
+    let console = Arc::new(Console { shared: Arc::clone(shared), heat: Mutex::default() });
+    tokio::spawn(take_samples(Arc::downgrade(&console)));
+    let service = SchedulingServer::from_arc(Arc::clone(&console));
+    Routes::from(page::routes(pages, move || console.overview())).add_service(service)
+}
+
+async fn take_samples(console: Weak<Console>) {
+    while let Some(console) = console.upgrade() {
+        // Fails only while the runtime is being torn down.
+        let _ = tokio::task::spawn_blocking(move || console.sample()).await;
+        tokio::time::sleep(heat::SAMPLE_INTERVAL).await;
+    }
+}
+
+impl Console {
+    fn sample(&self) {
+        if !self.shared.replicated.is_leader() {
+            *self.heat.lock() = Heat::default();
+            return;
+        }
+        let regions = self.shared.replicated.read(|map| map.regions.len());
+        // The locks are taken for each range, so that heartbeats do not wait for all regions.
+        let sample = heat::sample(regions, |start, count| {
+            self.shared.with_driver(|driver, map, now| {
+                report::range(driver, map.regions.routes(start, b"").take(count), now)
+            })
+        });
+        self.heat.lock().push(sample);
+    }
+
+    fn overview(&self) -> Result<pb::Overview, Status> {
+        self.shared.replicated.check_ready()?;
+        let ranges = self.heat.lock().ranges();
+        Ok(pb::Overview {
+            cluster: self.shared.cluster.to_string(),
+            ranges,
+            sample_interval_ms: heat::SAMPLE_INTERVAL.as_millis() as u64,
+            ..self.shared.with_driver(|driver, map, now| report::overview(driver, map, now))
+        })
+    }
+
+    fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
+        check_cluster(self.shared.cluster, &request)?;
+        self.shared.replicated.check_ready()?;
+        Ok(request.into_inner())
+    }
+}
+
+type Answer<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl Scheduling for Console {
+    async fn get_overview(&self, request: Request<pb::OverviewRequest>) -> Answer<pb::Overview> {
+        self.admit(request)?;
+        self.overview().map(Response::new)
+    }
+
+    async fn list_operators(
+        &self,
+        request: Request<OperatorsRequest>,
+    ) -> Answer<OperatorsResponse> {
+        let ids: rustc_hash::FxHashSet<u64> = self.admit(request)?.ids.into_iter().collect();
+        let operators = self.shared.with_driver(|driver, _, now| {
+            let asked = driver.operators().filter(|one| ids.is_empty() || ids.contains(&one.id));
+            asked.map(|operator| report::operator(operator, now)).collect()
+        });
+        Ok(Response::new(OperatorsResponse { operators }))
+    }
+
+    async fn get_policy(&self, request: Request<pb::PolicyRequest>) -> Answer<pb::Policy> {
+        self.admit(request)?;
+        Ok(Response::new(self.shared.replicated.read(|map| report::policy(&map.policy))))
+    }
+
+    async fn submit(&self, request: Request<OrderRequest>) -> Answer<OrderResponse> {
+        let OrderRequest { force, order } = self.admit(request)?;
+        let refuse = |kind: Kind, message, forceable| OrderResponse {
+            error: Some(pb::Error { kind: kind.into(), message, ..pb::Error::default() }),
+            forceable,
+            operators: Vec::new(),
+        };
+        Ok(Response::new(match orders::parse(order) {
+            Err(message) => refuse(Kind::Invalid, message, false),
+            Ok(request) => match self.shared.operate(request, force).await? {
+                Ok(operators) => OrderResponse { operators, ..OrderResponse::default() },
+                Err(refusal) => refuse(Kind::Refused, refusal.reason, refusal.forceable),
+            },
+        }))
+    }
+}

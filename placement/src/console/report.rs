@@ -1,0 +1,122 @@
+//! The driver's state in the messages of the public protocol.
+
+use crate::driver::{Driver, Operator, StoreSummary};
+use crate::plan::Stats;
+use crate::state::{ClusterMap, Limit, Policy, Region, Scheduler};
+use flotilla_client::pb;
+use flotilla_raftstore::Nanos;
+
+/// Operators, and alerts, in an overview.
+const LINES_MAX: usize = 100;
+
+pub(super) fn overview(driver: &Driver, map: &ClusterMap, now: Nanos) -> pb::Overview {
+    let busiest = driver.hot_regions().iter().filter_map(|region| map.regions.get(*region));
+    let busiest = busiest.map(|region| pb::RegionDetail {
+        region: Some(driver.route(region, now)),
+        usage: Some(add(pb::Usage::default(), driver.observed.stats(region.region))),
+        hot: driver.observed.is_hot(region.region),
+    });
+    let stores = driver.stores(map, now);
+    let routes: Vec<pb::Store> = stores.iter().map(|store| store.route.clone()).collect();
+    let alerts = driver.alerts().iter().cloned().chain(flotilla_client::warnings(&routes));
+    pb::Overview {
+        regions: map.regions.len() as u64,
+        stores: stores.into_iter().map(store).collect(),
+        busiest: busiest.collect(),
+        operators: driver.operators().take(LINES_MAX).map(|one| operator(one, now)).collect(),
+        operators_running: driver.operators().take_while(|one| one.ended.is_none()).count() as u64,
+        alerts: alerts.take(LINES_MAX).collect(),
+        ..pb::Overview::default()
+    }
+}
+
+/// Neighbours as one range; `None` if there is none.
+pub(super) fn range<'a>(
+    driver: &Driver,
+    regions: impl Iterator<Item = &'a Region>,
+    now: Nanos,
+) -> Option<pb::KeyRange> {
+    let mut regions = regions.peekable();
+    let mut last = *regions.peek()?;
+    let (start, first_region) = (last.start.clone(), last.region);
+    let mut range = pb::KeyRange { start, first_region, ..pb::KeyRange::default() };
+    let mut usage = pb::Usage::default();
+    for region in regions {
+        let leader = driver.observed.leader(region.region, now).map_or(0, |(store, _)| store.0);
+        let same_leader = range.regions == 0 || range.leader_store == leader;
+        range.leader_store = if same_leader { leader } else { 0 };
+        range.leaderless += u64::from(leader == 0);
+        range.regions += 1;
+        usage = add(usage, driver.observed.stats(region.region));
+        last = region;
+    }
+    Some(pb::KeyRange { end: last.end.clone(), usage: Some(usage), ..range })
+}
+
+fn add(sum: pb::Usage, stats: Stats) -> pb::Usage {
+    pb::Usage {
+        bytes: sum.bytes + stats.bytes,
+        keys: sum.keys + stats.keys,
+        reads_per_second: sum.reads_per_second + stats.reads_per_second,
+        writes_per_second: sum.writes_per_second + stats.writes_per_second,
+    }
+}
+
+fn store(store: StoreSummary) -> pb::StoreDetail {
+    pb::StoreDetail {
+        store: Some(store.route),
+        labels: store.labels,
+        capacity_bytes: store.capacity_bytes,
+        available_bytes: store.available_bytes,
+        region_bytes: store.region_bytes,
+        reads_per_second: store.reads_per_second,
+        writes_per_second: store.writes_per_second,
+        slow: store.slow,
+        full: store.full,
+        limit: store.limit,
+        drain: store.drain.map(|drain| pb::DrainProgress {
+            safe_to_stop: drain.safe_to_stop,
+            waits_for: drain.waits_for,
+        }),
+    }
+}
+
+pub(super) fn operator(operator: &Operator, now: Nanos) -> pb::Operator {
+    let ms = |from: Nanos, to: Nanos| to.0.saturating_sub(from.0) / 1_000_000;
+    pb::Operator {
+        id: operator.id,
+        region: operator.region,
+        kind: operator.action.kind().to_owned(),
+        action: operator.action.to_string(),
+        scheduler: operator.scheduler.map_or("", Scheduler::name).to_owned(),
+        state: operator.state.as_str().to_owned(),
+        detail: operator.detail.to_owned(),
+        age_ms: ms(operator.created, now),
+        remaining_ms: if operator.ended.is_none() { ms(now, operator.deadline) } else { 0 },
+        new_regions: operator.ids.clone(),
+    }
+}
+
+pub(super) fn policy(policy: &Policy) -> pb::Policy {
+    let schedulers = Scheduler::ALL.map(|scheduler| pb::Scheduler {
+        name: scheduler.name().to_owned(),
+        on: policy.is_on(scheduler),
+        about: scheduler.about().to_owned(),
+    });
+    let limits = Limit::ALL.map(|limit| pb::Limit {
+        name: limit.name().to_owned(),
+        value: policy.limit(limit),
+        default_value: limit.default_value(),
+        about: limit.about().to_owned(),
+    });
+    let rules = policy.rules.values().map(|rule| pb::Rule {
+        name: rule.name.clone(),
+        prefix: rule.prefix.clone(),
+        replicas: rule.replicas.map(|count| count as u32),
+        stores: rule.stores.iter().map(ToString::to_string).collect(),
+        exclusive: rule.exclusive,
+        isolate: rule.isolate.clone(),
+        leaders: rule.leaders.iter().map(ToString::to_string).collect(),
+    });
+    pb::Policy { schedulers: schedulers.into(), limits: limits.into(), rules: rules.collect() }
+}
