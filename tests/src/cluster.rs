@@ -67,7 +67,8 @@ pub struct Cluster {
     stores: Vec<Process>,
     store_dirs: Vec<PathBuf>,
     base_port: u16,
-    regions: usize,
+    options: Options,
+    settings: PathBuf,
     // Dropped last: the processes end before their file systems and folder are removed.
     _disks: Vec<TmpfsDisk>,
     dir: tempfile::TempDir,
@@ -84,8 +85,7 @@ impl Cluster {
     pub async fn start_in(options: Options, data: Option<&Path>) -> Cluster {
         let dir = tempfile::Builder::new().prefix("flotilla-test-").tempdir().expect("a folder");
         let data = data.unwrap_or(dir.path()).to_owned();
-        let base_port = free_ports(options.stores + 1);
-        let placement = format!("127.0.0.1:{base_port}");
+        let base_port = free_ports(options.stores + 2);
         let mut args = run_args(&data.join(PLACEMENT), base_port);
         args.extend(["--stores".to_owned(), options.stores.to_string()]);
         args.extend(["--regions".to_owned(), options.regions.to_string()]);
@@ -93,9 +93,12 @@ impl Cluster {
         let mut cluster = Cluster {
             placement: Process::new(PLACEMENT, "placement", args, log(dir.path(), PLACEMENT)),
             stores: Vec::new(),
-            store_dirs: (1..=options.stores).map(|number| data.join(store_name(number))).collect(),
+            store_dirs: (1..=options.stores + 1)
+                .map(|number| data.join(store_name(number)))
+                .collect(),
             base_port,
-            regions: options.regions as usize,
+            options,
+            settings: write_file(dir.path(), "stores.toml", options.settings),
             _disks: Vec::new(),
             dir,
         };
@@ -106,22 +109,27 @@ impl Cluster {
         }
         cluster.placement.set_release(options.release);
         cluster.placement.start();
-        let settings = write_file(cluster.dir(), "stores.toml", options.settings);
-        for number in 1..=options.stores {
-            let mut args = run_args(&cluster.store_dir(number - 1), base_port + number);
-            args.extend(["--placement".to_owned(), placement.clone()]);
-            args.extend(["--storage".to_owned(), options.storage.to_owned()]);
-            args.extend(["--log-engine".to_owned(), options.log_engine.to_owned()]);
-            args.extend(["--config".to_owned(), settings.display().to_string()]);
-            let name = store_name(number);
-            let log = log(cluster.dir.path(), &name);
-            let mut store = Process::new(&name, "kvserver", args, log);
-            store.set_release(options.release);
-            cluster.stores.push(store);
-            cluster.start_store(number - 1);
+        for _ in 0..options.stores {
+            cluster.add_store();
         }
         cluster.wait_serving().await;
         cluster
+    }
+
+    /// Starts the next store, and returns its index. There is a port for one more than the options name.
+    pub fn add_store(&mut self) -> u16 {
+        let index = self.store_indexes().end;
+        let mut args = run_args(&self.store_dir(index), self.base_port + 1 + index);
+        args.extend(["--placement".to_owned(), self.placement_address()]);
+        args.extend(["--storage".to_owned(), self.options.storage.to_owned()]);
+        args.extend(["--log-engine".to_owned(), self.options.log_engine.to_owned()]);
+        args.extend(["--config".to_owned(), self.settings.display().to_string()]);
+        let name = store_name(index + 1);
+        let mut store = Process::new(&name, "kvserver", args, log(self.dir(), &name));
+        store.set_release(self.options.release);
+        store.start();
+        self.stores.push(store);
+        index
     }
 
     /// `HOST:PORT` of placement.
@@ -214,8 +222,8 @@ impl Cluster {
 
     async fn unserved_region(&self, client: &Client) -> Result<(), String> {
         let routes = client.routes().await.map_err(|e| e.to_string())?;
-        if routes.regions.len() < self.regions {
-            return Err(format!("{} of {} regions", routes.regions.len(), self.regions));
+        if routes.regions.len() < self.options.regions as usize {
+            return Err(format!("{} of {} regions", routes.regions.len(), self.options.regions));
         }
         for region in &routes.regions {
             let key = probe_key(region);

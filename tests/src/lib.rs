@@ -9,4 +9,5 @@ pub mod mutants;
 pub mod playground;
 pub mod power;
 pub mod process;
+pub mod scans;
 pub mod sim;

@@ -216,11 +216,14 @@ fn key_bytes(key: u64) -> Vec<u8> {
 /// Checks every key by search and every region by its revisions.
 fn check_histories(operations: &[(Option<u64>, Operation)]) {
     let mut keys: BTreeMap<u64, Vec<Operation>> = BTreeMap::new();
-    let mut region_of: FxHashMap<u64, u64> = FxHashMap::default();
+    let mut region_of: FxHashMap<u64, Option<u64>> = FxHashMap::default();
     for (region, operation) in operations {
         keys.entry(operation.key).or_default().push(*operation);
-        if let Some(region) = region {
-            region_of.insert(operation.key, *region);
+        if region.is_some() {
+            region_of
+                .entry(operation.key)
+                .or_insert(*region)
+                .take_if(|known| Some(*known) != *region);
         }
     }
     let mut regions: BTreeMap<u64, Vec<Operation>> = BTreeMap::new();
@@ -228,8 +231,10 @@ fn check_histories(operations: &[(Option<u64>, Operation)]) {
         if let Some(violation) = linearizability::check(of_key).violation() {
             panic!("key {key}: {violation}\n{}", format_history(of_key));
         }
-        if let Some(region) = region_of.get(key) {
+        if let Some(Some(region)) = region_of.get(key) {
             regions.entry(*region).or_default().extend(of_key);
+        } else if let Some(violation) = revision::check(of_key).violation() {
+            panic!("key {key}, which has changed its region: {violation}");
         }
     }
     for (region, of_region) in &regions {

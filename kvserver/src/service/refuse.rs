@@ -37,7 +37,10 @@ impl Core {
             // A split has made the region a moment ago.
             Error::NoGroup { group }
                 if self.store.removed(*group).is_none()
-                    && self.machine.region(region).is_some() =>
+                    && self
+                        .machine
+                        .region(region)
+                        .is_some_and(|meta| meta.lineage.birth.is_some()) =>
             {
                 error(Kind::NotLeader, message)
             }

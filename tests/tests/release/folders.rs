@@ -36,6 +36,11 @@ async fn everything_is_there(folder: &str) {
         }
     }
     assert_eq!(regions.values().map(Vec::len).sum::<usize>(), found.len(), "{folder}");
+    let split = continued.cluster.kv(&["--timeout", "30s", "region", "split", "--at", "twice"]);
+    assert_eq!(split.code, 0, "{split:?}");
+    let after = continued.cluster.kv(&["dump"]).json();
+    assert!(after.iter().map(fields).eq(found), "{folder}: the split has changed records");
+    assert!(after.iter().any(|line| !regions.contains_key(&line["region"].as_u64().unwrap())));
     let put = continued.cluster.kv(&["put", "twice", "4"]);
     assert_eq!(put.code, 0, "{put:?}");
 }
