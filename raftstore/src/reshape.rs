@@ -121,6 +121,10 @@ pub trait Reshape: Send + Sync {
     /// has. Only then a voter that is not here cannot have voted, and may be created.
     fn is_complete(&self) -> bool;
 
+    /// Whether the store has started from an older copy of its folder, which is not rebuilt yet. A
+    /// child that the start finds without a log may have voted then.
+    fn is_older_copy(&self) -> bool;
+
     /// Whether `command` is a split that makes `child`.
     fn splits_off(&self, command: &Bytes, child: GroupId) -> bool;
 

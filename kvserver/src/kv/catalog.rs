@@ -32,6 +32,8 @@ pub(super) struct Catalog {
     pub(super) regions: RegionMap,
     /// See [`Reshape::is_complete`].
     pub(super) complete: bool,
+    /// See [`Reshape::is_older_copy`].
+    pub(super) older_copy: bool,
     pub(super) quarantined: BTreeSet<GroupId>,
     /// Key ranges that no other snapshot may take: those of admitted snapshots, and those whose
     /// records are being deleted.
@@ -221,6 +223,10 @@ impl Reshape for SharedCatalog {
 
     fn is_complete(&self) -> bool {
         self.read().complete
+    }
+
+    fn is_older_copy(&self) -> bool {
+        self.read().older_copy
     }
 
     fn splits_off(&self, command: &Bytes, child: GroupId) -> bool {

@@ -73,6 +73,11 @@ impl KvStateMachine {
         self.catalog.change(|catalog| catalog.complete = complete);
     }
 
+    /// See [`Reshape::is_older_copy`].
+    pub fn set_older_copy(&self, older_copy: bool) {
+        self.catalog.change(|catalog| catalog.older_copy = older_copy);
+    }
+
     /// The groups whose replica here is quarantined, or has stopped at an entry.
     pub fn quarantined(&self) -> Vec<GroupId> {
         self.catalog.read().quarantined.iter().copied().collect()

@@ -57,6 +57,7 @@ impl RunningStore {
             transport.set_start(start.number);
         }
         machine.set_complete(folder.starts().is_complete());
+        machine.set_older_copy(folder.starts().outdated().is_some());
         let builder = StoreBuilder {
             config: settings.raft.clone(),
             store: member.store,

@@ -160,7 +160,9 @@ impl Shard {
         self.invite_later(group);
         if let Some(Slot::Live(empty)) = empty {
             self.touch(group, |replica| replica.succeed(empty.replica));
-        } else if self.reshape.seen.is_none() && !self.is_complete() {
+        } else if self.reshape.seen.is_none()
+            && self.reshape.hooks().is_some_and(Reshape::is_older_copy)
+        {
             // The copy was made between the split and the first write of the child.
             return self.quarantine_permanently(group, Quarantine::older_copy(), round);
         } else if campaign {

@@ -73,6 +73,8 @@ pub struct Node {
     pub copy: Option<StoreFolder>,
     /// It was never wiped, nor an older copy.
     pub complete: bool,
+    /// At its last start, replicas of an older copy were left.
+    pub older_copy: bool,
 }
 
 /// A shard with its inbox.
@@ -204,6 +206,7 @@ impl Node {
             starts_confirmed: 0,
             copy: None,
             complete: true,
+            older_copy: false,
         }
     }
 
@@ -223,6 +226,8 @@ impl Node {
         let syncs = Syncs::new(Arc::clone(&engine));
         let state_machine = KvStateMachine::new(engine).map_err(|e| e.to_string())?;
         state_machine.set_complete(self.complete);
+        self.older_copy &= !self.damaged.is_empty();
+        state_machine.set_older_copy(self.older_copy);
         for region in regions.iter().filter(|region| self.must_be_created(region)) {
             state_machine.create_region(region).map_err(|e| e.to_string())?;
         }

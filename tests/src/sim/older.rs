@@ -74,6 +74,7 @@ impl Node {
         let found = self.log.replicas();
         lost.retain(|replica| !found.contains(replica));
         self.damaged = found.iter().copied().collect();
+        self.older_copy = true;
         self.lost.clone_from(&lost);
         Some([found, lost])
     }
@@ -127,6 +128,24 @@ impl World {
     pub(super) fn copy_folder(&mut self, node: usize) {
         self.counts.add("folders copied");
         self.nodes[node].copy_folder();
+    }
+
+    /// An older copy may have the state of a child and not its log. That replica counts as damaged.
+    pub(super) fn distrust_children(&mut self, node: usize) {
+        let Node { process: Some(process), older_copy: true, log, store, damaged, .. } =
+            &mut self.nodes[node]
+        else {
+            return;
+        };
+        for meta in process.state_machine().regions() {
+            if log.replica(meta.group).is_none()
+                && let Some(own) = meta.desc().on_store(*store)
+            {
+                damaged.insert(meta.group, own.replica);
+                process.recording.damage(meta.group);
+                self.invariants.damaged(meta.group, own.replica);
+            }
+        }
     }
 
     /// Stops a running store, and starts it from its copy.

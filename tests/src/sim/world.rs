@@ -381,6 +381,7 @@ impl World {
             self.report_disk_space(node);
         }
         self.schedule_damage_reads(node);
+        self.distrust_children(node);
         let tick = self.rng.random_range(0..self.config.tick_interval_ms * MILLIS);
         self.work_after(tick, node, Work::Tick);
         let sync = self.rng.random_range(0..self.config.sync_interval_ms * MILLIS);
