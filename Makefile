@@ -99,8 +99,9 @@ unit: deps released build ## unit, doc and end-to-end tests
 released: deps-build announce
 	@scripts/released $(RELEASE) '$(CARGO_TARGET_DIR)/released/$(RELEASE)'
 
-sweep: build ## simulate fresh seeds for SIM_SECONDS
+sweep: build ## simulate fresh seeds for SIM_SECONDS, and half as long with changing regions
 	$(BIN)/sim --seconds $(SIM_SECONDS)
+	$(BIN)/sim --seconds $$(($(SIM_SECONDS) / 2)) --scenario regions
 
 sim: build ## simulate SEEDS=FIRST..LAST; SCENARIO=list prints courses that have a name
 	$(BIN)/sim --seeds $(SEEDS) $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(LEDGER),--ledger $(LEDGER))

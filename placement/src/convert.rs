@@ -63,7 +63,7 @@ pub fn region_to_pb(region: &Region) -> pb::Region {
 }
 
 /// The region that a store reports; the error says what is wrong with it.
-pub(crate) fn region_from_pb(message: &pb::Region) -> Result<Region, String> {
+pub fn region_from_pb(message: &pb::Region) -> Result<Region, String> {
     let id = message.region;
     let replicas = message.replicas.iter().map(replica_from_pb).collect::<Result<Vec<_>, String>>();
     let replicas = replicas.map_err(|why| format!("region {id}: {why}"))?;

@@ -222,7 +222,9 @@ impl ApplyContext<'_> {
         let Command { region, epoch, batch } = Command::decode(bytes).map_err(malformed)?;
         let meant = (region, epoch.version) == (self.meta.region, self.meta.epoch.version);
         planted!("epoch_unchecked_at_apply", let meant = true);
-        if !meant || self.meta.is_frozen() || self.reshaped.is_some() {
+        let frozen = self.meta.is_frozen();
+        planted!("frozen_takes_writes", let frozen = false);
+        if !meant || frozen || self.reshaped.is_some() {
             return Err(Refusal::EpochNotMatch.into());
         }
         for (number, write) in command::writes(&batch).enumerate() {

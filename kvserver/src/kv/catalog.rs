@@ -10,7 +10,7 @@ use super::reshape::{ReshapeCommand, Step};
 use super::snapshot::SnapshotReader;
 use bytes::Bytes;
 use flotilla_raftstore::reshape::{Due, MergeStep, Merges, Reshape, ReshapeEvent};
-use flotilla_raftstore::{GroupDesc, GroupId};
+use flotilla_raftstore::{GroupDesc, GroupId, planted};
 use parking_lot::{RwLock, RwLockReadGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -97,6 +97,10 @@ impl Catalog {
         self.unsynced.insert(group, self.sequence);
         match born(&meta, &state, proposed_here) {
             _ if meta.is_merged() => {
+                planted!(
+                    "dissolved_before_durable",
+                    self.events.push(ReshapeEvent::Dissolved(group))
+                );
                 self.after_sync.push((self.sequence, ReshapeEvent::Dissolved(group)));
             }
             Some(born) if self.released.contains(&cause) => {
@@ -237,12 +241,14 @@ impl Reshape for SharedCatalog {
     fn release_log(&self, group: GroupId) -> bool {
         let mut catalog = self.catalog.write();
         catalog.released.insert(group);
+        planted!("parent_log_released_early", return true);
         !catalog.unsynced.contains_key(&group)
     }
 
     fn on_dissolved(&self, group: GroupId) -> bool {
         let mut catalog = self.catalog.write();
         catalog.dissolved.insert(group);
+        planted!("dissolved_before_absorbed", return true);
         catalog.regions.meta(group).is_none_or(|meta| catalog.regions.left_of(meta).is_none())
     }
 
@@ -260,6 +266,7 @@ impl Reshape for SharedCatalog {
         let mut received = catalog.received.get(&group).into_iter().flatten();
         let Some((_, new)) = received.find(|(at, _)| *at == index).cloned() else { return false };
         let fits = catalog.has_room_for(&new);
+        planted!("overlapping_snapshot_admitted", let fits = true);
         if fits {
             catalog.reserved.insert(group, new);
         }

@@ -11,7 +11,7 @@ use super::record::{GroupState, Record};
 use super::region::{Epoch, RegionMeta};
 use super::state_machine::KvStateMachine;
 use bytes::Bytes;
-use flotilla_raftstore::Fatal;
+use flotilla_raftstore::{Fatal, planted};
 use std::sync::Arc;
 
 /// Most records in a scan's page.
@@ -159,6 +159,7 @@ impl<'a> RegionView<'a> {
 
     /// One page of `range`.
     pub fn scan(&self, epoch: Epoch, range: &ScanRange) -> Result<ScanPage, ReadError> {
+        planted!("scan_ends_at_new_border", let epoch = self.state.epoch);
         self.check(epoch)?;
         let start = range.start.as_ref().max(&self.meta.start);
         let end = match (range.end.is_empty(), self.meta.end.is_empty()) {

@@ -13,7 +13,7 @@
 //! While placement is away the store goes on with what it knows; the agent tries again, slower
 //! each time up to a limit.
 
-mod convert;
+pub mod convert;
 mod execute;
 mod identity;
 pub mod orders;
@@ -23,6 +23,7 @@ mod stats;
 
 pub use identity::IdentityService;
 pub use register::{ConfirmContext, StartStatus, confirm_start};
+pub use report::RegionReport;
 pub use stats::StatsReporter;
 
 use crate::config::Address;
@@ -40,7 +41,7 @@ use flotilla_raftstore::{
     FEATURE_LEVEL, Fatal, GroupRecord, GroupView, OnceCompletion, Outcome, Store, StoreId,
 };
 use register::{Backoff, refused};
-use report::{RegionReport, RegionVersion};
+use report::RegionVersion;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -291,7 +292,7 @@ impl PlacementAgent {
         let version = RegionVersion::of(store, machine);
         let changed = self.version.replace(version) != Some(version);
         if changed {
-            self.regions = Arc::new(RegionReport::of(store, machine));
+            self.regions = Arc::new(RegionReport::of(store.groups(), machine));
             self.context.stats.set_regions(&self.regions);
         }
         changed

@@ -2,9 +2,10 @@
 
 use crate::kv::{Epoch, KvStateMachine};
 use flotilla_placement::pb;
-use flotilla_raftstore::Store;
+use flotilla_raftstore::{GroupView, Store};
 use rustc_hash::FxHashMap;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The regions of a store at a moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,14 +32,17 @@ impl RegionVersion {
 
 impl RegionReport {
     /// As they are now. Goes through all of them.
-    pub fn of(store: &Store, machine: &KvStateMachine) -> RegionReport {
+    pub fn of(
+        groups: impl IntoIterator<Item = Arc<GroupView>>,
+        machine: &KvStateMachine,
+    ) -> RegionReport {
         let known: FxHashMap<_, _> = machine
             .epochs()
             .into_iter()
             .map(|(group, region, epoch)| (group, (region, epoch)))
             .collect();
         let mut regions = RegionReport::default();
-        for view in store.groups() {
+        for view in groups {
             let Some((region, epoch)) = known.get(&view.record.desc.group) else { continue };
             regions.hosted.insert(*region);
             if view.leading {
@@ -59,7 +63,7 @@ impl RegionReport {
     }
 
     /// The regions that it leads.
-    pub(super) fn led(&self) -> impl Iterator<Item = u64> {
+    pub fn led(&self) -> impl Iterator<Item = u64> {
         self.leading.keys().copied()
     }
 

@@ -19,6 +19,7 @@ pub(super) fn replay_splits(
     state_machine: &dyn StateMachine,
 ) -> Result<(), Fatal> {
     let Some(reshape) = state_machine.reshape() else { return Ok(()) };
+    crate::planted!("split_not_replayed", return Ok(()));
     let applied = |group: &GroupLog| state_machine.recovered(group.group).applied;
     let lacks_state = |g: &&GroupLog| g.truncated.index > 0 && applied(g) == 0;
     let mut children: Vec<&GroupLog> = groups.iter().filter(lacks_state).collect();

@@ -51,6 +51,7 @@ impl Replica {
         if self.recovery.in_progress() {
             return true;
         }
+        crate::planted!("voters_not_invited", return false);
         let (record, mut invited) = (&self.core.record, false);
         let others = record.desc.replicas.iter().filter(|r| r.replica != record.replica);
         for voter in others.filter(|r| !r.role.learns() && self.truncation.of_peer(r.replica) == 0)

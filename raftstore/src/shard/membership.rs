@@ -303,6 +303,7 @@ impl Shard {
         };
         replica.log_writes.expect_creation();
         let (truncate, hard_state) = (start.index > 0).then_some((start, hard_state)).unzip();
+        crate::planted!("child_without_hard_state", let hard_state = None);
         round.log.push(LogTask {
             shard: self.parts.shard,
             replica: record.replica,

@@ -96,6 +96,7 @@ impl Shard {
             let replica = &live.replica;
             let waits = matches!(*due, Due::DurableOnAll(index)
                 if replica.truncation.durable_on_all(&replica.core) < index);
+            crate::planted!("sealed_before_durable", let waits = false);
             if replica.is_leader() && self.ticks >= *from && !waits {
                 *from = self.ticks + self.parts.config.election_ticks as u64;
                 self.wake(*group);
@@ -141,6 +142,7 @@ impl Shard {
                     return self.reshape.postponed.push(postponed);
                 }
                 let voted = live.replica.hard_state();
+                crate::planted!("child_forgets_vote", let voted = HardState { vote: 0, ..voted });
                 if voted.term >= start.term {
                     hard_state = HardState { commit: start.index, ..voted };
                 }

@@ -4,6 +4,7 @@
 //! that is long enough.
 
 use clap::Parser;
+use flotilla_tests::sim::counts::{REQUIRED, REQUIRED_OF_REGIONS};
 use flotilla_tests::sim::ledger::{self, Ledger, Line};
 use flotilla_tests::sim::run::{Report, run};
 use flotilla_tests::sim::scenarios::{SCENARIOS, Scenario};
@@ -101,8 +102,12 @@ fn simulate(args: Args) -> Result<bool, String> {
     let keep_running = || limit.is_none_or(|limit| wall.elapsed() < limit);
     let sum = sweep(first..=last, args.threads, |seed| one(seed, false), keep_running, failed);
     let cpu = cpu_seconds() - cpu;
-    // A scenario checks by itself that its fault took effect.
-    let missing_faults = if scenario.is_none() { sum.missing_faults() } else { Vec::new() };
+    let missing_faults = sum.missing_faults(match args.scenario.as_deref() {
+        None => REQUIRED,
+        Some("regions") => REQUIRED_OF_REGIONS,
+        // Any other scenario checks by itself that its fault took effect.
+        Some(_) => &[],
+    });
     print_sum(&sum, &missing_faults, wall.elapsed().as_secs_f64(), cpu);
     if let (Some(mut ledger), true) = (ledger, sum.seeds > 0) {
         ledger.runs.add(Line {

@@ -105,6 +105,34 @@ pub const REQUIRED: &[&str] = &[
     "writes acknowledged",
 ];
 
+/// The same for the scenario `regions`.
+pub const REQUIRED_OF_REGIONS: &[&str] = &[
+    "regions split off",
+    "regions frozen",
+    "regions sealed",
+    "regions thawed",
+    "regions thawed after their seal",
+    "regions merged",
+    "starts that replayed a split",
+    "faults amid splits and merges",
+    "requests with an outdated route",
+    "scans across a border",
+    "placement leaders killed",
+    "commands lost with placement's leader",
+    "stale heartbeats",
+    "wiped stores that joined anew",
+    "stores that came back older",
+    "requests that placement refused",
+    "operators cancelled",
+    "operators timed out",
+    "operators done: by hand",
+    "operators done: repair",
+    "operators done: drain",
+    "operators done: split",
+    "operators done: merge",
+    "operators done: balance",
+];
+
 /// Seeds from which on a sweep must have seen all of [`REQUIRED`].
 pub const SWEEP_SEEDS: u64 = 200;
 
@@ -132,11 +160,6 @@ impl Counts {
         for (what, count) in &other.0 {
             self.add_many(what, *count);
         }
-    }
-
-    /// Names in [`REQUIRED`] that never happened.
-    pub fn missing(&self) -> impl Iterator<Item = &'static str> {
-        REQUIRED.iter().copied().filter(|what| self.get(what) == 0)
     }
 
     /// All counts, by name.

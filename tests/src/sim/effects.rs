@@ -239,6 +239,7 @@ impl World {
             self.counts.add(if slow { "disks found slow" } else { "disks fast again" });
             self.note("disk slow", node, [u64::from(slow), 0, 0]);
         }
+        self.tick_agent(node);
         let interval = self.clocks[node].true_span(self.config.tick_interval_ms * MILLIS);
         self.work_after(interval, node, Work::Tick);
         Ok(())

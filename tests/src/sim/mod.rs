@@ -3,8 +3,8 @@
 //! 1. `swarm.rs` draws a plan from the seed: cluster, limits, faults and their rates.
 //! 2. `world.rs` holds the one event heap; `node.rs` a store with its disks and its process.
 //! 3. `effects.rs` runs one unit of work (a shard's round, a log write, an apply batch, a sync) and
-//!    carries out its effects, as the product's threads do; `destroy.rs` stands for the thread that
-//!    destroys states.
+//!    carries out its effects, as the product's threads do; `sync.rs` and `destroy.rs` stand for the
+//!    threads that sync and destroy states.
 //! 4. `net.rs`, `disk.rs`, `engine.rs` and `clock.rs` simulate what the product gets from the
 //!    machine; `table.rs` puts the product's table over the simulated engine; `watched.rs` records
 //!    what the real KV state machine is given. `snapshots.rs` is the disk of snapshots and their
@@ -14,7 +14,9 @@
 //!    `lost.rs` loses quorums for good and recovers the groups; `changes.rs` changes the
 //!    membership; `clients.rs` and `requests.rs` are the workload. `scenarios/` are fault scripts
 //!    that have a name. `planted.rs` plants bugs in what goes into a shard or comes out of it.
-//! 6. `run.rs` takes one seed from start to verdict; `sweep.rs` runs many, `counts.rs` sums up what
+//! 6. `reshape.rs` splits and merges regions, and `routes.rs` has the clients follow them;
+//!    `placement/` puts the cluster under the product's schedulers.
+//! 7. `run.rs` takes one seed from start to verdict; `sweep.rs` runs many, `counts.rs` sums up what
 //!    happened, `ledger.rs` keeps the sums of many runs.
 //!
 //! A log write, an apply batch and an engine sync each have two events: submitted, and done. A
@@ -38,6 +40,7 @@ mod lost;
 pub mod net;
 pub mod node;
 pub mod older;
+pub mod placement;
 mod planted;
 mod requests;
 mod reshape;

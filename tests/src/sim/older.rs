@@ -171,6 +171,7 @@ impl World {
         let Some([found, lost]) = self.nodes[node].restore_copy() else { return };
         self.counts.add("stores that came back older");
         self.note("older copy: replicas, lost", node, [found.len() as u64, lost.len() as u64, 0]);
+        self.confirm_folder(node);
         self.invariants.wiped(node, &lost);
         found.into_iter().for_each(|(group, replica)| self.invariants.damaged(group, replica));
         if !lost.is_empty() {

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 /// With so many regions, random orders only merge.
 const REGIONS_MAX: usize = 6;
-/// Ids of random splits lie above this, and those of the first groups below.
+/// Without placement, the ids of new regions begin here.
 const FIRST_IDS: u64 = 10;
 
 /// The splits and merges so far.
@@ -77,8 +77,10 @@ impl World {
             if !keys.is_empty()
                 && let Some(node) = self.leader_of(index)
             {
-                let ids = (FIRST_IDS + self.reshapes.ids_used..).take(keys.len()).collect();
-                self.reshapes.ids_used += keys.len() as u64;
+                let count = keys.len() as u64;
+                let first = self.allocate_ids(count).unwrap_or(FIRST_IDS + self.reshapes.ids_used);
+                self.reshapes.ids_used += count;
+                let ids = (first..first + count).collect();
                 let epoch = Some(epoch_to_pb(meta.epoch));
                 self.split(node, &pb::Split { region: meta.region, epoch, ids, keys });
             }

@@ -251,6 +251,7 @@ impl World {
     fn replicas_converged(&self) -> bool {
         self.regions.iter().all(|region| self.is_converged(region.group))
             && self.unfinished_reshape().is_none()
+            && self.unsettled_placement().is_none()
     }
 
     /// All members have applied the same entries, no membership change is pending, and removed or
@@ -279,6 +280,7 @@ impl World {
             .filter(|group| !self.is_converged(*group))
             .chain(self.unfinished_reshape())
             .map(|group| self.describe(group))
+            .chain(self.unsettled_placement().map(|what| format!("\n  placement: {what}")))
             .collect()
     }
 

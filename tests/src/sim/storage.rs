@@ -4,6 +4,7 @@
 //!   failed sync does, and a later start may fail too.
 //! - A wiped store restarts under its own id with empty disks. Placement does not create a replica
 //!   a second time, so the lost ones stay away until the operator has them rebuilt under new ids.
+//!   Under `placement/` it joins as a new store, and no operator helps.
 
 use super::clock::{MILLIS, SECONDS};
 use super::disk::DurableLog;
@@ -78,6 +79,7 @@ impl World {
         if whole && self.nodes[node].process.is_some() {
             self.record_loss();
             self.wipe(node);
+            self.join_anew(node);
             self.after(REBUILD_INTERVAL, Event::Rebuild(node));
         }
         let mean = self.plan.wipe_interval;
@@ -122,6 +124,9 @@ impl World {
 
     /// The operator has lost replicas of a store rebuilt, until every group is fully replicated.
     pub(super) fn rebuild(&mut self, node: usize) {
+        if self.placement.is_some() {
+            return;
+        }
         let damaged: Vec<usize> =
             (0..self.regions.len()).filter(|region| !self.is_fully_replicated(*region)).collect();
         if damaged.is_empty() {

@@ -134,6 +134,8 @@ pub struct RegionsPlan {
     pub order_interval: u64,
     /// Share of the steps of splits and merges that a fault follows.
     pub faults_at_steps: f64,
+    /// Placement runs, with all its schedulers.
+    pub placement: bool,
 }
 
 impl Plan {

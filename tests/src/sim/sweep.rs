@@ -38,8 +38,9 @@ impl Sweep {
 
     /// Required events that never happened, if the sweep was long enough to expect them.
     #[must_use]
-    pub fn missing_faults(&self) -> Vec<&'static str> {
-        if self.seeds < SWEEP_SEEDS { Vec::new() } else { self.counts.missing().collect() }
+    pub fn missing_faults(&self, required: &[&'static str]) -> Vec<&'static str> {
+        let missing = |what: &&str| self.seeds >= SWEEP_SEEDS && self.counts.get(what) == 0;
+        required.iter().copied().filter(missing).collect()
     }
 }
 

@@ -13,6 +13,7 @@ use super::disk::NO_SPACE;
 use super::lost::QuorumLoss;
 use super::net::Net;
 use super::node::Node;
+use super::placement::{Placement, PlacementEvent};
 use super::reshape::Reshapes;
 use super::swarm::Plan;
 use super::trace::Trace;
@@ -131,6 +132,8 @@ pub enum Event {
     Propose(usize, GroupId, Bytes),
     /// A fault hits a node in the middle of a split or a merge.
     FaultAt(usize),
+    /// Something happens to placement.
+    Placement(Box<PlacementEvent>),
     /// A node that was asked to stop ends, if it is still in this incarnation, and stays down for
     /// so long.
     StopProcess(usize, u64, u64),
@@ -171,6 +174,8 @@ pub struct World {
     /// The regions as the most advanced replica of each has them, in key order.
     pub(super) regions: Vec<RegionMeta>,
     pub(super) reshapes: Reshapes,
+    /// Without it the simulator gives all orders itself.
+    pub(super) placement: Option<Placement>,
     pub(super) nodes: Vec<Node>,
     pub(super) net: Net,
     pub(super) clients: Clients,
@@ -220,6 +225,7 @@ impl World {
             changes: Changes::default(),
             membership_settled: plan.membership_frozen_at.is_none(),
             reshapes: Reshapes::default(),
+            placement: None,
             loss: None,
             faults_active: true,
             diverged: false,
@@ -312,6 +318,7 @@ impl World {
             Event::Change => self.next_change(),
             Event::SettleMembership => self.settle_membership(),
             Event::RemoveLearner(group, replica) => self.remove_learner(group, replica),
+            Event::Placement(event) => self.placement_step(*event),
             Event::Reshape => self.next_reshape(),
             Event::Propose(node, group, command) => self.propose(node, group, command),
             Event::FaultAt(node) => self.fault_at(node),

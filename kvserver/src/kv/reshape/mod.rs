@@ -21,7 +21,7 @@ mod owned;
 use super::record::GroupState;
 use super::region::{Epoch, Freeze, MergeState, RegionMeta};
 use bytes::Bytes;
-use flotilla_raftstore::{GroupId, LogPosition, Membership};
+use flotilla_raftstore::{GroupId, LogPosition, Membership, planted};
 use serde::{Deserialize, Serialize};
 
 /// The feature level from which on regions split and merge.
@@ -129,7 +129,9 @@ impl ReshapeCommand {
         position: LogPosition,
         local: &dyn Fn(GroupId) -> Option<Region>,
     ) -> Result<(Region, Reshaped), NotApplied> {
-        if self.epoch != meta.epoch {
+        let meant = self.epoch == meta.epoch;
+        planted!("old_merge_step_counts", let meant = true);
+        if !meant {
             return Err(NotApplied::Refused);
         }
         let mut reshaped = Reshaped::Alone;

@@ -13,7 +13,7 @@ use super::{Child, Region};
 use crate::kv::engine::Column;
 use crate::kv::record::GroupState;
 use crate::kv::region::{Epoch, Lineage, RegionMeta};
-use flotilla_raftstore::{GroupId, LogPosition, Membership};
+use flotilla_raftstore::{GroupId, LogPosition, Membership, planted};
 
 const _: fn(Column) = |column| match column {
     // Belongs to keys: `Engine::write_and_move` hands it over.
@@ -34,6 +34,7 @@ pub(super) fn divide(
     let epoch = Epoch { version: parent.epoch.version, members: 1 };
     let state =
         GroupState { applied: position.index, commit: position, revision: state.revision, epoch };
+    planted!("child_revision_restarts", let state = GroupState { revision: 0, ..state });
     let birth = Membership {
         version: 0,
         position,
@@ -69,6 +70,8 @@ pub(super) fn join(left: &mut RegionMeta, state: &mut GroupState, right: Region)
     let Lineage { end_since, changed_at: _, birth: _, merge: _ } = lineage;
     let GroupState { revision, applied: _, commit: _, epoch: _ } = right.1;
     (left.end, left.lineage.end_since) = (end, end_since);
+    planted!("merge_keeps_left_version", let epoch = left.epoch);
     left.epoch.version = left.epoch.version.max(epoch.version) + 1;
+    planted!("merge_keeps_left_revision", let revision = 0);
     state.revision = state.revision.max(revision);
 }

@@ -10,10 +10,13 @@
 mod disks;
 mod lost;
 mod members;
+mod merges;
 mod older;
 mod partitions;
 mod regions;
 mod restarts;
+mod shapes;
+mod splits;
 
 use super::clock::{MILLIS, SECONDS};
 use super::net::NetworkConditions;
@@ -216,6 +219,62 @@ pub const SCENARIOS: &[Scenario] = &[
         heals: false,
     },
     Scenario {
+        name: "split-crash",
+        about: "all stores die at once at each stage of a split: starts replay it, and the child keeps vote and log",
+        plan: splits::unsynced_plan,
+        script: splits::crashes,
+        heals: true,
+    },
+    Scenario {
+        name: "split-late",
+        about: "a follower applies a split when its replica of the child was already created, removed or added again",
+        plan: shapes::plan,
+        script: splits::late,
+        heals: true,
+    },
+    Scenario {
+        name: "split-removed",
+        about: "a parent is removed from a store that dies before the split is durable: its log is still there",
+        plan: splits::unsynced_plan,
+        script: splits::parent_removed,
+        heals: true,
+    },
+    Scenario {
+        name: "split-writes",
+        about: "writes that were accepted before a split and stand behind it in the log go to the child",
+        plan: shapes::plan,
+        script: splits::writes,
+        heals: true,
+    },
+    Scenario {
+        name: "split-snapshot",
+        about: "a snapshot from before a split meets the child on its store: it is not installed",
+        plan: splits::spare_store_plan,
+        script: splits::old_snapshot,
+        heals: true,
+    },
+    Scenario {
+        name: "merge-crash",
+        about: "the power is cut at each step of a merge: it is finished or rolled back",
+        plan: shapes::plan,
+        script: merges::crashes,
+        heals: true,
+    },
+    Scenario {
+        name: "merge-again",
+        about: "a merge is rolled back twice and then done: commands of the earlier attempts do nothing",
+        plan: shapes::plan,
+        script: merges::repeated,
+        heals: true,
+    },
+    Scenario {
+        name: "merge-missed",
+        about: "a voter of a merged region comes back: its group does not, and a snapshot takes its place",
+        plan: merges::short_log_plan,
+        script: merges::missed,
+        heals: true,
+    },
+    Scenario {
         name: "regions",
         about: "the seed's mix of faults, while regions split, merge and move: at random, or by placement",
         plan: regions::plan,
@@ -393,160 +452,5 @@ impl World {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Seeds in `make test`; any others by `make sim SCENARIO=NAME SEEDS=FIRST..LAST`.
-    const SEEDS: u64 = 6;
-
-    fn holds(name: &str) {
-        let scenario = SCENARIOS.iter().find(|s| s.name == name).expect("it has that name");
-        for seed in 1..=SEEDS {
-            let Report { violations, .. } = scenario.run(seed, false);
-            assert!(violations.is_empty(), "{name}, seed {seed}: {violations:?}");
-        }
-    }
-
-    #[test]
-    fn one_large_and_one_small_partition() {
-        holds("partition");
-    }
-
-    #[test]
-    fn two_halves_joined_by_one_node() {
-        holds("bridge");
-    }
-
-    #[test]
-    fn a_different_majority_for_each_node() {
-        holds("ring");
-    }
-
-    #[test]
-    fn an_isolated_node_keeps_its_term() {
-        holds("isolated");
-    }
-
-    #[test]
-    fn a_follower_campaigns_while_the_leader_lives() {
-        holds("campaign");
-    }
-
-    #[test]
-    fn a_deposed_leader_commits_nothing() {
-        holds("deposed");
-    }
-
-    #[test]
-    fn late_answers_confirm_no_read() {
-        holds("late-answers");
-    }
-
-    #[test]
-    fn entries_are_overwritten_before_they_are_written() {
-        holds("overwritten");
-    }
-
-    #[test]
-    fn a_promise_outlasts_a_restart() {
-        holds("restarted-voter");
-    }
-
-    #[test]
-    fn nodes_are_added_and_removed_at_random() {
-        holds("members");
-    }
-
-    #[test]
-    fn a_joining_replica_receives_a_snapshot_and_the_tail() {
-        holds("joining");
-    }
-
-    #[test]
-    fn stores_stop_and_start() {
-        holds("stop");
-    }
-
-    #[test]
-    fn stores_are_killed_and_start() {
-        holds("kill");
-    }
-
-    #[test]
-    fn a_leader_dies_in_the_middle_of_replication() {
-        holds("replication");
-    }
-
-    #[test]
-    fn full_disks_lose_nothing() {
-        holds("full-disk");
-    }
-
-    /// Bug 35.
-    #[test]
-    fn nearly_full_disks_refuse_what_takes_room() {
-        holds("nearly-full");
-    }
-
-    #[test]
-    fn a_damaged_state_costs_one_replica() {
-        holds("damaged");
-    }
-
-    #[test]
-    fn a_failed_sync_ends_its_process() {
-        holds("failing-disk");
-    }
-
-    /// Bug 16.
-    #[test]
-    fn a_wiped_store_does_not_vote() {
-        holds("wiped");
-    }
-
-    /// Bug 30.
-    #[test]
-    fn a_recovered_minority_meets_the_old_majority() {
-        holds("lost-majority");
-        holds("lost-stopped");
-    }
-
-    /// The smallest case: no acknowledged write is lost, and no read returns an older value.
-    #[test]
-    fn stores_restart_from_an_older_copy() {
-        holds("older");
-        holds("older-noticed");
-    }
-
-    #[test]
-    fn contradicted_replicas_keep_their_data() {
-        holds("older-parted");
-    }
-
-    /// All groups have a leader, so nothing is recovered.
-    #[test]
-    fn majority_declared_lost_but_alive_continues() {
-        holds("lost-alive");
-    }
-
-    /// A scenario whose faults have no effect fails.
-    #[test]
-    fn scenario_without_effective_fault_fails() {
-        let script = |world: &mut World| {
-            let before = world.leaders();
-            world.run_for(2 * SECONDS)?;
-            partitions::expect_same_leaders(world, &before, 0, 0)
-        };
-        let heals = true;
-        let scenario = Scenario { name: "nothing", about: "", plan: three_stores, script, heals };
-        let Report { violations, .. } = scenario.run(1, false);
-        assert!(violations[0].contains("scenario nothing: no frame was cut off"), "{violations:?}");
-    }
-
-    #[test]
-    fn a_scenario_is_found_by_its_name() {
-        for (at, scenario) in SCENARIOS.iter().enumerate() {
-            assert!(SCENARIOS[..at].iter().all(|other| other.name != scenario.name));
-        }
-    }
-}
+#[path = "mod_test.rs"]
+mod tests;

@@ -1,0 +1,207 @@
+//! Every scenario, with a few seeds.
+
+use super::*;
+
+/// Seeds in `make test`; any others by `make sim SCENARIO=NAME SEEDS=FIRST..LAST`.
+const SEEDS: u64 = 6;
+
+fn holds(name: &str) {
+    let scenario = SCENARIOS.iter().find(|s| s.name == name).expect("it has that name");
+    for seed in 1..=SEEDS {
+        let Report { violations, .. } = scenario.run(seed, false);
+        assert!(violations.is_empty(), "{name}, seed {seed}: {violations:?}");
+    }
+}
+
+#[test]
+fn one_large_and_one_small_partition() {
+    holds("partition");
+}
+
+#[test]
+fn two_halves_joined_by_one_node() {
+    holds("bridge");
+}
+
+#[test]
+fn a_different_majority_for_each_node() {
+    holds("ring");
+}
+
+#[test]
+fn an_isolated_node_keeps_its_term() {
+    holds("isolated");
+}
+
+#[test]
+fn a_follower_campaigns_while_the_leader_lives() {
+    holds("campaign");
+}
+
+#[test]
+fn a_deposed_leader_commits_nothing() {
+    holds("deposed");
+}
+
+#[test]
+fn late_answers_confirm_no_read() {
+    holds("late-answers");
+}
+
+#[test]
+fn entries_are_overwritten_before_they_are_written() {
+    holds("overwritten");
+}
+
+#[test]
+fn a_promise_outlasts_a_restart() {
+    holds("restarted-voter");
+}
+
+#[test]
+fn nodes_are_added_and_removed_at_random() {
+    holds("members");
+}
+
+#[test]
+fn a_joining_replica_receives_a_snapshot_and_the_tail() {
+    holds("joining");
+}
+
+#[test]
+fn stores_stop_and_start() {
+    holds("stop");
+}
+
+#[test]
+fn stores_are_killed_and_start() {
+    holds("kill");
+}
+
+#[test]
+fn a_leader_dies_in_the_middle_of_replication() {
+    holds("replication");
+}
+
+#[test]
+fn full_disks_lose_nothing() {
+    holds("full-disk");
+}
+
+/// Bug 35.
+#[test]
+fn nearly_full_disks_refuse_what_takes_room() {
+    holds("nearly-full");
+}
+
+#[test]
+fn a_damaged_state_costs_one_replica() {
+    holds("damaged");
+}
+
+#[test]
+fn a_failed_sync_ends_its_process() {
+    holds("failing-disk");
+}
+
+/// Bug 16.
+#[test]
+fn a_wiped_store_does_not_vote() {
+    holds("wiped");
+}
+
+/// Bug 30.
+#[test]
+fn a_recovered_minority_meets_the_old_majority() {
+    holds("lost-majority");
+    holds("lost-stopped");
+}
+
+/// The smallest case: no acknowledged write is lost, and no read returns an older value.
+#[test]
+fn stores_restart_from_an_older_copy() {
+    holds("older");
+    holds("older-noticed");
+}
+
+#[test]
+fn contradicted_replicas_keep_their_data() {
+    holds("older-parted");
+}
+
+/// All groups have a leader, so nothing is recovered.
+#[test]
+fn majority_declared_lost_but_alive_continues() {
+    holds("lost-alive");
+}
+
+#[test]
+fn all_stores_die_after_a_split() {
+    holds("split-crash");
+}
+
+#[test]
+fn a_split_races_with_the_creation_and_removal_of_its_child() {
+    holds("split-late");
+}
+
+#[test]
+fn a_removed_parent_keeps_its_log_for_its_child() {
+    holds("split-removed");
+}
+
+#[test]
+fn a_write_behind_a_split_is_refused_at_apply() {
+    holds("split-writes");
+}
+
+#[test]
+fn a_snapshot_does_not_overlap_a_newer_neighbour() {
+    holds("split-snapshot");
+}
+
+#[test]
+fn a_merge_survives_a_crash_at_every_step() {
+    holds("merge-crash");
+}
+
+#[test]
+fn a_merge_is_rolled_back_and_repeated() {
+    holds("merge-again");
+}
+
+#[test]
+fn a_stale_voter_does_not_bring_a_merged_region_back() {
+    holds("merge-missed");
+}
+
+#[test]
+fn a_seed_of_changing_regions_always_gives_the_same_run() {
+    let scenario = SCENARIOS.iter().find(|s| s.name == "regions").unwrap();
+    for seed in 1..=SEEDS {
+        let (one, two) = (scenario.run(seed, false), scenario.run(seed, false));
+        assert!(one.violations.is_empty(), "seed {seed}: {:?}", one.violations);
+        assert_eq!((one.trace_hash, one.counts), (two.trace_hash, two.counts));
+    }
+}
+
+/// A scenario whose faults have no effect fails.
+#[test]
+fn scenario_without_effective_fault_fails() {
+    let script = |world: &mut World| {
+        let before = world.leaders();
+        world.run_for(2 * SECONDS)?;
+        partitions::expect_same_leaders(world, &before, 0, 0)
+    };
+    let heals = true;
+    let scenario = Scenario { name: "nothing", about: "", plan: three_stores, script, heals };
+    let Report { violations, .. } = scenario.run(1, false);
+    assert!(violations[0].contains("scenario nothing: no frame was cut off"), "{violations:?}");
+}
+
+#[test]
+fn a_scenario_is_found_by_its_name() {
+    for (at, scenario) in SCENARIOS.iter().enumerate() {
+        assert!(SCENARIOS[..at].iter().all(|other| other.name != scenario.name));
+    }
+}
