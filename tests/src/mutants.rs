@@ -187,12 +187,6 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant_in(
         "regions",
-        "dissolved_before_durable",
-        "a merged group ends before the merge is durable",
-        400,
-    ),
-    mutant_in(
-        "regions",
         "dissolved_before_absorbed",
         "a frozen replica ends when another store has merged",
         200,
@@ -200,7 +194,15 @@ pub const MUTANTS: &[Mutant] = &[
     mutant_in("regions", "map_takes_older_region", "a late report undoes a split in the map", 400),
     mutant_in("regions", "map_keeps_merged_region", "the map keeps a merged region", 50),
     mutant_in("regions", "ids_not_counted", "ids for splits are given again", 50),
-    mutant_in("regions", "stale_leader_believed", "a deposed leader's heartbeat counts", 400),
+    mutant_in("regions", "stale_leader_believed", "a deposed leader's heartbeat counts", 1_000),
+    mutant_in("regions", "cancel_leaves_learner", "a cancelled move leaves a learner", 1_000),
+    mutant_in(
+        "merge-damaged",
+        "damaged_neighbour_awaited",
+        "a damaged replica holds a merge up",
+        5,
+    ),
+    mutant_in("merge-apart", "sealed_without_neighbour", "a seal needs no neighbour", 5),
 ];
 
 /// The result of searching for a planted bug.

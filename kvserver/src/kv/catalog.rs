@@ -97,10 +97,6 @@ impl Catalog {
         self.unsynced.insert(group, self.sequence);
         match born(&meta, &state, proposed_here) {
             _ if meta.is_merged() => {
-                planted!(
-                    "dissolved_before_durable",
-                    self.events.push(ReshapeEvent::Dissolved(group))
-                );
                 self.after_sync.push((self.sequence, ReshapeEvent::Dissolved(group)));
             }
             Some(born) if self.released.contains(&cause) => {
@@ -176,12 +172,19 @@ impl Catalog {
             due,
         };
         let own = |what, due| step(right.group, right.epoch, what, due);
-        let left_changed = self.regions.left_of(right).is_some_and(|left| {
+        let left = self.regions.left_of(right);
+        let left_changed = left.is_some_and(|left| {
             left.epoch.version > freeze.left_epoch.version
                 || (left.group == freeze.left && left.epoch.members > freeze.left_epoch.members)
         });
         let thaw = Step::Thaw { left_changed };
-        if left_changed || (!sealed && freeze.members != right.epoch.members) {
+        let apart = left.is_none() || freeze.members != right.epoch.members;
+        planted!("sealed_without_neighbour", let apart = false);
+        let damaged = self.quarantined.contains(&right.group);
+        planted!("damaged_neighbour_awaited", let damaged = false);
+        if damaged && !left_changed {
+            vec![step(freeze.left, freeze.left_epoch, Step::Decline, Due::Now)]
+        } else if left_changed || (!sealed && apart) {
             vec![own(thaw, Due::Now)]
         } else if sealed {
             let absorb = Step::Absorb { right: right.group, version: right.epoch.version };

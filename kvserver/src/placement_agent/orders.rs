@@ -7,7 +7,7 @@ use crate::kv::{Epoch, RegionMeta};
 use bytes::Bytes;
 use flotilla_placement::pb::{self, repair};
 use flotilla_placement::state::MEMBERS_AS_CREATED;
-use flotilla_raftstore::{Change, GroupDesc, ReplicaId, StoreId};
+use flotilla_raftstore::{Change, GroupDesc, ReplicaId, ReplicaRole, StoreId, planted};
 use std::collections::BTreeSet;
 
 /// A region with the members of its group.
@@ -66,7 +66,14 @@ pub fn repair(order: &pb::Repair, desc: &GroupDesc) -> Option<Vec<Change>> {
         }
         repair::Change::Remove(replica) => vec![Change::Remove(ReplicaId(replica))],
         repair::Change::Cancel(_) => {
-            vec![Change::Cancel(desc.membership.pending.as_ref()?.operation)]
+            let cancel = Change::Cancel(desc.membership.pending.as_ref()?.operation);
+            planted!("cancel_leaves_learner", return Some(vec![cancel]));
+            // In one step: placement's next leader would take a learner for an operator's.
+            let mut joining = desc.replicas.iter().filter(|r| r.role == ReplicaRole::Joining);
+            match (joining.next(), joining.next()) {
+                (Some(only), None) => vec![cancel, Change::Remove(only.replica)],
+                _ => vec![cancel],
+            }
         }
     })
 }

@@ -53,8 +53,8 @@ pub enum Change {
         priority: Priority,
     },
     /// Cancels the request in progress while it waits for a member to catch up. Added members stay
-    /// as learners, and a replica that was being replaced is removed. Must be the only change of
-    /// its request.
+    /// as learners, and a replica that was being replaced is removed. Beside it a request may
+    /// only remove those added members.
     Cancel(OperationId),
 }
 
@@ -119,14 +119,19 @@ pub(crate) fn begin(
         changes.iter().find(|change| matches!(change, Change::Cancel(_)))
     {
         let under_way = desc.membership.pending.as_ref().map(|p| p.operation) == Some(*cancelled);
-        if changes.len() > 1 || !under_way || desc.is_joint() {
+        let joining = desc.replicas.iter().filter(|r| r.role == ReplicaRole::Joining);
+        let withdrawn: Vec<ReplicaId> = joining
+            .map(|r| r.replica)
+            .filter(|id| changes.contains(&Change::Remove(*id)))
+            .collect();
+        if changes.len() > 1 + withdrawn.len() || !under_way || desc.is_joint() {
             return Err(ChangeRefusal::NotCancellable { operation: *cancelled });
         }
         // A replica that was being replaced is destroyed by now, or will be.
         let gone = desc.replicas.iter().map(|r| r.replica).filter(|id| desc.is_being_replaced(*id));
         next.membership.pending = Some(Box::new(PendingChange {
             operation: *operation,
-            remove: gone.collect(),
+            remove: gone.chain(withdrawn).collect(),
             ..PendingChange::default()
         }));
         replace_role(&mut next, ReplicaRole::Joining, ReplicaRole::Learner);

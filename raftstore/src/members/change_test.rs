@@ -85,8 +85,9 @@ fn one_at_a_time_and_a_request_that_waits_can_be_cancelled() {
     assert_eq!(refused(&waits, &[add_learner(3, 3)]), pending);
     let cancel = |operation| Change::Cancel(OperationId(operation));
     assert!(matches!(refused(&waits, &[cancel(4)]), ChangeRefusal::NotCancellable { .. }));
-    let alone = refused(&waits, &[cancel(5), remove(2)]);
+    let alone = refused(&waits, &[cancel(5), remove(1)]);
     assert!(matches!(alone, ChangeRefusal::NotCancellable { .. }));
+    assert_eq!(roles(&begun(&waits, 6, &[cancel(5), remove(2)])), [(1, Voter)]);
     let next = begun(&waits, 6, &[cancel(5)]);
     assert_eq!((roles(&next), next.membership.pending), (vec![(1, Voter), (2, Learner)], None));
 }

@@ -174,7 +174,7 @@ pub enum ChangeRefusal {
     /// changes.
     #[error(
         "operation {operation} cannot be cancelled: it must be under way, wait for a member to \
-         catch up, and the cancel must stand alone"
+         catch up, and the cancel must stand alone, or with the removal of that member"
     )]
     NotCancellable {
         /// As asked.

@@ -128,6 +128,7 @@ impl Shard {
     fn on_born(&mut self, desc: GroupDesc, campaign: bool, round: &mut Round) {
         let (group, start) = (desc.group, desc.membership.position);
         let Some(own) = desc.on_store(self.parts.store) else { return };
+        self.invite_later(group);
         let postponed = ReshapeEvent::Born { desc: desc.clone(), campaign: false };
         let record = GroupRecord::new(desc, own.replica);
         let mut hard_state = HardState { term: start.term, vote: 0, commit: start.index };
@@ -159,7 +160,6 @@ impl Shard {
         self.drop_snapshots(group, round);
         let empty = self.slots.remove(&group);
         self.create_at(record, start, hard_state, OnceCompletion::reply(|_| {}), round);
-        self.invite_later(group);
         if let Some(Slot::Live(empty)) = empty {
             self.touch(group, |replica| replica.succeed(empty.replica));
         } else if self.reshape.seen.is_none()

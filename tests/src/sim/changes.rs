@@ -112,6 +112,7 @@ impl World {
         let operation = self.changes.next_operation();
         let force = self.rng.random_bool(0.05);
         if let Some(pending) = &desc.membership.pending
+            && self.placement.is_none()
             && self.rng.random_bool(0.2)
         {
             let changes = vec![Change::Cancel(pending.operation)];

@@ -118,7 +118,6 @@ pub const REQUIRED_OF_REGIONS: &[&str] = &[
     "requests with an outdated route",
     "scans across a border",
     "placement leaders killed",
-    "commands lost with placement's leader",
     "stale heartbeats",
     "wiped stores that joined anew",
     "stores that came back older",

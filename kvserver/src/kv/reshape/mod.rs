@@ -15,6 +15,9 @@
 //! The wait comes before `Absorb` is proposed, so no replica waits while it applies or replays that.
 //! The right log decides between `Seal` and the first `Thaw`, and the left log between `Absorb` and
 //! the second. Every command holds for one epoch, so nothing of one attempt counts in the next.
+//!
+//! Each leader learns of the other region from the replica on its own store. A quarantined right
+//! replica would never show the seal, so the left leader there proposes `Decline`.
 
 mod owned;
 
@@ -66,6 +69,8 @@ pub enum Step {
         /// The left region has passed its epoch without taking this one over.
         left_changed: bool,
     },
+    /// The region passes its epoch, so that a neighbour that was frozen for it is thawed.
+    Decline,
     /// The region takes its sealed right neighbour over.
     Absorb {
         /// That neighbour.
@@ -161,6 +166,7 @@ impl ReshapeCommand {
                 meta.lineage.merge = None;
                 meta.epoch.version += 1;
             }
+            (Step::Decline, None) => meta.epoch.version += 1,
             (Step::Absorb { right, version }, None) => {
                 let is_frozen = |(found, state): &Region| {
                     found.epoch.version == version && !found.is_merged() && state.applied > 0

@@ -6,8 +6,9 @@ use crate::sim::clock::{MILLIS, SECONDS};
 use crate::sim::invariants::regions::Step;
 use crate::sim::swarm::Plan;
 use crate::sim::world::World;
+use flotilla_kvserver::kv::reshape::{self, ReshapeCommand};
 use flotilla_raftstore::reshape::MergeStep;
-use flotilla_raftstore::{Config, StateMachine};
+use flotilla_raftstore::{Change, Config, StateMachine};
 
 /// Who lags needs a snapshot.
 pub(super) fn short_log_plan(seed: u64) -> Plan {
@@ -103,6 +104,34 @@ pub(super) fn missed(world: &mut World) -> ScenarioResult {
     let installed = world.counts.get("snapshots installed");
     world.await_calm()?;
     expect(world.counts.get("snapshots installed") > installed, "it needed no snapshot")
+}
+
+/// The frozen replica on the store of the left leader is damaged before it hears of the seal.
+pub(super) fn damaged(world: &mut World) -> ScenarioResult {
+    let right = world.split_off()?;
+    world.await_calm()?;
+    let (node, other) = (world.leader(0)?, world.follower()?);
+    world.transfer(1, node, other);
+    world.await_moment("the leaders are apart", |world| world.leader_of(1) == Some(other))?;
+    world.await_writes()?;
+    world.order_merge(1);
+    world.await_step(Step::Sealed)?;
+    world.damage(node, right);
+    world.await_step(Step::Unsealed)
+}
+
+/// A freeze is proposed when the left region has left the store of the right leader.
+pub(super) fn apart(world: &mut World) -> ScenarioResult {
+    let right = world.split_off()?;
+    world.await_calm()?;
+    let node = world.leader(1)?;
+    let step = reshape::Step::Freeze { left: FIRST, left_epoch: world.regions[0].epoch };
+    let replica = world.replica_on(node, FIRST).ok_or("the left region is not there")?;
+    world.order_change(0, Change::Remove(replica))?;
+    world.await_moment("it is gone", |world| world.counts.get("replicas destroyed") > 0)?;
+    world.propose(node, right, ReshapeCommand { epoch: world.regions[1].epoch, step }.encode());
+    world.await_step(Step::Frozen)?;
+    world.await_calm()
 }
 
 /// What any store would propose next.

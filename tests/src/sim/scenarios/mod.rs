@@ -233,6 +233,13 @@ pub const SCENARIOS: &[Scenario] = &[
         heals: true,
     },
     Scenario {
+        name: "split-replayed",
+        about: "all who have a child have it from a replay at their start: they invite the voter that lags",
+        plan: splits::unsynced_plan,
+        script: splits::replayed,
+        heals: true,
+    },
+    Scenario {
         name: "split-removed",
         about: "a parent is removed from a store that dies before the split is durable: its log is still there",
         plan: splits::unsynced_plan,
@@ -272,6 +279,20 @@ pub const SCENARIOS: &[Scenario] = &[
         about: "a voter of a merged region comes back: its group does not, and a snapshot takes its place",
         plan: merges::short_log_plan,
         script: merges::missed,
+        heals: true,
+    },
+    Scenario {
+        name: "merge-damaged",
+        about: "a frozen replica is damaged beside the left leader: the merge is rolled back, the replica rebuilt",
+        plan: shapes::plan,
+        script: merges::damaged,
+        heals: true,
+    },
+    Scenario {
+        name: "merge-apart",
+        about: "a region is frozen for a neighbour that has moved away: it is thawed",
+        plan: shapes::plan,
+        script: merges::apart,
         heals: true,
     },
     Scenario {

@@ -176,6 +176,21 @@ fn a_stale_voter_does_not_bring_a_merged_region_back() {
 }
 
 #[test]
+fn a_replayed_child_invites_its_voters() {
+    holds("split-replayed");
+}
+
+#[test]
+fn a_merge_does_not_wait_for_a_damaged_replica() {
+    holds("merge-damaged");
+}
+
+#[test]
+fn a_region_without_its_neighbour_is_thawed() {
+    holds("merge-apart");
+}
+
+#[test]
 fn a_seed_of_changing_regions_always_gives_the_same_run() {
     let scenario = SCENARIOS.iter().find(|s| s.name == "regions").unwrap();
     for seed in 1..=SEEDS {

@@ -37,6 +37,7 @@ fn for_placement(plan: Plan, rng: &mut SmallRng) -> Plan {
     Plan {
         stores: *pick(rng, &[4, 4, 5]),
         members: 3,
+        wipe_interval: *pick(rng, &[0, 0, 4 * SECONDS]),
         change_interval: if plan.only_priorities_change { plan.change_interval } else { 0 },
         membership_frozen_at: None,
         ..plan

@@ -78,6 +78,18 @@ pub(super) fn late(world: &mut World) -> ScenarioResult {
     world.await_calm()
 }
 
+/// The two stores that have the child restart and replay the split, while the third one lags.
+pub(super) fn replayed(world: &mut World) -> ScenarioResult {
+    let node = world.follower()?;
+    world.hold(node, FIRST, true);
+    let child = world.split_off()?;
+    world.await_moment("the child is written to", |w| w.invariants.read_floor(child) > 0)?;
+    (0..3).filter(|other| *other != node).for_each(|other| world.crash(other, false, SECONDS));
+    world.await_moment("it is invited", |world| world.nodes[node].log.replica(child).is_some())?;
+    world.hold(node, FIRST, false);
+    expect(world.counts.get("starts that replayed a split") == 2, "no start replayed a split")
+}
+
 /// A follower applies a split, and is removed from the parent and killed before that is durable.
 pub(super) fn parent_removed(world: &mut World) -> ScenarioResult {
     let node = world.follower()?;
