@@ -1,5 +1,5 @@
 //! A scan workload on top of the client crate: one task adds keys all over the key space, another one
-//! scans all of it. Every scan must be in order, and have each key that was acknowledged before it began.
+//! scans it, part by part. Every scan must be in order, and have each key that was acknowledged before it began.
 
 use bytes::Bytes;
 use flotilla_client::{Client, Error};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 
 const ADD_PAUSE: Duration = Duration::from_millis(10);
-const SCAN_PAUSE: Duration = Duration::from_millis(200);
+const SCAN_PAUSE: Duration = Duration::from_millis(20);
 
 /// The running workload.
 pub struct ScanWorkload {
@@ -35,9 +35,11 @@ impl ScanWorkload {
         let adder = tokio::spawn(add(client.clone(), Arc::clone(&set)));
         let (client, own) = (client.clone(), Arc::clone(&set));
         let scanner = tokio::spawn(async move {
-            let mut scans = 0;
+            let (mut scans, mut first) = (0, 0_u8);
             while !own.stopped.load(Ordering::Relaxed) {
-                scans += usize::from(scan(&client, &own).await.is_ok());
+                first = first.wrapping_add(37);
+                let end = Vec::from_iter(first.checked_add(16));
+                scans += usize::from(scan(&client, &own, &[first], &end).await.is_ok());
                 tokio::time::sleep(SCAN_PAUSE).await;
             }
             scans
@@ -53,7 +55,7 @@ impl ScanWorkload {
         self.set.stopped.store(true, Ordering::Relaxed);
         self.adder.await.expect("adding does not panic");
         let scans = self.scanner.await.expect("every scan is right");
-        scan(client, &self.set).await.expect("the last scan");
+        scan(client, &self.set, &[], &[]).await.expect("the last scan");
         let keys = self.set.acknowledged.lock().len();
         assert!(keys > 0 && scans > 0, "{keys} keys, {scans} scans");
         (keys, scans)
@@ -73,9 +75,12 @@ async fn add(client: Client, set: Arc<Set>) {
     }
 }
 
-async fn scan(client: &Client, set: &Set) -> Result<(), Error> {
-    let expected = set.acknowledged.lock().clone();
-    let records = client.scan("", "", 0).await?;
+async fn scan(client: &Client, set: &Set, start: &[u8], end: &[u8]) -> Result<(), Error> {
+    let inside = |key: &Bytes| key >= start && (end.is_empty() || key < end);
+    let mut expected = set.acknowledged.lock().clone();
+    expected.retain(inside);
+    let records = client.scan(start.to_vec(), end.to_vec(), 0).await?;
+    assert!(records.iter().all(|record| inside(&record.key)), "a scan leaves its range");
     assert!(records.is_sorted_by(|a, b| a.key < b.key), "a scan repeats a key, or is not in order");
     let found: BTreeSet<Bytes> = records.into_iter().map(|record| record.key).collect();
     assert_eq!(
