@@ -135,7 +135,7 @@ impl Directory {
         // store → leaders and replicas, of all regions here.
         let mut counts: FxHashMap<u64, (u64, u64)> = FxHashMap::default();
         let limit = request.limit as usize;
-        for region in machine.regions() {
+        for region in machine.regions_in(b"", b"", usize::MAX) {
             let leader = self.leader(&region, store);
             leader.iter().for_each(|leader| counts.entry(leader.0).or_default().0 += 1);
             region.replicas.iter().for_each(|r| counts.entry(r.store.0).or_default().1 += 1);

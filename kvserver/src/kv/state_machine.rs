@@ -342,6 +342,9 @@ impl KvStateMachine {
         }
         self.engine.write_and_move(&batch, &moves)?;
         let (epoch, merge) = (own.epoch, own.lineage.merge);
+        if matches!(merge, Some(MergeState::Frozen(_))) {
+            self.engine.hurry();
+        }
         let with: Vec<u64> = others.iter().map(|(meta, _)| meta.region).collect();
         tracing::info!(region = own.region, %epoch, ?with, ?merge, "region reshaped");
         self.catalog.change(|catalog| {
@@ -386,9 +389,6 @@ impl StateMachine for KvStateMachine {
     }
 
     fn sync(&self) -> Result<(), Fatal> {
-        if self.catalog.awaits_sync() {
-            return self.sync_now();
-        }
         let point = self.begin_sync();
         self.engine.sync_in_background().map(|()| self.end_sync(point))
     }

@@ -56,8 +56,8 @@ enum Stage {
     FetchBackoff(u64),
     /// The leader has been informed, and will offer a snapshot again.
     FailureReported,
-    /// All blocks are here.
-    Received,
+    /// All blocks are here, since this tick.
+    Received(u64),
     /// raft-rs has accepted it. The write that begins the install belongs to this ready and is not
     /// durable yet.
     Writing(u64),
@@ -94,7 +94,7 @@ impl Installs {
 
     /// It is complete, and waits until earlier entries are written and applied.
     pub(super) fn awaits_install(&self) -> bool {
-        matches!(self.stage(), Some(Stage::Received))
+        matches!(self.stage(), Some(Stage::Received(_)))
     }
 
     fn stage(&self) -> Option<Stage> {
@@ -177,7 +177,7 @@ impl Installs {
         match (note.event, stage) {
             (SnapshotEvent::Received(Ok(())), Some(Stage::Fetching)) => {
                 self.failures = 0;
-                self.set(Stage::Received);
+                self.set(Stage::Received(core.ticks));
             }
             (SnapshotEvent::Received(Err(reason)), Some(Stage::Fetching)) => {
                 self.on_fetch_failed(core, &reason);
@@ -271,6 +271,15 @@ impl Installs {
             (Stage::FetchBackoff(until), _) if core.ticks >= until => {
                 incoming.stage = Stage::FailureReported;
                 round.send(incoming.from, core.envelope(incoming.leader, Payload::SnapshotFailed));
+            }
+            // Its disk space may be needed for the snapshot that it waits for.
+            (Stage::Received(since), _) if core.ticks - since > core.config.snapshot_keep_ticks => {
+                core.obsolete_snapshots.push(incoming.manifest.id);
+                self.failures = self.failures.max(1);
+                self.on_fetch_failed(
+                    core,
+                    "it waited in vain for an overlapping group to catch up",
+                );
             }
             (Stage::Written, _) => {
                 incoming.stage = Stage::Loading;

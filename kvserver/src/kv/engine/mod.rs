@@ -194,6 +194,10 @@ pub trait Engine: Send + Sync {
         self.sync()
     }
 
+    /// Requests wait until all earlier writes are durable: no sync is throttled until then, not even
+    /// one that has begun.
+    fn hurry(&self) {}
+
     /// The current state of `group`. Hold it briefly: it may block `write`.
     fn view(&self, group: GroupId) -> Box<dyn View + '_>;
 

@@ -110,6 +110,8 @@ struct Memtable {
     checkpoints: Mutex<CheckpointState>,
     /// Threads that wait for `checkpoints`.
     waiters: AtomicUsize,
+    /// `writes` at the last [`Engine::hurry`].
+    hurried_at: AtomicU64,
     /// The error after which nothing is written any more.
     fence: RwLock<Option<Fatal>>,
     /// Whether checkpoints and other long work pause for writers.
@@ -134,6 +136,7 @@ impl MemtableEngine {
             writes: AtomicU64::new(0),
             checkpoints: Mutex::default(),
             waiters: AtomicUsize::new(0),
+            hurried_at: AtomicU64::new(0),
             fence: RwLock::default(),
             throttled: false,
             metrics: Metrics::new(),
@@ -210,6 +213,11 @@ impl Engine for MemtableEngine {
 
     fn sync_in_background(&self) -> Result<(), Fatal> {
         self.memtable.sync(ThrottleLevel::Heavy)
+    }
+
+    fn hurry(&self) {
+        let writes = self.memtable.writes.load(Ordering::Relaxed);
+        self.memtable.hurried_at.store(writes, Ordering::Relaxed);
     }
 
     fn view(&self, group: GroupId) -> Box<dyn View + '_> {
@@ -447,7 +455,7 @@ impl Memtable {
             let filling = self.bytes.load(Ordering::Relaxed) > self.bytes_max / 8 * 5;
             if self.nearly_full() {
                 ThrottleLevel::Urgent
-            } else if detector.is_idle(writes) {
+            } else if detector.is_idle(writes) || self.hurried_at.load(Ordering::Relaxed) > before {
                 level_max.min(ThrottleLevel::Off)
             } else if late || filling || self.waiters.load(Ordering::Relaxed) > 0 {
                 level_max.min(ThrottleLevel::Light)
