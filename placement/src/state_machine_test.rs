@@ -1,6 +1,7 @@
 //! Tests of the replicated map and its dump.
 
 use super::*;
+use crate::regions::Layout;
 use flotilla_raftstore::ApplyEntry;
 use flotilla_raftstore::StoreId;
 use std::fs;
@@ -86,4 +87,85 @@ fn a_dump_that_cannot_be_written_is_fatal() {
     apply(&machine, 1, "a");
     fs::create_dir(dir.path().join("STATE.tmp")).unwrap();
     assert!(machine.sync().unwrap_err().what.contains("STATE"));
+}
+
+fn execute_and_sync(machine: &MapStateMachine, command: Command) {
+    let mut batch = [entry(machine.recovered(GROUP).applied + 1, "")];
+    batch[0].entries[0].commands = vec![encode_command(&command)];
+    machine.apply(&mut batch).unwrap();
+    machine.sync().unwrap();
+}
+
+/// Large enough for a journal.
+fn with_regions(dir: &Path, level: u32) -> Arc<MapStateMachine> {
+    let machine = MapStateMachine::open(dir, GROUP).unwrap();
+    apply(&machine, 1, "a");
+    execute_and_sync(
+        &machine,
+        Command::CreateRegions { stores: 1, layout: Layout::even(2_500).unwrap() },
+    );
+    execute_and_sync(&machine, Command::RaiseLevel { level });
+    machine
+}
+
+#[test]
+fn below_level_2_the_dump_has_what_older_programs_read_and_no_more() {
+    let dir = tempfile::tempdir().unwrap();
+    with_regions(dir.path(), 0);
+    let text = fs::read_to_string(dir.path().join(FILE)).unwrap();
+    let (head, json) = text.split_once('\n').unwrap();
+    assert!(head.starts_with("flotilla-placement-state 1 "));
+    let map = &serde_json::from_str::<serde_json::Value>(json).unwrap()["map"];
+    assert!(
+        map.as_object().unwrap().keys().eq(["cluster", "members", "stores", "regions", "next"])
+    );
+    assert!(map["stores"]["1"].as_object().unwrap().keys().eq(["address", "nonce"]));
+    assert_eq!(map["regions"]["7"]["group"], 7);
+}
+
+#[test]
+fn changes_are_appended_and_only_the_last_line_may_be_torn() {
+    let dir = tempfile::tempdir().unwrap();
+    let (machine, file) = (with_regions(dir.path(), 2), dir.path().join(FILE));
+    let base = fs::read(&file).unwrap();
+    let mut half = machine.read(|map| map.regions[1].clone());
+    (half.end, half.epoch.version) = ("\0".into(), 2);
+    execute_and_sync(&machine, Command::ChangeRegions { regions: vec![half] });
+    let before = machine.read(ClusterMap::clone);
+    execute_and_sync(&machine, Command::AllocateIds { count: 2, above: 0, automatic: true });
+    let (mut whole, after) = (fs::read(&file).unwrap(), machine.read(ClusterMap::clone));
+    assert!(whole.starts_with(&base) && whole.len() < base.len() + 1_000);
+
+    let (mut snapshot, other) = (Vec::new(), tempfile::tempdir().unwrap());
+    let index = machine.snapshot_save(GROUP, &mut snapshot).unwrap().unwrap();
+    let member = MapStateMachine::open(other.path(), GROUP).unwrap();
+    member.snapshot_load(GROUP, LogPosition { index, term: 2 }, &mut &snapshot[..]).unwrap();
+    assert!(member.read(|map| *map == after && !map.regions.is_whole()));
+
+    for (torn, expected, applied) in [(0, &after, 5), (1, &before, 4), (30, &before, 4)] {
+        fs::write(&file, &whole[..whole.len() - torn]).unwrap();
+        let again = MapStateMachine::open(dir.path(), GROUP).unwrap();
+        execute_and_sync(&again, Command::RaiseLevel { level: 2 });
+        let again = MapStateMachine::open(dir.path(), GROUP).unwrap();
+        assert!(again.read(|map| map == expected));
+        assert_eq!(again.recovered(GROUP).applied, applied + 1);
+    }
+    for at in [base.len() - 20, base.len() + 20] {
+        whole[at] ^= 1;
+        fs::write(&file, &whole).unwrap();
+        assert!(matches!(MapStateMachine::open(dir.path(), GROUP), Err(DumpError::Damaged { .. })));
+        whole[at] ^= 1;
+    }
+}
+
+#[test]
+fn a_journal_does_not_outgrow_its_base() {
+    let dir = tempfile::tempdir().unwrap();
+    let machine = with_regions(dir.path(), 2);
+    let bytes = || fs::metadata(dir.path().join(FILE)).unwrap().len();
+    let base = bytes();
+    for _ in 0..20 {
+        execute_and_sync(&machine, Command::RemoveRule { name: "n".repeat(20_000) });
+        assert!(bytes() <= 2 * base + 1_000);
+    }
 }

@@ -3,6 +3,9 @@
 use super::*;
 use crate::starts::Starts;
 use bytes::Bytes;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
 use std::collections::BTreeSet;
 
 fn add(map: &mut ClusterMap, n: u64) -> StoreId {
@@ -167,4 +170,50 @@ fn a_map_made_again_goes_on_behind_all_ids() {
     assert!(new.is_free(StoreId(9)) && !new.is_free(StoreId(5)));
     new.apply(Command::ReserveStores { store: StoreId(9) });
     assert_eq!(add(&mut new, 6), StoreId(10));
+}
+
+/// Every state that random splits and merges take the regions through, and the last ones.
+fn history(first: Region, random: &mut SmallRng) -> (Vec<Region>, Vec<Region>) {
+    let (mut reports, mut live) = (vec![first.clone()], vec![first]);
+    for id in 2..40 {
+        let key = Bytes::from(vec![random.random_range(0..12u8)]);
+        let at = live.partition_point(|region| region.start < key) - 1;
+        if live[at].end == key {
+            let right = live.remove(at + 1);
+            live[at].epoch.version = live[at].epoch.version.max(right.epoch.version) + 1;
+            live[at].end = right.end;
+        } else {
+            live[at].epoch.version += 1;
+            let child =
+                Region { region: id, group: GroupId(id), start: key.clone(), ..live[at].clone() };
+            live[at].end = key;
+            reports.push(child.clone());
+            live.insert(at + 1, child);
+        }
+        reports.push(live[at].clone());
+        live[at].epoch.members += 1;
+        reports.push(live[at].clone());
+    }
+    (reports, live)
+}
+
+#[test]
+fn splits_and_merges_are_taken_in_any_order_and_routes_always_cover_all_keys_once() {
+    for seed in 0..300 {
+        let (mut map, mut random) = (ClusterMap::default(), SmallRng::seed_from_u64(seed));
+        map.apply(Command::RaiseLevel { level: SCHEDULING_LEVEL });
+        let store = add(&mut map, 1);
+        create(&mut map, 1, 1);
+        let (mut reports, live) = history(map.regions[1].clone(), &mut random);
+        reports.shuffle(&mut random);
+        for region in reports {
+            assert_eq!(map.apply(Command::ChangeRegion { region }), CommandResult::Done);
+            let routes: Vec<&Region> = map.regions.routes(b"", b"").collect();
+            let next = routes.iter().cycle().skip(1);
+            assert!(routes.iter().zip(next).all(|(a, b)| a.end == b.start), "seed {seed}");
+            assert_eq!(map.regions.replicas_on(store), routes.len() as u64);
+        }
+        assert!(map.regions.is_whole() && map.regions.iter().eq(&live), "seed {seed}");
+        assert_eq!(map.regions.as_created_on(store).next(), None);
+    }
 }

@@ -1,0 +1,153 @@
+//! Stores and replicas that are lost.
+
+use super::*;
+use flotilla_placement::starts::{Start, Starts};
+
+fn started(cluster: &mut Cluster, store: u64, number: u64, stand_in: Option<Start>) {
+    let store = StoreId(store);
+    let before = cluster.machine.read(|map| map.stores[&store].starts);
+    let starts = Starts { last: Start { number, token: 0 }, stand_in, ..Starts::default() };
+    cluster.execute(Command::ConfirmStart { store, before, starts });
+}
+
+/// A new store takes the address of `old`.
+fn wipe(cluster: &mut Cluster, old: u64) -> u64 {
+    cluster.stores.set_down(old, true);
+    cluster.run(6);
+    let new = cluster.add_store("", DISK);
+    cluster
+        .execute(Command::MoveStore { store: StoreId(new), address: format!("store-{old}:7110") });
+    started(cluster, new, 1, None);
+    new
+}
+
+fn moving(cluster: &Cluster) -> Vec<u64> {
+    let moves = cluster.running().into_iter().filter(|o| matches!(o.action, Action::Move { .. }));
+    moves.map(|operator| operator.region).collect()
+}
+
+#[test]
+fn a_silent_store_is_replaced_in_time_and_failed_orders_let_others_go_first() {
+    let mut cluster = created(1, &[""; 3], 8);
+    cluster.add_store("", DISK);
+    cluster.work();
+    cluster.stores.set_down(3, true);
+    cluster.run(60);
+    assert_eq!(moving(&cluster), [0; 0], "it may come back");
+    cluster.stores.deaf = true;
+    cluster.run(1);
+    let first = moving(&cluster);
+    cluster.run(5);
+    let second = moving(&cluster);
+    assert!(first.len() == 4 && second.len() == 4 && first.iter().all(|r| !second.contains(r)));
+    cluster.stores.set_down(3, false);
+    cluster.run(1);
+    assert_eq!(moving(&cluster), [0; 0], "it is back");
+}
+
+#[test]
+fn a_replaced_store_leaves_the_lists_until_it_is_back() {
+    let mut cluster = settled(&[""; 3], 8);
+    cluster.stores.set_down(3, true);
+    cluster.run(62);
+    assert!(cluster.summaries()[2].route.repair.contains("add one"));
+    cluster.add_store("", DISK);
+    cluster.work();
+    cluster.restart();
+    assert_eq!(cluster.replicas(), [8, 8, 8]);
+    cluster.stores.set_down(3, false);
+    cluster.work();
+    assert_eq!(cluster.replicas(), [6, 6, 6, 6]);
+}
+
+#[test]
+fn the_least_safe_group_comes_first_and_gets_the_emptiest_store() {
+    let mut cluster = created(1, &[""; 7], 2);
+    cluster.put_on(1, &[1, 2, 3, 4, 5]);
+    cluster.put_on(2, &[1, 2, 3]);
+    cluster.stores.set_down(1, true);
+    cluster.run(70);
+    assert_eq!([cluster.stores_of(2), cluster.stores_of(1)], [vec![2, 3, 6], vec![2, 3, 4, 5, 7]]);
+}
+
+#[test]
+fn a_replacement_whose_store_is_lost_too_is_taken_back() {
+    for restart in [false, true] {
+        let mut cluster = settled(&[""; 5], 1);
+        cluster.stores.set_down(1, true);
+        cluster.stores.stalled = true;
+        cluster.run(65);
+        assert_eq!(cluster.stores_of(1), [1, 2, 3, 4]);
+        cluster.stores.set_down(4, true);
+        if restart {
+            cluster.restart();
+        }
+        cluster.run(70);
+        assert_eq!(cluster.stores_of(1), [1, 2, 3, 5]);
+    }
+}
+
+#[test]
+fn a_wiped_store_is_replaced_though_placement_and_its_successor_restart() {
+    let mut cluster = settled(&[""; 3], 4);
+    let new = wipe(&mut cluster, 3);
+    cluster.run(1);
+    cluster.restart();
+    started(&mut cluster, new, 2, None);
+    cluster.run(20);
+    assert_eq!(cluster.replicas(), [4, 4, 0, 4]);
+}
+
+#[test]
+fn new_stores_that_leave_one_group_without_a_quorum_halt_all_moves() {
+    let mut cluster = settled(&[""; 6], 12);
+    cluster.stores.set_down(2, true);
+    wipe(&mut cluster, 1);
+    wipe(&mut cluster, 2);
+    cluster.run(100);
+    assert_eq!(cluster.work().moves, 0);
+    assert!(cluster.summaries()[1].route.repair.contains("look for the folder of store 2"));
+
+    let mut only_dead = settled(&[""; 6], 12);
+    [1, 2].into_iter().for_each(|store| only_dead.stores.set_down(store, true));
+    only_dead.run(100);
+    assert_eq!(only_dead.replicas()[..2], [4, 4]);
+    assert!(only_dead.summaries()[1].route.repair.contains("has no majority: bring"));
+    assert_eq!(only_dead.driver.alerts(), ["region 1 and 3 more: no leader"]);
+}
+
+#[test]
+fn a_replica_that_an_older_copy_lacks_is_named_and_rebuilt() {
+    let mut cluster = settled(&[""; 3], 1);
+    started(&mut cluster, 2, 2, Some(Start::default()));
+    cluster.stores.store(2).hosted.clear();
+    cluster.stores.store(2).known = false;
+    cluster.run(5);
+    assert_eq!(cluster.summaries()[1].route.missing, [1]);
+    assert_eq!(cluster.work().moves, 1);
+    assert_eq!(cluster.regions()[0].replicas, [voter(1, 1), voter(3, 3), voter(4, 2)]);
+    assert!(cluster.summaries()[1].route.missing.is_empty());
+}
+
+#[test]
+fn voters_are_restored_at_once_after_a_forced_recovery_and_late_after_a_removal_by_hand() {
+    let mut cluster = settled(&[""; 4], 3);
+    cluster.put_on(1, &[1]);
+    cluster.stores.change(1, |group| group.region.epoch.members += 1_000_000);
+    cluster.put_on(2, &[2, 3]);
+    cluster.put_on(3, &[1, 2, 3, 4]);
+    cluster.work();
+    assert_eq!([1, 2, 3].map(|region| cluster.stores_of(region).len()), [3, 2, 4]);
+    cluster.run(600);
+    assert_eq!([1, 2, 3].map(|region| cluster.stores_of(region).len()), [3, 3, 4]);
+}
+
+#[test]
+fn below_level_2_only_leaders_move() {
+    let mut cluster = created(1, &["zone=a"], 4);
+    (0..3).for_each(|_| _ = cluster.add_store("zone=b", DISK));
+    cluster.change_all(|group| group.stats.keys = 1 << 30);
+    assert_eq!(cluster.work(), Work::default());
+    assert!(cluster.summaries()[0].labels.is_empty());
+    cluster.refuses(Request::Merge { region: 2 }, "upgrade all stores", false);
+}
