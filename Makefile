@@ -33,6 +33,8 @@ BENCH_OUT ?= bench-results
 ## COMPARE_FLAGS: for bench-compare: COMPARE_FLAGS="--old DIR --rows one-put --pairs 31"
 COMPARE_FLAGS ?=
 
+## PLAN_SIM_FLAGS: for plan-sim: PLAN_SIM_FLAGS="--stores 100 --regions 100000"
+PLAN_SIM_FLAGS ?=
 ## INSIDE_FLAGS: for inside: INSIDE_FLAGS="--storage memory"
 INSIDE_FLAGS ?=
 ## IDLE_FLAGS: for idle: IDLE_FLAGS="--groups 1000 --awake"
@@ -50,7 +52,7 @@ PROFILE_FLAGS ?=
 ## BUDGET_FLAGS: for budget: BUDGET_FLAGS="--rows unary-puts-512 --seconds 20"
 BUDGET_FLAGS ?=
 
-.PHONY: bench bench-full bench-peers bench-compare bench-report idle move restart active powercuts inside microbench counts counts-update profile budget
+.PHONY: bench bench-full bench-peers bench-compare bench-report idle move restart active plan-sim powercuts inside microbench counts counts-update profile budget
 .PHONY: deps deps-build announce build demo examples test fmt seams clippy doc configuration unit released sweep sim mutants clean help
 
 deps: ## install what a build and the tests need and is missing (without root: say how)
@@ -148,6 +150,9 @@ restart: build ## stores with 1,000 groups end and start again: until all groups
 
 active: build ## 24 busy groups alone and among 1,000 idle ones, side by side (7 minutes)
 	$(BIN)/active $(ACTIVE_FLAGS)
+
+plan-sim: build ## placement with 1,000 modelled stores and a million regions (7 minutes)
+	for scenario in leaders new-stores lost-zone; do $(BIN)/examples/plan_sim $$scenario $(PLAN_SIM_FLAGS) || exit; done
 
 inside: build ## the engine alone: requests made inside three store processes (2 minutes)
 	$(BIN)/inside $(INSIDE_FLAGS)

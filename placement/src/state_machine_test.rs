@@ -3,7 +3,7 @@
 use super::*;
 use crate::regions::Layout;
 use flotilla_raftstore::ApplyEntry;
-use flotilla_raftstore::StoreId;
+use flotilla_raftstore::{ReplicaDesc, ReplicaRole, StoreId};
 use std::fs;
 
 const GROUP: GroupId = GroupId(9);
@@ -130,6 +130,7 @@ fn changes_are_appended_and_only_the_last_line_may_be_torn() {
     let base = fs::read(&file).unwrap();
     let mut half = machine.read(|map| map.regions[1].clone());
     (half.end, half.epoch.version) = ("\0".into(), 2);
+    half.replicas = ReplicaRole::ALL.map(|role| ReplicaDesc { role, ..half.replicas[0] }).into();
     execute_and_sync(&machine, Command::ChangeRegions { regions: vec![half] });
     let before = machine.read(ClusterMap::clone);
     execute_and_sync(&machine, Command::AllocateIds { count: 2, above: 0, automatic: true });

@@ -68,9 +68,11 @@ impl Scenario {
         let mut random = SmallRng::seed_from_u64(1);
         let mut places: Vec<u64> = (0..regions).collect();
         places.shuffle(&mut random);
+        let keys: Bytes =
+            (0..regions).flat_map(|place| (u64::MAX / regions * place).to_be_bytes()).collect();
         let key = |place: u64| match place % regions {
             0 => Bytes::new(),
-            _ => Bytes::copy_from_slice(&(u64::MAX / regions * place).to_be_bytes()),
+            _ => keys.slice(place as usize * 8..).slice(..8),
         };
         for (id, place) in (1..).zip(places) {
             let leader = 1 + id % if large > 0 { large } else { stores };

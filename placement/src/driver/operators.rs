@@ -115,10 +115,11 @@ impl Operators {
                 Step::Done => ends.push((id, OperatorState::Done, "")),
                 Step::Cancel(why) => ends.push((id, OperatorState::Cancelled, why)),
                 Step::Send(_) if now >= operator.deadline => {
-                    let why = operator.sent_in.map_or(
-                        "the region has no leader",
-                        |_| "the leader has not carried it out: see its store's log",
-                    );
+                    let why = match operator.action {
+                        _ if operator.sent_in.is_none() => "the region has no leader",
+                        Action::SplitInto(_) => "the region may have too few keys: split at a key",
+                        _ => "the leader has not carried it out: see its store's log",
+                    };
                     ends.push((id, OperatorState::TimedOut, why));
                 }
                 Step::Wait(why) if now >= operator.deadline => {

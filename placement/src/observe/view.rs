@@ -1,7 +1,7 @@
 //! Joins the map and the heartbeats into what the schedulers see, and finds what of the heartbeats
 //! the map should keep.
 
-use super::regions::ObservedRegion;
+use super::regions::{ObservedRegion, PREFETCH_BATCH};
 use super::{Liveness, Observed, since};
 use crate::plan::fit::Fit;
 use crate::plan::view::{Claim, Leadership, RegionView, StoreState, StoreView, Voters};
@@ -116,11 +116,7 @@ impl Observed {
     ) -> Vec<RegionView<'a>> {
         let indexes: FxHashMap<StoreId, usize> = stores.iter().map(|s| s.id).zip(0..).collect();
         let rest = map.policy.nanos(Limit::MergeAfterMs);
-        // Short loops of their own, in which the processor waits for many cache misses at once.
-        let regions: Vec<&Region> = map.regions.iter().collect();
-        let known = regions.iter().map(|region| self.regions.get(&region.region).map(Box::as_ref));
-        let known: Vec<Option<&ObservedRegion>> = known.collect();
-        let view = |(index, (region, known)): (usize, (&'a Region, Option<&'a ObservedRegion>))| {
+        let view = |index, region: &'a Region, known: Option<&'a ObservedRegion>| {
             let voters = region.replicas.iter().filter(|replica| replica.role.votes());
             let voters: Voters = voters.filter_map(|r| indexes.get(&r.store).copied()).collect();
             let leader = known.and_then(|known| indexes.get(&known.leader?).copied());
@@ -145,7 +141,15 @@ impl Observed {
                 rule: 0,
             }
         };
-        let mut views: Vec<_> = regions.into_iter().zip(known).enumerate().map(view).collect();
+        let regions: Vec<&Region> = map.regions.iter().collect();
+        let mut views = Vec::with_capacity(regions.len());
+        for batch in regions.chunks(PREFETCH_BATCH) {
+            let roles = batch.iter().flat_map(|region| &region.replicas).map(|r| r.role as u64);
+            std::hint::black_box(roles.sum::<u64>());
+            for (region, known) in batch.iter().zip(self.prefetch(batch.iter().map(|r| r.region))) {
+                views.push(view(views.len(), region, known));
+            }
+        }
         for (rule, prefix) in fits.iter().map(|fit| &fit.rule.prefix).enumerate().skip(1) {
             let first = views.partition_point(|view| view.region.start < *prefix);
             let count =

@@ -205,10 +205,11 @@ impl<'a> Pass<'a> {
 
     /// The emptiest of the stores that suit a new voter beside `others` best.
     pub fn target(&self, region: &RegionView<'_>, others: &[usize]) -> Target {
-        if !self.may_search(0) {
+        let (fit, stores) = (self.view.fit(region), &self.view.stores);
+        let all_busy = self.open.is_empty() && fit.best(region.voters.len() + 1).is_some();
+        if all_busy || !self.may_search(0) {
             return Target::Busy;
         }
-        let (fit, stores) = (self.view.fit(region), &self.view.stores);
         let cost = fit.cost_with(others);
         let open = |most| self.open_stores().find(|s| cost(*s) <= most && self.admits(region, *s));
         if let Some(store) = fit.best(others.len() + 1).and_then(open) {

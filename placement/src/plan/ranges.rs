@@ -44,9 +44,9 @@ pub(super) fn split_by_load(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
     }
 }
 
-fn split_at(view: &RegionView<'_>, key: &Bytes) -> Option<Action> {
+fn split_at(view: &RegionView<'_>, key: &[u8]) -> Option<Action> {
     let inside = view.region.start < *key && view.region.ends_after(key);
-    inside.then(|| Action::SplitAt(vec![key.clone()]))
+    inside.then(|| Action::SplitAt(vec![Bytes::copy_from_slice(key)]))
 }
 
 pub(super) fn may_split(view: &ClusterView<'_>, pass: &Pass<'_>, region: &RegionView<'_>) -> bool {

@@ -10,7 +10,7 @@
 use super::Action;
 use super::pass::{Pass, Progress, Target};
 use super::view::Restraint::{Free, Held};
-use super::view::{ClusterView, RegionView, StoreState, StoreView, Symptom, Voters};
+use super::view::{ClusterView, Leadership, RegionView, StoreState, StoreView, Symptom, Voters};
 use crate::state::SCHEDULING_LEVEL;
 use flotilla_raftstore::ReplicaRole;
 
@@ -31,6 +31,8 @@ pub(super) fn survey(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
     if let Some(group) = stuck.map(|stuck| stuck.region.group).min() {
         let waiting = view.stores.iter().filter(|store| is_gone(store) || store.displaced);
         let waiting = waiting.filter(|store| view.map.regions.replicas_on(store.id) > 0);
+        // Right after a start of placement every group looks as if it had no quorum.
+        let waiting = waiting.filter(|store| store.leadership != Leadership::Settling);
         pass.plan.progress = waiting.map(|store| (store.id, Progress::Halted(group))).collect();
         pass.plan.halted = true;
     }

@@ -4,7 +4,6 @@
 use super::Action;
 use super::fit::Fit;
 use crate::state::{ClusterMap, Region, StoreRecord};
-use bytes::Bytes;
 use flotilla_raftstore::{Nanos, StoreId};
 use rustc_hash::FxHashSet;
 use smallvec::SmallVec;
@@ -42,8 +41,8 @@ impl Stats {
 /// Where a region's leader would cut it; empty where no key does.
 #[derive(Debug, Default)]
 pub(crate) struct SplitKeys {
-    pub by_size: Bytes,
-    pub by_load: Bytes,
+    pub by_size: SmallVec<[u8; 16]>,
+    pub by_load: SmallVec<[u8; 16]>,
 }
 
 /// Whether a store keeps and takes replicas.

@@ -143,6 +143,12 @@ impl Regions {
 
     /// Gives its keys to `new`, whoever has them.
     pub(super) fn overwrite(&mut self, new: Region) {
+        let same_range = |slot: &&usize| self.routes[**slot].region.end == new.end;
+        if let Some(&slot) = self.by_id.get(&new.region).filter(same_range) {
+            // Most changes are of members. The keys stay, which neighbours share.
+            let Region { start, end, .. } = self.remove(slot);
+            return self.add(Region { start, end, ..new }, false);
+        }
         let overlapped: Vec<usize> = self.slots(&new.start, &new.end).collect();
         planted!("map_keeps_merged_region", let overlapped = overlapped.into_iter().take(1).collect());
         for slot in overlapped {
@@ -163,7 +169,8 @@ impl Regions {
     }
 
     /// Adds a route for keys that have none.
-    pub(crate) fn add(&mut self, region: Region, remnant: bool) {
+    pub(crate) fn add(&mut self, mut region: Region, remnant: bool) {
+        region.replicas.shrink_to_fit();
         let slot = self.routes.vacant_key();
         self.by_start.insert(region.start.clone(), slot);
         if !remnant {

@@ -9,11 +9,12 @@
 //! each key range. The journal has a line `CRC JSON` for each sync since, with the commands that
 //! were applied. A crash may tear its last line, whose commands the log still has.
 
-use crate::convert::{region_from_pb, region_to_pb};
 use crate::folder::{REBUILD, UNFINISHED};
-use crate::pb;
-use crate::state::{ClusterMap, Command, SCHEDULING_LEVEL};
-use flotilla_raftstore::{LogPosition, durable};
+use crate::state::{ClusterMap, Command, Epoch, Region, SCHEDULING_LEVEL};
+use bytes::Bytes;
+use flotilla_raftstore::{
+    GroupId, LogPosition, ReplicaDesc, ReplicaId, ReplicaRole, StoreId, durable,
+};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -106,12 +107,48 @@ struct JournalLine {
     commands: Vec<Command>,
 }
 
+/// It begins where the one before it ends, unless it has a `start`.
 #[derive(Message)]
 struct StoredRoute {
-    #[prost(message, required, tag = "1")]
-    region: pb::Region,
-    #[prost(bool, tag = "2")]
+    /// Region, group, version and members; then id, store and role of each replica, the role as its
+    /// place in [`ReplicaRole::ALL`].
+    #[prost(uint64, repeated, tag = "1")]
+    numbers: Vec<u64>,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    start: Option<Bytes>,
+    #[prost(bytes = "vec", tag = "3")]
+    end: Vec<u8>,
+    #[prost(bool, tag = "4")]
     remnant: bool,
+}
+
+impl StoredRoute {
+    /// Becomes the next route, in the same buffers.
+    fn advance(&mut self, next: &Region, remnant: bool) {
+        let start = (next.start != self.end).then(|| next.start.clone());
+        self.clear();
+        (self.start, self.remnant) = (start, remnant);
+        self.end.extend_from_slice(&next.end);
+        self.numbers.extend([next.region, next.group.0, next.epoch.version, next.epoch.members]);
+        self.numbers
+            .extend(next.replicas.iter().flat_map(|r| [r.replica.0, r.store.0, r.role as u64]));
+    }
+
+    fn region(&self, previous_end: Bytes) -> Option<Region> {
+        let (&[region, group, version, members], replicas) = self.numbers.split_first_chunk()?;
+        let replica = |&[replica, store, role]: &[u64; 3]| {
+            let role = *ReplicaRole::ALL.get(role as usize)?;
+            Some(ReplicaDesc { replica: ReplicaId(replica), store: StoreId(store), role })
+        };
+        Some(Region {
+            region,
+            group: GroupId(group),
+            start: self.start.clone().unwrap_or(previous_end),
+            end: Bytes::copy_from_slice(&self.end),
+            epoch: Epoch { version, members },
+            replicas: replicas.as_chunks().0.iter().map(replica).collect::<Option<_>>()?,
+        })
+    }
 }
 
 impl Snapshot {
@@ -124,8 +161,9 @@ impl Snapshot {
         } else {
             base = json(&Snapshot { map: self.map.without_regions(), ..*self });
             base.push(b'\n');
+            let mut route = StoredRoute::default();
             for (region, remnant) in self.map.regions.stored() {
-                let route = StoredRoute { region: region_to_pb(region), remnant };
+                route.advance(region, remnant);
                 route.encode_length_delimited(&mut base).expect("a vector grows");
             }
             let sum = crc32c::crc32c(&base);
@@ -172,10 +210,13 @@ impl Snapshot {
     fn decode_base(base: &[u8]) -> Result<Snapshot, String> {
         let (json, mut routes) = split_line(base).unwrap_or((base, &[]));
         let mut snapshot: Snapshot = serde_json::from_slice(json).map_err(|e| e.to_string())?;
+        let mut end = Bytes::new();
         while !routes.is_empty() {
             let route = StoredRoute::decode_length_delimited(&mut routes);
             let route = route.map_err(|e| e.to_string())?;
-            snapshot.map.regions.add(region_from_pb(&route.region)?, route.remnant);
+            let region = route.region(end).ok_or("a region does not parse")?;
+            end = region.end.clone();
+            snapshot.map.regions.add(region, route.remnant);
         }
         Ok(snapshot)
     }
