@@ -17,6 +17,8 @@ const REPAIRS_MAX: u32 = 10;
 /// The longest backoff after a failed fetch, as a multiple of the first one, which is an election
 /// timeout.
 const BACKOFF_MAX: u64 = 8;
+/// Election timeouts for which a received snapshot waits for its install.
+const WAIT_TIMEOUTS: u64 = 60;
 
 /// The snapshot that is being received or installed, and blocks that are left of others.
 #[derive(Default)]
@@ -273,7 +275,9 @@ impl Installs {
                 round.send(incoming.from, core.envelope(incoming.leader, Payload::SnapshotFailed));
             }
             // Its disk space may be needed for the snapshot that it waits for.
-            (Stage::Received(since), _) if core.ticks - since > core.config.snapshot_keep_ticks => {
+            (Stage::Received(since), _)
+                if core.ticks - since > WAIT_TIMEOUTS * core.election_ticks() =>
+            {
                 core.obsolete_snapshots.push(incoming.manifest.id);
                 self.failures = self.failures.max(1);
                 self.on_fetch_failed(
