@@ -246,7 +246,7 @@ impl Observed {
     }
 
     /// For how long `store` was not heard here, in nanoseconds.
-    pub(crate) fn silence(&self, store: StoreId, now: Nanos) -> u64 {
+    fn silence(&self, store: StoreId, now: Nanos) -> u64 {
         since(self.seen(store).last_heartbeat.max(self.started), now)
     }
 

@@ -132,6 +132,7 @@ impl ClusterMap {
             Command::AllocateIds { count, above, automatic } => {
                 self.allocate_ids(count, above, automatic)
             }
+            Command::KeepBorder { region } => self.keep_border(region),
             Command::ChangeStore { store, change } => {
                 self.change_store(store, |record| record.change(change))
             }
@@ -312,6 +313,15 @@ impl ClusterMap {
         planted!("ids_not_counted", return CommandResult::Ids { ids, automatic });
         (self.next.region, self.next.group) = (ids.end, ids.end);
         CommandResult::Ids { ids, automatic }
+    }
+
+    fn keep_border(&mut self, region: u64) -> CommandResult {
+        let ids = self.automatic.range_mut(..=region).next_back();
+        if let Some((_, end)) = ids.filter(|(_, end)| region < **end) {
+            let end = std::mem::replace(end, region);
+            self.automatic.extend((region + 1 < end).then_some((region + 1, end)));
+        }
+        CommandResult::Done
     }
 
     fn create_regions(&mut self, stores: u32, layout: &Layout) -> CommandResult {

@@ -175,21 +175,6 @@ async fn a_lost_majority_is_recovered_and_stays_lost() {
     }
     assert!(new.iter().all(|id| !lost.split(',').any(|old| old == id)), "{new:?} after {lost}");
     for group in recovered.iter().map(|one| one["group"].to_string()) {
-        for store in &new {
-            let add = ["admin", "group", "add-replica", &group, "--store", store];
-            loop {
-                let added = kv(&placement, &add);
-                if added.code == 0 {
-                    break;
-                }
-                // Only one change at a time is accepted, and the leader's store may not know the
-                // new one yet.
-                let waits =
-                    ["under way", "no such store"].iter().any(|why| added.err.contains(why));
-                assert!(waits && Instant::now() < deadline, "{added:?}");
-                tokio::time::sleep(PAUSE).await;
-            }
-        }
         let voters = || {
             let described =
                 objects(&kv(&placement, &["--json", "admin", "group", "describe", &group]));

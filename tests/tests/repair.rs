@@ -85,6 +85,8 @@ async fn a_silent_store_is_replaced_and_drops_its_replicas_when_it_returns() {
     cluster.kill_store(0);
     let written = put_until_replaced(&client, gone).await;
 
+    // It would soon get new ones.
+    cluster.kv(&["schedulers", "off", "replicas"]);
     cluster.start_store(0);
     let due = Instant::now() + WAIT_MAX;
     let is_empty = |(_, page): (u16, String)| page.contains("flotilla_raft_replicas 0");

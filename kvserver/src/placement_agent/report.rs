@@ -14,6 +14,8 @@ pub struct RegionReport {
     leading: BTreeMap<u64, (u64, Epoch)>,
     /// Those that it holds a replica of.
     hosted: BTreeSet<u64>,
+    /// Those that it leads and whose replicas have election priorities.
+    prioritized: BTreeSet<u64>,
 }
 
 /// Counters that change with the result of [`RegionReport::of`].
@@ -47,6 +49,8 @@ impl RegionReport {
             regions.hosted.insert(*region);
             if view.leading {
                 regions.leading.insert(*region, (view.term, *epoch));
+                let priorities = &view.record.desc.membership.priorities;
+                regions.prioritized.extend((!priorities.is_empty()).then_some(*region));
             }
         }
         regions
@@ -76,10 +80,16 @@ impl RegionReport {
     pub fn heartbeat(&self, before: Option<&RegionReport>) -> pb::HeartbeatRequest {
         let nothing = RegionReport::default();
         let known = before.unwrap_or(&nothing);
-        let news =
-            self.leading.iter().filter(|(region, led)| known.leading.get(region) != Some(*led));
+        let news = self.leading.iter().filter(|(region, led)| {
+            known.leading.get(region) != Some(*led)
+                || known.prioritized.contains(region) != self.prioritized.contains(region)
+        });
         let gone = known.leading.keys().filter(|region| !self.leads(**region));
         pb::HeartbeatRequest {
+            prioritized: news
+                .clone()
+                .filter_map(|(id, _)| self.prioritized.get(id).copied())
+                .collect(),
             leading: news.map(|(region, (term, epoch))| leading(*region, *term, *epoch)).collect(),
             hosted: self.hosted.difference(&known.hosted).copied().collect(),
             partial: before.is_some(),
@@ -105,6 +115,7 @@ mod tests {
         RegionReport {
             leading: leading.iter().map(led).collect(),
             hosted: hosted.iter().copied().collect(),
+            ..RegionReport::default()
         }
     }
 

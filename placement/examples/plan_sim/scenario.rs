@@ -86,7 +86,8 @@ impl Scenario {
             let (start, end, epoch) =
                 (key(place), key(place + 1), Epoch { version: 2, members: 1 });
             let region = Region { region: id, group: GroupId(id), start, end, epoch, replicas };
-            let (bytes, writes_per_second) = (random.random_range(64 << 20..192 << 20), id % 20);
+            let (bytes, writes_per_second) =
+                (random.random_range(64 << 20..192 << 20), random.random_range(0..20));
             let stats = Stats { bytes, keys: bytes / 200, writes_per_second, ..Stats::default() };
             cluster.stores.insert(Box::new(Group { region, leader, term: 1, stats }));
         }

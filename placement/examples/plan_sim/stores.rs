@@ -58,6 +58,8 @@ pub struct Stores {
     pub all: BTreeMap<u64, Store>,
     pub groups: FxHashMap<u64, Box<Group>>,
     pub work: Work,
+    /// Regions whose replicas have election priorities.
+    pub prioritized: BTreeSet<u64>,
     /// Orders are ignored.
     pub deaf: bool,
     /// Changes of members and merges begin, and do not end.
@@ -160,6 +162,7 @@ impl Stores {
             let (epoch, middle) = (group.region.epoch, cut(&group.region, 1, 2));
             let Stats { bytes, keys, reads_per_second, writes_per_second, frozen } = group.stats;
             beat.leading.push(pb::Leading { region, term: group.term, epoch: Some(epoch.into()) });
+            beat.prioritized.extend(self.prioritized.get(&region));
             beat.stats.push(pb::RegionStats {
                 region,
                 version: epoch.version,
@@ -222,7 +225,8 @@ impl Stores {
             Change::Remove(replica) => replicas.retain(|r| r.replica.0 != replica),
             Change::Cancel(_) => {
                 self.pending.remove(&id);
-                replicas.last_mut().expect("one joins").role = ReplicaRole::Learner;
+                let store = replicas.last().expect("one joins").store;
+                replicas.retain(|replica| replica.store != store);
             }
         }
         group.region.epoch.members += 1;

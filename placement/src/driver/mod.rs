@@ -24,15 +24,16 @@ pub use requests::{Accepted, Refusal, Request};
 
 use crate::convert::{region_from_pb, region_to_pb};
 use crate::observe::{Freshness, Observed, Timing};
-use crate::pb::{HeartbeatRequest, HeartbeatResponse, StoreInfo};
+use crate::pb::{self, HeartbeatRequest, HeartbeatResponse, StoreInfo};
 use crate::plan::fit::Fit;
 use crate::plan::view::ClusterView;
-use crate::plan::{Plan, plan};
+use crate::plan::{Action, Plan, plan};
 use crate::state::{ClusterMap, Command, CommandResult, GROUP_MAX, SCHEDULING_LEVEL};
 use flotilla_raftstore::{Nanos, StoreId};
 use operators::Operators;
 use report::Summary;
 use rustc_hash::FxHashSet;
+use std::cell::Cell;
 
 /// With the longest keys, so many regions still fit into one command.
 const REGIONS_PER_COMMAND: usize = 256;
@@ -52,6 +53,10 @@ pub struct Driver {
     /// What heartbeats are answered with, and the stores that have got it.
     store_list: Vec<StoreInfo>,
     have_store_list: FxHashSet<StoreId>,
+    /// The stores that have created all their replicas of the first regions.
+    have_created: FxHashSet<StoreId>,
+    /// The routes of so many regions have not fitted into one answer.
+    too_many_routes: Cell<usize>,
     /// Ids up to this one may be in use.
     group_max: u64,
     /// `group_max` covers what stores have not told.
@@ -70,6 +75,8 @@ impl Driver {
             passes: 0,
             store_list: Vec::new(),
             have_store_list: FxHashSet::default(),
+            have_created: FxHashSet::default(),
+            too_many_routes: Cell::new(usize::MAX),
             group_max: 0,
             group_max_is_safe: false,
         }
@@ -140,11 +147,8 @@ impl Driver {
         }
         let has_list = !self.have_store_list.insert(store);
         let same_stores = has_list && heartbeat.partial && map.level >= SCHEDULING_LEVEL;
-        let may_create = map.stores.get(&store).is_some_and(|record| !record.incomplete);
-        let first_regions = map.regions.as_created_on(store).take_while(|_| may_create);
-        let absent = first_regions.filter(|region| !self.observed.hosts(store, *region));
         let mut response = HeartbeatResponse {
-            create: absent.map(|region| region_to_pb(&map.regions[region])).collect(),
+            create: self.replicas_to_create(map, heartbeat),
             stores: if same_stores { Vec::new() } else { self.store_list.clone() },
             same_stores,
             leaders: self.observed.leader_news(heartbeat, now),
@@ -170,6 +174,13 @@ impl Driver {
         };
         if plan.halted {
             self.operators.halt(now);
+        }
+        for (region, store) in &plan.stuck {
+            let waiting = self.operators.concerning(map, &map.regions[*region]);
+            if let Some(waiting) = waiting.filter(|o| o.action != Action::Remove(*store)) {
+                let why = "the store of a new replica is down, full or not reached";
+                self.operators.cancel(waiting.region, why, map, &self.observed, now);
+            }
         }
         for (region, action, scheduler) in std::mem::take(&mut plan.orders) {
             let operator = Operator::new(&map.regions[region], action, Some(scheduler), now);
@@ -211,6 +222,25 @@ impl Driver {
             patience: self.observed.timing.down_after,
             round: self.passes,
         }
+    }
+
+    fn replicas_to_create(
+        &mut self,
+        map: &ClusterMap,
+        heartbeat: &HeartbeatRequest,
+    ) -> Vec<pb::Region> {
+        let store = StoreId(heartbeat.store);
+        if !heartbeat.partial || !heartbeat.hosted_no_longer.is_empty() {
+            self.have_created.remove(&store);
+        }
+        let may_create = map.stores.get(&store).is_some_and(|record| !record.incomplete);
+        if !may_create || map.regions.is_empty() || self.have_created.contains(&store) {
+            return Vec::new();
+        }
+        let absent = map.regions.as_created_on(store).filter(|id| !self.observed.hosts(store, *id));
+        let absent: Vec<_> = absent.map(|region| region_to_pb(&map.regions[region])).collect();
+        self.have_created.extend(absent.is_empty().then_some(store));
+        absent
     }
 
     fn update_store_list(&mut self, map: &ClusterMap, now: Nanos) {

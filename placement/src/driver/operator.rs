@@ -6,11 +6,8 @@
 use crate::observe::{Liveness, Observed};
 use crate::pb::{self, repair::Change};
 use crate::plan::Action;
-use crate::state::{ClusterMap, Epoch, Region, Scheduler};
+use crate::state::{ClusterMap, Epoch, ISOLATION_LEVELS, Region, Scheduler};
 use flotilla_raftstore::{Nanos, ReplicaRole, StoreId};
-
-/// A store that receives a replica may be silent for so many times `down_after`, as in a restart.
-const RECEIVER_PATIENCE: u64 = 6;
 
 /// Whether an operator runs, or how it has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -160,9 +157,6 @@ impl Operator {
             {
                 return Some("its store is gone or draining");
             }
-            if observed.silence(to, now) > RECEIVER_PATIENCE * observed.timing.down_after {
-                return Some("its store is down");
-            }
         }
         match (self.scheduler.filter(|_| unbegun)?, &self.action) {
             // What a cancelled move has left is cleared away in any case.
@@ -195,7 +189,8 @@ impl Operator {
     }
 
     fn remove(&self, region: &Region, store: StoreId) -> Step {
-        match region.replica_on(store) {
+        // During a rebuild the store has two, and the later one joins.
+        match region.replicas.iter().rfind(|replica| replica.store == store) {
             None => Step::Done,
             Some(r) if r.role == ReplicaRole::Joining => change(region, Change::Cancel(true)),
             Some(_) if region.is_changing() => CHANGING,
@@ -264,7 +259,14 @@ impl Operator {
             return CHANGING;
         }
         let apart = right.replicas.iter().find(|replica| !left.is_on(replica.store));
-        match (apart, left.stores_without(right).next()) {
+        // Within its zone if it can be, so that no zone has a majority on the way.
+        let labels = |store| map.stores.get(&store).map(|record| &record.labels);
+        let nearness = |to: &StoreId| {
+            let (from, to) = (labels(apart?.store)?, labels(*to)?);
+            let same = |name: &str| from.get(name) == to.get(name);
+            Some((ISOLATION_LEVELS.map(same), from.keys().filter(|name| same(name)).count()))
+        };
+        match (apart, left.stores_without(right).max_by_key(nearness)) {
             (Some(from), Some(to)) => {
                 let replacement = pb::Replacement { replica: from.replica.0, to_store: to.0 };
                 change(right, Change::Replace(replacement))

@@ -190,6 +190,9 @@ impl Driver {
             ..RoutesResponse::default()
         };
         let (limit, mut bytes) = (request.limit as usize, response.encoded_len());
+        // Old clients ask again and again, and heartbeats wait while the list is made.
+        let wants_all = *request == RoutesRequest::default();
+        let hopeless = wants_all && map.regions.len() >= self.too_many_routes.get();
         for region in map.regions.routes(&request.start, &request.end) {
             let count = response.regions.len();
             if limit > 0 && count > 0 && (count == limit || bytes > PAGE_BYTES_MAX) {
@@ -199,7 +202,8 @@ impl Driver {
             let route = self.route(region, now);
             let len = route.encoded_len();
             bytes += 1 + prost::length_delimiter_len(len) + len;
-            if bytes > WHOLE_BYTES_MAX {
+            if hopeless || bytes > WHOLE_BYTES_MAX {
+                self.too_many_routes.update(|count| count.min(map.regions.len()));
                 return Err(format!(
                     "the routes of {} regions do not fit into one answer: ask with a limit, as newer clients do",
                     map.regions.len()

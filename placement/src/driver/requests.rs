@@ -106,7 +106,14 @@ impl Driver {
         }
         let check = Check { driver: self, map, now, force };
         let command = match request {
-            Request::SplitAt { keys } => return self.start(map, check.split_at(keys)?, now),
+            Request::SplitAt { keys } => {
+                let mut accepted = self.start(map, check.split_at(keys.clone())?, now)?;
+                let cut =
+                    keys.iter().filter_map(|key| map.regions.find(key).filter(|r| r.start == key));
+                let automatic = cut.map(|r| r.region).filter(|region| map.is_automatic(*region));
+                accepted.commands.extend(automatic.map(|region| Command::KeepBorder { region }));
+                return Ok(accepted);
+            }
             Request::SplitInto { region, parts } => {
                 return self.start(map, check.split_into(region, parts)?, now);
             }

@@ -4,6 +4,7 @@ use super::requests::{Check, Refusal};
 use crate::observe::Liveness;
 use crate::plan::fit::Fit;
 use crate::plan::view::{StoreState, StoreView};
+use crate::regions::REPLICAS;
 use crate::state::{
     ClusterMap, Command, CommandResult, Labels, Rule, Scheduler, StoreChange, check_labels,
 };
@@ -32,12 +33,23 @@ impl Check<'_> {
             let stores = || view.stores.iter().zip(&view.fit(region).holds);
             let leaves = |s: &StoreView<'_>| s.id == store || !stays(s);
             let needed = region.voters.iter().filter(|s| leaves(&view.stores[**s])).count();
-            let free = stores().enumerate().filter(|(index, (s, holds))| {
+            let mut free = stores().enumerate().filter(|(index, (s, holds))| {
                 **holds && !leaves(s) && !is_down(s.id) && !region.voters.contains(index)
             });
-            if free.take(needed).count() < needed {
-                let id = region.region.region;
+            let id = region.region.region;
+            if free.clone().take(needed).count() < needed {
                 self.object(format!("no other store can take the replica of region {id} on store {store}: add one first"))?;
+                break;
+            }
+            let Some(own) = view.index_of(store).filter(|own| region.voters.contains(own)) else {
+                continue;
+            };
+            let others = region.voters_without(own);
+            let cost = view.fit(region).cost_with(&others);
+            if free.all(|(to, _)| cost(to).shared > cost(own).shared) {
+                self.object(format!(
+                    "region {id} would be less isolated: add a store beside store {store} first"
+                ))?;
                 break;
             }
         }
@@ -75,6 +87,11 @@ impl Check<'_> {
     }
 
     pub fn set_rule(&self, rule: Rule) -> Result<Command, Refusal> {
+        if let Some(few @ 1..REPLICAS) = rule.replicas {
+            self.object(format!(
+                "replicas = {few}: the loss of one store would stop or lose these keys"
+            ))?;
+        }
         self.keeps_rules(Command::SetRule { rule })
     }
 

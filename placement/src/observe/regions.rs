@@ -31,6 +31,7 @@ pub(super) struct ObservedRegion {
     pub measured: u64,
     pub split_keys: SplitKeys,
     pub hot: bool,
+    pub pinned: bool,
     /// When it last had another range, or was hot.
     pub active: Nanos,
 }
@@ -156,6 +157,9 @@ impl Observed {
             self.seen(store).led.clone().into_iter().for_each(|region| self.announce(map, region));
         }
         heartbeat.leading.iter().for_each(|leading| self.record_leader(map, store, leading, now));
+        for region in &heartbeat.prioritized {
+            self.regions.entry(*region).and_modify(|known| known.pinned = true);
+        }
         let hot_load = map.policy.limit(Limit::HotLoad);
         heartbeat.stats.iter().for_each(|stats| self.record_stats(store, stats, hot_load, now));
     }
@@ -182,7 +186,7 @@ impl Observed {
         if term != known.term && (known.term > 0 || epoch.version <= 1) {
             known.elected = Some(now);
         }
-        (known.term, known.epoch) = (term, epoch);
+        (known.term, known.epoch, known.pinned) = (term, epoch, false);
         if let Some(before) = known.leader.replace(store).filter(|before| *before != store) {
             self.stores.entry(before.0).and_modify(|seen| _ = seen.led.remove(&region));
         }

@@ -31,9 +31,13 @@ impl Observed {
             if wiped != record.wiped {
                 change(StoreChange::Wiped(wiped));
             }
-            let long_silent =
-                record.unlisted || self.silence(store, now) > self.timing.replace_after;
-            let unlisted = !up && long_silent && map.regions.replicas_on(store) == 0;
+            let is_long = self.liveness(store, now) == Liveness::Down
+                && self.silence(store, now) > self.timing.replace_after;
+            let silent = !up && (record.silent || is_long);
+            if silent != record.silent {
+                change(StoreChange::Silent(silent));
+            }
+            let unlisted = silent && map.regions.replicas_on(store) == 0;
             if unlisted != record.unlisted {
                 change(StoreChange::Unlisted(unlisted));
             }
@@ -69,7 +73,9 @@ impl Observed {
                 _ if record.lost => StoreState::Gone,
                 // Not before the new store is ready, or others would get all its replicas.
                 Liveness::Down if wiped && successor.is_some_and(settled) => StoreState::Gone,
-                Liveness::Down if silence > self.timing.replace_after => StoreState::Gone,
+                Liveness::Down if record.silent || silence > self.timing.replace_after => {
+                    StoreState::Gone
+                }
                 _ if slow || seen.disk.full || record.draining => StoreState::Waiting,
                 Liveness::Up if settled(&id) => StoreState::Ready,
                 _ => StoreState::Waiting,
@@ -95,6 +101,9 @@ impl Observed {
                 leadership,
                 // Also while the operator has stopped the new one, and looks for the old folder.
                 displaced: (successor.is_some() || wiped) && !record.lost,
+                cut_off: liveness != Liveness::Up
+                    || seen.disk.full
+                    || unreachable.contains_key(&id),
                 capacity,
                 available,
                 limit: record.limit.unwrap_or(map.policy.limit(Limit::StoreMoves)) as usize,
@@ -136,6 +145,7 @@ impl Observed {
                 stats: known.map(|known| known.stats).unwrap_or_default(),
                 measured: measured.map(|known| &known.split_keys),
                 hot: known.is_some_and(|known| known.hot),
+                pinned: known.is_some_and(|known| known.pinned),
                 rested: known.is_some_and(|known| !known.hot && since(known.active, now) >= rest),
                 claim: claims.get(&region.region).copied().unwrap_or_default(),
                 rule: 0,

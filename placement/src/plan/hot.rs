@@ -1,9 +1,9 @@
 //! Balances the requests that stores serve as leaders.
 //!
 //! Load is noisy, so every step has a margin. A store is overloaded from 1.3 times the mean until
-//! it is under 1.15 times, and only once that has lasted. A hot region's leader goes only where it
-//! leaves clearly less load than its old store had. If no follower is on such a store, one is moved
-//! there first.
+//! it is under 1.15 times, and only once that has lasted. The leaders of its busiest regions go only where they
+//! leave clearly less load than it had. If a hot region has no follower on such a store, one is
+//! moved there first.
 
 use super::pass::Pass;
 use super::view::Restraint::Free;
@@ -22,15 +22,30 @@ pub(super) fn mean_load(view: &ClusterView<'_>, pass: &Pass<'_>) -> f64 {
     pass.tallies.iter().map(|tally| tally.load).sum::<u64>() as f64 / stores.count().max(1) as f64
 }
 
+/// The load above which a store may count as overloaded.
+pub(super) fn load_max(view: &ClusterView<'_>, pass: &Pass<'_>) -> u64 {
+    ((mean_load(view, pass) * OVERLOADED_UNTIL) as u64).max(view.map.policy.limit(Limit::HotLoad))
+}
+
 /// Whether this scheduler would have reason to take a transfer back.
-pub(super) fn overloads(pass: &Pass<'_>, mean: f64, region: &RegionView<'_>, to: usize) -> bool {
+pub(super) fn overloads(
+    pass: &Pass<'_>,
+    load_max: u64,
+    region: &RegionView<'_>,
+    to: usize,
+) -> bool {
     let after = pass.tallies[to].load + region.stats.load();
     let worse = region.leader.is_some_and(|from| after > pass.tallies[from].load);
-    region.hot && worse && after as f64 > mean * OVERLOADED_UNTIL
+    is_felt(region, after) && worse && after > load_max
+}
+
+/// Whether `region` matters to a store with this `load`. The others even the counts out.
+fn is_felt(region: &RegionView<'_>, load: u64) -> bool {
+    region.hot || region.stats.load() > load / 1_000
 }
 
 pub(super) fn balance_load(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
-    let mean = mean_load(view, pass);
+    let (mean, load_max) = (mean_load(view, pass), load_max(view, pass));
     let is_overloaded = |store: usize| {
         let symptom = Symptom::Overloaded(view.stores[store].id);
         let factor =
@@ -40,12 +55,20 @@ pub(super) fn balance_load(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
     };
     let overloaded: Vec<bool> = (0..view.stores.len()).map(is_overloaded).collect();
     let led = view.regions.iter().filter_map(|region| Some((region, region.leader?)));
-    let mut hot: Vec<_> = led.filter(|(region, from)| region.hot && overloaded[*from]).collect();
-    hot.sort_by_key(|(region, _)| Reverse(region.stats.load()));
+    // Where a store has too many leaders, balancing their number is tried first.
+    let ready = view.stores.iter().filter(|store| store.leadership == Leadership::Ready);
+    let leaders_max = view.regions.len().div_ceil(ready.count().max(1));
+    let busy = |(region, from): &(&RegionView<'_>, usize)| {
+        let tally = &pass.tallies[*from];
+        overloaded[*from]
+            && (region.hot || (tally.leaders <= leaders_max && is_felt(region, tally.load)))
+    };
+    let mut hot: Vec<_> = led.filter(busy).collect();
+    hot.sort_by_cached_key(|(region, _)| Reverse(region.stats.load()));
     let relieves = |pass: &Pass<'_>, region: &RegionView<'_>, from: usize, to: usize| {
         let before = pass.tallies[from].load as f64;
         let after = (pass.tallies[to].load + region.stats.load()) as f64;
-        before > mean * OVERLOADED_UNTIL && after <= before * RELIEF
+        before > load_max as f64 && after <= before * RELIEF
     };
 
     // By store: something is being done for it, so no data are copied for it as well.
@@ -64,7 +87,7 @@ pub(super) fn balance_load(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
     for (region, from) in hot {
         let free = pass.may_transfer(region, Free) && pass.may_change(region, Free);
         if !helped[from]
-            && free
+            && (free && region.hot && !region.pinned)
             && view.is_healthy(region)
             && let Some((replica, to)) = coolest_move(view, pass, region)
             && relieves(pass, region, from, to)

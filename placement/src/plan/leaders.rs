@@ -8,7 +8,7 @@
 //! region to a replica there. Each path lowers the sum of squares, so that planning ends and never
 //! moves leaders back and forth.
 
-use super::hot::{mean_load, overloads};
+use super::hot::{load_max, overloads};
 use super::pass::Pass;
 use super::view::{ClusterView, Leadership, RegionView, Restraint};
 use std::cmp::Reverse;
@@ -22,7 +22,7 @@ struct Balance<'a> {
     /// The stores that take leaders and have replicas.
     stores: Vec<usize>,
     mean: f64,
-    mean_load: f64,
+    load_max: u64,
 }
 
 pub(super) fn balance_leaders(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
@@ -39,7 +39,7 @@ pub(super) fn balance_leaders(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
         return;
     }
     let mean = counts().sum::<usize>() as f64 / stores.len() as f64;
-    let balance = Balance { view, stores, mean, mean_load: mean_load(view, pass) };
+    let balance = Balance { view, stores, mean, load_max: load_max(view, pass) };
     balance.cross_the_mean(pass);
     // Replicas that are on their way will open shorter paths.
     if pass.transfers_left > 0 && pass.tallies.iter().all(|tally| tally.outgoing == 0) {
@@ -55,7 +55,7 @@ impl<'a> Balance<'a> {
     }
 
     fn allows(&self, pass: &Pass<'_>, region: &RegionView<'_>, to: usize) -> bool {
-        !overloads(pass, self.mean_load, region, to) && self.view.may_lead(region, to)
+        !overloads(pass, self.load_max, region, to) && self.view.may_lead(region, to)
     }
 
     fn cross_the_mean(&self, pass: &mut Pass<'_>) {

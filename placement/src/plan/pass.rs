@@ -27,6 +27,8 @@ pub(crate) struct Plan {
     pub halted: bool,
     /// By store, the groups whose replica it has lost.
     pub missing: BTreeMap<StoreId, Vec<u64>>,
+    /// Regions whose change of members waits for this store in vain.
+    pub stuck: BTreeMap<u64, StoreId>,
     /// What no scheduler can mend: how many regions have it, and the first of them.
     pub troubles: BTreeMap<&'static str, (usize, u64)>,
     pub symptoms: BTreeMap<Symptom, Nanos>,

@@ -6,6 +6,7 @@
 //! 3. A voter on a store that is gone goes to the emptiest of the stores that suit it best. The
 //!    group's leader does the rest: learner, caught up, joint change. Learners there are removed.
 //! 4. A replica that a running store has lost is rebuilt, and a group with too few voters gets more.
+//! 5. A change that waits in vain for a new replica is taken back, since it holds all others up.
 
 use super::Action;
 use super::pass::{Pass, Progress, Target};
@@ -14,7 +15,10 @@ use super::view::{ClusterView, Leadership, RegionView, StoreState, StoreView, Sy
 use crate::state::SCHEDULING_LEVEL;
 use flotilla_raftstore::ReplicaRole;
 
-/// Finds what operators are told of even when repair is turned off.
+/// A store that receives a replica may be cut off for so many times the patience, as in a restart.
+const RECEIVER_PATIENCE: u64 = 6;
+
+/// Finds what must be known even when repair is turned off.
 pub(super) fn survey(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
     for region in regions_on(view, |store| store.up && store.record.incomplete) {
         for (store, symptom) in missing(view, region) {
@@ -25,6 +29,7 @@ pub(super) fn survey(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
             }
         }
     }
+    find_stuck(view, pass);
     pass.plan.missing.values_mut().for_each(|groups| groups.sort_unstable());
     let stuck =
         regions_on(view, |store| store.displaced).filter(|r| view.spare_voters(r).is_none());
@@ -35,6 +40,21 @@ pub(super) fn survey(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
         let waiting = waiting.filter(|store| store.leadership != Leadership::Settling);
         pass.plan.progress = waiting.map(|store| (store.id, Progress::Halted(group))).collect();
         pass.plan.halted = true;
+    }
+}
+
+fn find_stuck(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
+    let patience = RECEIVER_PATIENCE * view.patience;
+    let lasts = |s: &StoreView<'_>| s.cut_off && pass.lasts(Symptom::CutOff(s.id), patience);
+    let cut_off: Vec<bool> = view.stores.iter().map(lasts).collect();
+    for region in view.regions.iter().filter(|region| region.has_other_roles) {
+        let joining = region.region.replicas.iter().filter(|r| r.role == ReplicaRole::Joining);
+        for store in joining.filter_map(|replica| view.index_of(replica.store)) {
+            // To give a rebuild up costs the group a voter.
+            if is_gone(&view.stores[store]) || (cut_off[store] && !region.voters.contains(&store)) {
+                pass.plan.stuck.insert(region.region.region, view.stores[store].id);
+            }
+        }
     }
 }
 
@@ -49,6 +69,12 @@ pub(super) fn repair(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
     for region in view.regions_in_turn() {
         if region.stats.frozen {
             reunite(view, pass, region);
+        }
+        if region.has_other_roles
+            && let Some(&store) = pass.plan.stuck.get(&region.region.region)
+            && pass.takes_orders(region, Free)
+        {
+            pass.order(region, Action::Remove(store));
         }
         let short = all_kinds && region.voters.len() < view.fit(region).voters();
         if short || view.stores_of(region).iter().any(|store| suspect[*store]) {

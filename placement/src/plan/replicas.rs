@@ -45,7 +45,7 @@ fn sweep(view: &ClusterView<'_>, pass: &mut Pass<'_>, mean: Option<f64>) {
     let mut above = threshold(pass).filter(any_gives);
     for region in view.regions_in_turn() {
         let Some(least) = above.filter(|_| pass.may_search(0)) else { return };
-        if !pass.may_change(region, Restraint::Free) {
+        if region.pinned || !pass.may_change(region, Restraint::Free) {
             continue;
         }
         let keeps_leader = mean.is_some() || region.hot || region.claim.leader != Restraint::Free;

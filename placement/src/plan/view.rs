@@ -77,6 +77,8 @@ pub(crate) struct StoreView<'a> {
     pub leadership: Leadership,
     /// It is down, was not given up, and another store took its address.
     pub displaced: bool,
+    /// It is down, full or not reached: no snapshot gets there.
+    pub cut_off: bool,
     /// In bytes; never 0.
     pub capacity: u64,
     pub available: u64,
@@ -139,6 +141,8 @@ pub(crate) struct RegionView<'a> {
     /// Set if `stats` are of the present range.
     pub measured: Option<&'a SplitKeys>,
     pub hot: bool,
+    /// Its replicas have election priorities, which were meant for their stores: no move for balance.
+    pub pinned: bool,
     /// It was not split, merged or hot lately.
     pub rested: bool,
     pub claim: Claim<'a>,
@@ -165,6 +169,7 @@ impl RegionView<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Symptom {
     Missing { store: StoreId, region: u64, members: u64 },
+    CutOff(StoreId),
     Overloaded(StoreId),
     TooBusy { region: u64, version: u64 },
     Frozen { region: u64, version: u64 },

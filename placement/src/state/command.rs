@@ -104,6 +104,11 @@ pub enum Command {
         /// They are for splits by a scheduler, which a scheduler may undo.
         automatic: bool,
     },
+    /// A person wants the border at which this region begins: no scheduler merges it away.
+    KeepBorder {
+        /// Its id.
+        region: u64,
+    },
     /// Changes the record of a store.
     ChangeStore {
         /// Which store.

@@ -59,7 +59,7 @@ named! {
         Split "split" "splits regions with too many bytes or keys",
         LoadSplit "load-split" "splits regions that are too busy to be balanced",
         Merge "merge" "merges small, cold neighbours that a scheduler has split",
-        HotRegions "hot-regions" "moves the leaders of hot regions off overloaded stores",
+        HotRegions "hot-regions" "moves the leaders of busy regions off overloaded stores",
         Replicas "replicas" "balances replicas by size against capacity",
         Leaders "leaders" "balances leaders by count",
     }

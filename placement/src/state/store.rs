@@ -40,7 +40,10 @@ pub struct StoreRecord {
     /// A new store took its address, and it was not heard since.
     #[serde(default, skip_serializing_if = "is_default")]
     pub wiped: bool,
-    /// It is long silent and has no replica: clients are not told of it.
+    /// It was silent for so long that its replicas are replaced, and was not heard since.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub silent: bool,
+    /// It is `silent` and has no replica: clients are not told of it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unlisted: bool,
 }
@@ -59,6 +62,8 @@ pub enum StoreChange {
     Limit(Option<u64>),
     /// Sets [`StoreRecord::wiped`].
     Wiped(bool),
+    /// Sets [`StoreRecord::silent`].
+    Silent(bool),
     /// Sets [`StoreRecord::unlisted`].
     Unlisted(bool),
 }
@@ -75,6 +80,7 @@ impl StoreRecord {
             StoreChange::Draining(draining) => self.draining = draining,
             StoreChange::Limit(limit) => self.limit = limit,
             StoreChange::Wiped(wiped) => self.wiped = wiped,
+            StoreChange::Silent(silent) => self.silent = silent,
             StoreChange::Unlisted(unlisted) => self.unlisted = unlisted,
         }
         self.labels.retain(|_, value| !value.is_empty());

@@ -145,3 +145,23 @@ fn hot_regions_on_the_same_stores_get_replicas_elsewhere() {
     cluster.run(200);
     assert_eq!(cluster.work(), Work::default());
 }
+
+#[test]
+fn many_warm_regions_on_one_store_are_spread_too() {
+    let mut cluster = settled(&[""; 3], 90);
+    cluster
+        .change_all(|group| group.stats.reads_per_second = if group.leader == 1 { 900 } else { 0 });
+    cluster.run(200);
+    assert!(cluster.summaries().iter().all(|store| store.reads_per_second <= 13 * 900));
+    assert!(cluster.work().transfers <= 40, "twenty leave, and twenty idle ones come");
+    assert_eq!(cluster.leaders(), [30; 3]);
+}
+
+#[test]
+fn replicas_with_priorities_stay_on_their_stores() {
+    let mut cluster = created(2, &[""; 3], 8);
+    cluster.stores.prioritized.extend(1..=6);
+    cluster.add_store("", DISK);
+    assert_eq!(cluster.work().moves, 2);
+    assert!((1..=6).all(|region| cluster.stores_of(region) == [1, 2, 3]));
+}

@@ -81,11 +81,13 @@ fn an_operator_that_is_overtaken_is_cancelled() {
 
 #[test]
 fn a_merge_brings_the_replicas_together_first() {
-    let mut cluster = settled(&[""; 6], 2);
+    let mut cluster = settled(&["zone=a", "zone=b", "zone=c", "zone=b", "zone=a", "zone=c"], 2);
     cluster.put_on(1, &[1, 2, 3]);
     cluster.put_on(2, &[4, 5, 6]);
     cluster.work();
     let operator = cluster.ask(Request::Merge { region: 2 })[0];
+    cluster.run(1);
+    assert_eq!(cluster.stores_of(2), [2, 4, 5, 6], "each stays in its zone");
     let Work { moves, merges, .. } = cluster.work();
     assert_eq!((moves, merges, end(&cluster, operator).0), (3, 1, OperatorState::Done));
 }
@@ -106,6 +108,7 @@ fn what_cannot_be_or_is_dangerous_is_refused() {
         (move_voter(1, 1, 2), "already", false),
         (move_voter(1, 1, 9), "no store 9", false),
         (move_voter(1, 2, 4), "less isolated", true),
+        (Request::Drain { store: StoreId(2) }, "less isolated", true),
         (Request::Merge { region: 1 }, "is the first", false),
         (Request::Merge { region: 2 }, "split again", true),
         (Request::Merge { region: 3 }, "learner on store 4", false),

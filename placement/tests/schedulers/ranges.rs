@@ -33,8 +33,9 @@ fn borders_cut_by_hand_stay_and_those_of_a_rule_as_long_as_it_does() {
     };
     assert_eq!(starts(&mut cluster), ["", "c", "m", "n", "x"]);
     cluster.refuses(Request::Merge { region: cluster.regions()[3].region }, "rule r", false);
+    assert!(cluster.ask(Request::SplitAt { keys: vec!["m".into()] }).is_empty());
     cluster.ask(Request::RemoveRule { name: "r".into() });
-    assert_eq!(starts(&mut cluster), ["", "c", "x"]);
+    assert_eq!(starts(&mut cluster), ["", "c", "m", "x"]);
 }
 
 #[test]

@@ -151,3 +151,42 @@ fn below_level_2_only_leaders_move() {
     assert!(cluster.summaries()[0].labels.is_empty());
     cluster.refuses(Request::Merge { region: 2 }, "upgrade all stores", false);
 }
+
+#[test]
+fn a_store_that_dies_during_a_rebuild_is_replaced_though_a_split_waits() {
+    let mut cluster = settled(&[""; 4], 1);
+    cluster.stores.change(1, |Group { region, .. }| {
+        region.replicas.push(voter(4, 3));
+        region.replicas[3].role = ReplicaRole::Joining;
+        region.epoch.members += 1;
+    });
+    cluster.stores.set_down(3, true);
+    cluster.run(1);
+    cluster.ask(Request::SplitInto { region: 1, parts: 2 });
+    cluster.run(80);
+    assert_eq!(cluster.stores_of(1), [1, 2, 4]);
+}
+
+#[test]
+fn a_move_to_a_store_that_nobody_reaches_is_taken_back_by_the_next_leader() {
+    let mut cluster = settled(&[""; 4], 1);
+    cluster.stores.stalled = true;
+    cluster.ask(Request::Move { region: 1, from: StoreId(3), to: StoreId(4) });
+    cluster.run(2);
+    cluster.restart();
+    cluster.stores.store(4).unreachable = true;
+    cluster.run(20);
+    assert_eq!(cluster.stores_of(1), [1, 2, 3, 4]);
+    cluster.run(25);
+    assert_eq!(cluster.stores_of(1), [1, 2, 3]);
+}
+
+#[test]
+fn the_next_leader_goes_on_with_a_repair_without_waiting_again() {
+    let mut cluster = settled(&[""; 4], 16);
+    cluster.stores.set_down(3, true);
+    cluster.run(62);
+    cluster.restart();
+    cluster.run(20);
+    assert_eq!(cluster.replicas(), [16; 3]);
+}

@@ -84,7 +84,9 @@ fn a_tenant_gets_its_stores_for_itself() {
 fn a_rule_sets_the_number_of_voters() {
     let mut cluster = settled(&ZONES, 6);
     for replicas in [5, 3, 1] {
-        cluster.ask(Request::SetRule(Rule { replicas: Some(replicas), ..rule() }));
+        cluster
+            .request(Request::SetRule(Rule { replicas: Some(replicas), ..rule() }), replicas < 3)
+            .unwrap();
         cluster.work();
         assert!(cluster.regions().iter().all(|region| region.replicas.len() == replicas));
     }
@@ -102,6 +104,7 @@ fn rules_that_cannot_hold_are_refused() {
         (Rule { replicas: Some(0), ..rule() }, "must be 1 to 9", false),
         (Rule { exclusive: true, ..rule() }, "name its stores", false),
         (Rule { prefix: "p".into(), ..rule() }, "rule p has the prefix", false),
+        (Rule { replicas: Some(1), ..rule() }, "the loss of one store", true),
         (Rule::default(), "rule name", false),
     ] {
         cluster.refuses(Request::SetRule(rule), words, forceable);
