@@ -108,6 +108,10 @@ sweep: build ## simulate fresh seeds for SIM_SECONDS, and half as long with chan
 sim: build ## simulate SEEDS=FIRST..LAST; SCENARIO=list prints courses that have a name
 	$(BIN)/sim --seeds $(SEEDS) $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(LEDGER),--ledger $(LEDGER))
 
+.PHONY: placement-kills
+placement-kills: build ## kill placement's leader every 5 s under load (2 minutes)
+	PLACEMENT_KILLS=24 cargo test $(CARGO_FLAGS) --workspace --test placement_members no_data_request_fails -- --nocapture
+
 powercuts: build ## 100 real power cuts of stores on file systems of their own; needs root (10 minutes)
 	$(BIN)/powercuts $(POWERCUTS_FLAGS)
 

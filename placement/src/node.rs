@@ -16,7 +16,7 @@ use crate::metrics::Metrics;
 use crate::observe::Timing;
 use crate::pb::members_server::MembersServer;
 use crate::pb::placement_server::{PlacementServer, SERVICE_NAME as PLACEMENT_SERVICE};
-use crate::recover::{RecoverError, RecoveredState};
+use crate::recover::RecoverError;
 use crate::replicated::ReplicatedMap;
 use crate::server::connections::Connections;
 use crate::server::describe;
@@ -29,7 +29,6 @@ use crate::service::leader::to_leader;
 use crate::service::members::MembersService;
 use crate::service::reachability;
 use crate::service::{MemberState, PlacementService};
-use crate::state::{Command, CommandResult};
 use crate::state_machine::{DumpError, MapStateMachine};
 use crate::status;
 use flotilla_client::pb::kv_server::{KvServer, SERVICE_NAME as KV_SERVICE};
@@ -55,8 +54,6 @@ use tonic::service::Routes;
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long running calls may take to end when the member stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a member that does not lead checks whether it does.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Called when the process must not go on.
 pub type OnFatal = Arc<dyn Fn(Fatal) + Send + Sync>;
@@ -186,9 +183,8 @@ impl Node {
         router.set_routes(routes(&health, &shared));
         let own = Arc::clone(&shared);
         health.serve_while(move || own.check_serving().map_err(|reason| reason.to_string()));
-        let address = settings.advertise_addr.to_string();
         let tasks = vec![
-            tokio::spawn(found_cluster(Arc::clone(&shared), address, on_fatal, recovered)),
+            tokio::spawn(Arc::clone(&shared).found_cluster(recovered)),
             tokio::spawn(reachability::watch(Arc::clone(&shared))),
             tokio::spawn(Arc::clone(&shared).maintain_members()),
             tokio::spawn(Arc::clone(&shared).run_schedulers()),
@@ -334,46 +330,4 @@ fn routes(health: &Health, shared: &Arc<MemberState>) -> Routes {
         .into_axum_router()
         .route_layer(axum::middleware::from_fn_with_state(Arc::clone(shared), to_leader))
         .into()
-}
-
-/// Once this member leads: creates the cluster, unless it exists. What was
-/// `recovered` from stores is replicated first: no request is answered before the cluster exists.
-async fn found_cluster(
-    shared: Arc<MemberState>,
-    address: String,
-    on_fatal: OnFatal,
-    mut recovered: Option<RecoveredState>,
-) {
-    let command =
-        Command::Join { cluster: shared.cluster, member: shared.member, address: address.clone() };
-    loop {
-        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-        if shared.replicated.read(|map| map.cluster.is_some()) {
-            return;
-        }
-        if !shared.replicated.is_leader() {
-            continue;
-        }
-        let unknown = shared.replicated.read(|map| map.cluster.is_none() && map.regions.is_empty());
-        if let Some(rebuild) = recovered.as_ref().filter(|_| unknown) {
-            match shared.rebuild(rebuild).await {
-                Ok(()) => recovered = None,
-                Err(reason) => tracing::warn!(%reason, "cannot take over what the stores know yet"),
-            }
-            continue;
-        }
-        if recovered.take().is_some()
-            && let Err(reason) = shared.format.recovered()
-        {
-            // The next start asks for the flag again, and finds the map whole.
-            tracing::warn!(%reason, "cannot note that the stores were asked");
-        }
-        match shared.replicated.execute(&command).await {
-            Ok(CommandResult::Refused { reason }) => {
-                on_fatal(Fatal::new("join the cluster", reason))
-            }
-            Ok(_) => {}
-            Err(reason) => tracing::warn!(%reason, "cannot join the cluster yet"),
-        }
-    }
 }

@@ -2,7 +2,7 @@
 //!
 //! 1. The given stores are asked who they are, which regions they hold and which other stores they know; those are
 //!    asked, too.
-//! 2. Of each region the latest epoch counts. Together they must cover all keys: where a range is missing, a store
+//! 2. For each key the newest region counts. Together they must cover all keys: where a range is missing, a store
 //!    that has it must be started first.
 //! 3. The new member takes the cluster's id, and replicates the map before it answers anybody
 //!    ([`Command::Rebuild`](crate::state::Command)). Counters go on behind all ids that were found.
@@ -13,7 +13,7 @@ use crate::identify::identify;
 use crate::keys;
 use crate::pb;
 use crate::starts::Starts;
-use crate::state::{Region, StoreRecord};
+use crate::state::{Region, Regions, StoreRecord};
 use flotilla_client::dial::Dialer;
 use flotilla_client::pb as kv;
 use flotilla_client::pb::kv_client::KvClient;
@@ -28,7 +28,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// next heartbeats of its stores have failed.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
-/// All regions of a store come in one message.
+/// Regions that are asked for at once.
+const PAGE_REGIONS: u32 = 10_000;
+/// Stores below feature level 2 send all their regions in one message.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The state of the cluster, as the stores know it.
@@ -100,8 +102,18 @@ async fn ask(address: &str) -> Result<(Option<pb::IdentifyResponse>, kv::RoutesR
         let channel = endpoint.connect_with_connector(Dialer::new(TIMEOUT)).await;
         let channel = channel.map_err(|e| e.to_string())?;
         let mut client = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let routes = client.routes(kv::RoutesRequest::default()).await;
-        routes.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
+        let (mut regions, mut start) = (Vec::new(), bytes::Bytes::new());
+        loop {
+            let request = kv::RoutesRequest { start, limit: PAGE_REGIONS, ..Default::default() };
+            let page =
+                client.routes(request).await.map_err(|status| status.message().to_owned())?;
+            let mut page = page.into_inner();
+            start = page.regions.last().map(|last| last.end.clone()).unwrap_or_default();
+            regions.append(&mut page.regions);
+            if !page.more || start.is_empty() {
+                return Ok(kv::RoutesResponse { regions, ..page });
+            }
+        }
     };
     let late = || Err(format!("no answer within {} s", TIMEOUT.as_secs()));
     let routes = tokio::time::timeout(TIMEOUT, tell).await.unwrap_or_else(|_| late())?;
@@ -114,7 +126,7 @@ struct StoreReports {
     cluster: Option<(ClusterId, String)>,
     level: u32,
     stores: BTreeMap<StoreId, StoreRecord>,
-    regions: BTreeMap<u64, Region>,
+    regions: Regions,
     silent: Vec<String>,
     /// A store that placement answers.
     served: Option<String>,
@@ -153,12 +165,9 @@ impl StoreReports {
                 who.start.map(|start| Starts { last: start.into(), ..Starts::default() });
         }
         for region in routes.regions {
-            let region = region_from_route(region)
+            region_from_route(region)
+                .and_then(|region| self.regions.insert(region))
                 .map_err(|why| RecoverError(format!("{address}: {why}")))?;
-            let known = self.regions.entry(region.region).or_insert_with(|| region.clone());
-            if known.epoch < region.epoch {
-                *known = region;
-            }
         }
         Ok(())
     }
@@ -171,8 +180,7 @@ impl StoreReports {
         let Some((cluster, _)) = self.cluster else {
             return Err(RecoverError(format!("no store tells what it knows{silent}")));
         };
-        let mut regions: Vec<Region> = self.regions.into_values().collect();
-        regions.sort_by(|a, b| a.start.cmp(&b.start));
+        let regions: Vec<Region> = self.regions.iter().cloned().collect();
         let mut end = Some(bytes::Bytes::new());
         for region in &regions {
             if end.as_ref() != Some(&region.start) {
@@ -265,6 +273,19 @@ mod tests {
         assert_eq!(epochs, [4, 3]);
         assert_eq!(found.stores[&StoreId(2)].nonce, "n1");
         assert!(found.stores[&StoreId(7)].lost && found.stores[&StoreId(7)].nonce.is_empty());
+    }
+
+    #[test]
+    fn a_store_that_missed_a_split_or_a_merge_does_not_count() {
+        let of =
+            |version, route| kv::Region { epoch: Some(kv::Epoch { version, members: 1 }), ..route };
+        let whole = |version| vec![of(version, route(1, "", "", 1))];
+        let parts = || vec![of(2, route(1, "", "m", 1)), of(2, route(2, "m", "", 1))];
+        for (version, regions) in [(1, 2), (4, 1)] {
+            for all in [vec![whole(version), parts()], vec![parts(), whole(version)]] {
+                assert_eq!(reports(all).unwrap().regions.len(), regions);
+            }
+        }
     }
 
     #[test]

@@ -36,7 +36,7 @@ use rustc_hash::FxHashSet;
 use std::cell::Cell;
 
 /// With the longest keys, so many regions still fit into one command.
-const REGIONS_PER_COMMAND: usize = 256;
+pub(crate) const REGIONS_PER_COMMAND: usize = 256;
 /// Far more ids than stores can have been given without any other store knowing.
 const IDS_SKIPPED: u64 = 1_000_000;
 

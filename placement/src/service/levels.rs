@@ -11,7 +11,6 @@
 use super::MemberState;
 use crate::observe::Observed;
 use crate::pb::Greeting;
-use crate::recover::RecoveredState;
 use crate::state::{ClusterMap, Command, CommandResult};
 use flotilla_raftstore::FEATURE_LEVEL;
 use std::sync::atomic::Ordering;
@@ -97,24 +96,6 @@ impl MemberState {
         match due.filter(|due| *due > self.level()) {
             Some(level) => self.raise_level(level).await,
             None => Ok(()),
-        }
-    }
-
-    /// Rebuilds the map from what the stores know, in the folder of a new member.
-    pub(crate) async fn rebuild(&self, recovered: &RecoveredState) -> Result<(), Status> {
-        if recovered.level > 0 {
-            self.raise_level(recovered.level).await?;
-        }
-        let stores: Vec<_> = recovered.stores.clone().into_iter().collect();
-        let regions = recovered.regions.clone();
-        let (stores_found, regions_found) = (stores.len(), regions.len());
-        match self.execute_gated(&Command::Rebuild { stores, regions }).await? {
-            CommandResult::Refused { reason } => Err(Status::failed_precondition(reason)),
-            _ => {
-                self.format.recovered().map_err(|e| Status::unavailable(e.to_string()))?;
-                tracing::info!(stores_found, regions_found, "made again from what the stores know");
-                Ok(())
-            }
         }
     }
 

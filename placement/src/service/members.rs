@@ -64,7 +64,7 @@ impl MemberState {
         Ok(Arc::clone(&view.record.desc))
     }
 
-    async fn set_address(&self, member: u64, address: String) -> Result<(), Status> {
+    pub(super) async fn set_address(&self, member: u64, address: String) -> Result<(), Status> {
         tracing::info!(member, address, "address of a placement member");
         self.replicated.execute(&Command::Join { cluster: self.cluster, member, address }).await?;
         Ok(())

@@ -4,6 +4,7 @@
 //! ([`Driver`]); it goes through Raft only when the store's address or a region that
 //! it leads has changed, and every other second while the store's log grows.
 
+mod founding;
 mod greetings;
 pub(crate) mod kv;
 pub(crate) mod leader;

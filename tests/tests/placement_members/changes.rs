@@ -104,6 +104,9 @@ async fn a_placement_that_is_rebuilt_keeps_old_members_out() {
     let mut cluster = Cluster::start(Options::default()).await;
     let mut members = Members::grow(&mut cluster);
     members.wait_voters(&[0, 1, 2]);
+    let client = cluster.client().await.with_timeout(WAIT_MAX);
+    let split = client.scheduling().split_at(["m", "n"]).await.unwrap();
+    client.scheduling().merge(split[1]).await.unwrap();
     (0..3).for_each(|index| members.process(index).kill());
     fs::rename(members.folder(1), members.folder(3)).unwrap();
     members.wipe(2);
@@ -116,6 +119,8 @@ async fn a_placement_that_is_rebuilt_keeps_old_members_out() {
     wait_stores_heard(&members.list());
     members.wait_voters(&[0, 1, 2]);
     assert_eq!(members.status(3)["ready"], false);
+    assert_eq!(client.routes().await.unwrap().regions.len(), 7);
+    assert!(client.scheduling().split_at(["n"]).await.unwrap()[0] > split[1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

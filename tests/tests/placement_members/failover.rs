@@ -4,7 +4,7 @@ use crate::harness::{Members, WAIT_MAX, all_but, register, wait};
 use flotilla_client::Client;
 use flotilla_tests::cluster::{Cluster, Options};
 use flotilla_tests::load::RegisterWorkload;
-use flotilla_tests::playground::kv;
+use flotilla_tests::playground::{http_get, kv};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
@@ -52,6 +52,32 @@ async fn ids_never_repeat_over_leader_changes() {
     (1..3).for_each(|index| members.process(index).start());
     for (name, id) in ids {
         assert_eq!(register(&members.addresses[1..3], name).await.store, id);
+    }
+}
+
+/// Bug 28 for regions. Each is merged away, so that the next leader does not find its id in the map.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn region_ids_never_repeat_over_leader_changes() {
+    let mut cluster = Cluster::start(Options { regions: 1, ..Options::default() }).await;
+    let mut members = Members::grow(&mut cluster);
+    members.wait_voters(&[0, 1, 2]);
+    let mut ids = BTreeSet::from([1]);
+    for _ in 0..3 {
+        let leader = members.leader_among(&[0, 1, 2]);
+        let follower = &members.addresses[all_but(leader)[0]];
+        wait_stores_heard(follower);
+        let (code, page) = http_get(follower, "/overview");
+        assert!(
+            code == 200 && page.contains(r#""up""#) && !page.contains(r#""unknown""#),
+            "{page}"
+        );
+        let client = Client::builder().timeout(WAIT_MAX).connect(&[follower]).await.unwrap();
+        let new = client.scheduling().split_at(["m"]).await.unwrap()[0];
+        assert!(ids.insert(new), "{new} again");
+        client.scheduling().merge(new).await.unwrap();
+        members.process(leader).kill();
+        members.leader_among(&all_but(leader));
+        members.process(leader).start();
     }
 }
 

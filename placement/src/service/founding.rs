@@ -1,0 +1,52 @@
+//! The first commands of a map, by its first member. No request is answered before the last of them,
+//! and a start after a crash goes on with those that are missing.
+
+use super::MemberState;
+use crate::driver::REGIONS_PER_COMMAND;
+use crate::recover::RecoveredState;
+use crate::state::{Command, SCHEDULING_LEVEL};
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::Status;
+
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+impl MemberState {
+    /// Creates the cluster, from what was `recovered` from stores if anything, unless it exists.
+    pub(crate) async fn found_cluster(self: Arc<Self>, recovered: Option<RecoveredState>) {
+        while self.replicated.read(|map| map.cluster.is_none()) {
+            if self.replicated.is_leader()
+                && let Err(status) = self.try_founding(recovered.as_ref()).await
+            {
+                tracing::warn!(reason = status.message(), "cannot create the cluster yet");
+            }
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn try_founding(&self, recovered: Option<&RecoveredState>) -> Result<(), Status> {
+        if let Some(recovered) = recovered {
+            self.rebuild(recovered).await?;
+            self.format.recovered().map_err(|e| Status::unavailable(e.to_string()))?;
+        }
+        self.set_address(self.member, self.peers.own.address.clone()).await
+    }
+
+    async fn rebuild(&self, recovered: &RecoveredState) -> Result<(), Status> {
+        let RecoveredState { level, stores, regions, .. } = recovered;
+        if *level > 0 {
+            self.raise_level(*level).await?;
+        }
+        let (first, rest) =
+            regions.split_at(if *level < SCHEDULING_LEVEL { regions.len() } else { 0 });
+        let (stores_found, regions_found) = (stores.len(), regions.len());
+        let stores = stores.clone().into_iter().collect();
+        // Refused, which harms nothing, if an earlier attempt has come so far.
+        self.execute_gated(&Command::Rebuild { stores, regions: first.to_vec() }).await?;
+        for batch in rest.chunks(REGIONS_PER_COMMAND) {
+            self.replicated.execute(&Command::ChangeRegions { regions: batch.to_vec() }).await?;
+        }
+        tracing::info!(stores_found, regions_found, "made again from what the stores know");
+        Ok(())
+    }
+}
