@@ -69,7 +69,7 @@ fn run(settings: &Settings) -> Result<(), Box<dyn std::error::Error>> {
             _ = stop.requested() => return Ok(()),
         };
         let ended = tokio::select! {
-            removed = node.removed() => Err(removed.into()),
+            why = node.excluded() => Err(why.into()),
             reason = stop.requested() => {
                 tracing::info!(reason, "stopping");
                 Ok(())

@@ -79,6 +79,16 @@ pub enum NodeError {
     /// The map cannot be rebuilt from the stores.
     #[error(transparent)]
     Recover(#[from] RecoverError),
+    /// Another process runs as this member.
+    #[error(
+        "this folder must not run: it is a copy of that of member {member}, which runs at {address}; a new member starts with an empty --dir"
+    )]
+    Copy {
+        /// Its number.
+        member: u64,
+        /// Of the other process.
+        address: String,
+    },
     /// It is no member any more.
     #[error(
         "member {member} was removed from placement, and its folder must not start again: to join as a new member start with an empty --dir and --members"
@@ -112,7 +122,7 @@ pub struct Node {
     stop: watch::Sender<bool>,
     server: JoinHandle<Result<(), tonic::transport::Error>>,
     tasks: Vec<JoinHandle<()>>,
-    /// Ends when this member was removed.
+    /// Ends when this process is to stop.
     greetings: JoinHandle<()>,
     _folder: Folder,
 }
@@ -190,7 +200,7 @@ impl Node {
             tokio::spawn(Arc::clone(&shared).run_schedulers()),
         ];
         let own = Arc::clone(&shared);
-        let greetings = tokio::spawn(async move { own.greet_until_removed().await });
+        let greetings = tokio::spawn(async move { own.greet_until_excluded().await });
         tracing::info!(
             addr = %settings.addr,
             cluster = %identity.cluster,
@@ -208,9 +218,12 @@ impl Node {
         self.shared.cluster
     }
 
-    /// Waits until this member is removed; it is to be stopped then.
-    pub async fn removed(&mut self) -> NodeError {
+    /// Waits until this member is removed or proves to be a copy; it is to be stopped then.
+    pub async fn excluded(&mut self) -> NodeError {
         (&mut self.greetings).await.expect("only a stop aborts the greetings");
+        if let Some(address) = self.shared.peers.original.get().cloned() {
+            return NodeError::Copy { member: self.shared.member, address };
+        }
         match self.shared.format.removed() {
             Ok(()) => NodeError::Removed { member: self.shared.member },
             Err(error) => error.into(),

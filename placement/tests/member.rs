@@ -600,3 +600,28 @@ async fn a_store_that_nobody_knows_waits_until_another_names_it() {
     assert_eq!(member.register(later).await.unwrap().1, 4);
     member.node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_dead_store_with_replicas_holds_the_feature_level_down() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::start_with(dir.path(), 1_500).await;
+    let (cluster, _) = member.add(1).await;
+    for n in 2..=4 {
+        member.add(n).await;
+    }
+    // Until those that were never heard are down.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    for (sequence, (store, level)) in (1..).zip([(1, 0), (2, 0), (1, 0), (3, 0), (1, 2)]) {
+        let heartbeat = HeartbeatRequest {
+            cluster: cluster.clone(),
+            store,
+            address: member.address.clone(),
+            sequence,
+            level: 2,
+            prepared: 2,
+            ..HeartbeatRequest::default()
+        };
+        assert_eq!(member.client.heartbeat(heartbeat).await.unwrap().level, level);
+    }
+    member.node.stop().await;
+}

@@ -6,7 +6,7 @@
 //! `--members`: the first member of a cluster that has grown may still have its old command line.
 
 use super::GREETING_INTERVAL;
-use super::peers::{DOWN_AFTER, greet};
+use super::peers::{DOWN_AFTER, greet, is_original};
 use crate::client::{channel, reason};
 use crate::folder::Identity;
 use crate::pb::members_client::MembersClient;
@@ -80,7 +80,7 @@ impl Newcomer {
 pub(crate) async fn find_original(own: &Greeting) -> Option<String> {
     // As nobody: the others must not send this member's messages here.
     let nobody = Greeting { address: own.address.clone(), ..Greeting::default() };
-    let same = |other: &Greeting| (other.member, other.lineage) == (own.member, own.lineage);
+    let same = |other: &Greeting| is_original(other, own);
     let answers = greet_all(&nobody, own.seeds.iter()).await;
     answers.into_iter().find(|(_, answer)| answer.as_ref().is_ok_and(same)).map(|(at, _)| at)
 }

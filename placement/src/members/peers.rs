@@ -9,8 +9,8 @@ use flotilla_raftstore::FEATURE_LEVEL;
 use flotilla_raftstore::transport::grpc::GrpcTransport;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
@@ -31,18 +31,23 @@ pub(crate) struct Peers {
     pub(crate) prepare: AtomicU32,
     /// On the leader: held during a change of the members.
     pub(crate) changing: tokio::sync::Mutex<()>,
+    /// The address of an earlier process that runs on a copy of this folder.
+    pub(crate) original: OnceLock<String>,
     heard: Mutex<BTreeMap<u64, (Instant, Greeting)>>,
     channels: Mutex<BTreeMap<String, Channel>>,
 }
 
 impl Peers {
     pub(crate) fn new(own: Greeting, transport: Arc<GrpcTransport>) -> Peers {
-        let (prepare, changing, heard, channels) = Default::default();
-        Peers { own, transport, prepare, changing, heard, channels }
+        let (prepare, changing, original, heard, channels) = Default::default();
+        Peers { own, transport, prepare, changing, original, heard, channels }
     }
 
     /// Notes a greeting if it is from another member of this lineage; returns whether it is.
     pub(crate) fn record(&self, greeting: &Greeting) -> bool {
+        if is_original(greeting, &self.own) && greeting.started_us < self.own.started_us {
+            self.original.get_or_init(|| greeting.address.clone());
+        }
         if greeting.lineage != self.own.lineage || greeting.member == self.own.member {
             return false;
         }
@@ -80,6 +85,14 @@ impl Peers {
     pub(crate) fn retain_channels(&self, addresses: &BTreeSet<String>) {
         self.channels.lock().retain(|address, _| addresses.contains(address));
     }
+}
+
+/// Whether `other` runs as the member that `own` takes itself for. Copies of a first member's folder
+/// may each have drawn a lineage, and then each leads.
+pub(super) fn is_original(other: &Greeting, own: &Greeting) -> bool {
+    let first_and_leads = other.member == 1 && other.member_max > 0;
+    (&other.cluster, other.member) == (&own.cluster, own.member)
+        && (other.lineage == own.lineage || first_and_leads)
 }
 
 /// What a process with these settings says of itself while its folder is empty.

@@ -23,6 +23,10 @@ pub(crate) fn next_changes(members: &[MemberView], pending: Option<OperationId>)
         let stuck = members.iter().any(|m| m.role == ReplicaRole::Joining && m.greeting.is_none());
         return stuck.then_some(Change::Cancel(operation)).into_iter().collect();
     }
+    // Two voters are less available than one, so a sole voter waits for two that are expected.
+    let could_vote =
+        |m: &&MemberView| m.role.votes() || m.greeting.as_ref().is_some_and(wants_vote);
+    let voters = members.iter().filter(could_vote).count();
     let mut changes = Vec::new();
     for learner in members.iter().filter(|m| m.role == ReplicaRole::Learner) {
         let others_there = || {
@@ -38,7 +42,7 @@ pub(crate) fn next_changes(members: &[MemberView], pending: Option<OperationId>)
             continue;
         }
         let replaced = others_there().find(|m| m.role.votes());
-        if replaced.is_some() || greeting.seeds.contains(&greeting.address) {
+        if replaced.is_some() || (wants_vote(greeting) && voters >= greeting.seeds.len().min(3)) {
             changes.push(Change::Promote(learner.replica));
             changes.extend(replaced.map(|old| Change::Remove(old.replica)));
         }
@@ -46,15 +50,19 @@ pub(crate) fn next_changes(members: &[MemberView], pending: Option<OperationId>)
     changes
 }
 
+fn wants_vote(learner: &Greeting) -> bool {
+    learner.synced && learner.seeds.contains(&learner.address)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use ReplicaRole::{Joining, Learner, Voter};
 
-    /// Members from 1 on, with `--members a,b`; `synced` is `None` for one that is down.
+    /// Members from 1 on, with `--members a,b,d`; `synced` is `None` for one that is down.
     fn plan(members: &[(ReplicaRole, &str, Option<bool>)], pending: Option<u128>) -> Vec<Change> {
         let view = |(member, &(role, address, synced)): (u64, &(_, &str, Option<bool>))| {
-            let (address, seeds) = (address.to_owned(), vec!["a".into(), "b".into()]);
+            let (address, seeds) = (address.to_owned(), vec!["a".into(), "b".into(), "d".into()]);
             let greeting = Greeting { address: address.clone(), seeds, ..Greeting::default() };
             let greeting = synced.map(|synced| Greeting { synced, ..greeting });
             MemberView { member, replica: ReplicaId(member), role, address, greeting }
@@ -68,9 +76,12 @@ mod tests {
 
     #[test]
     fn a_learner_votes_once_it_has_the_map_if_its_list_names_it() {
-        assert_eq!(plan(&[(Voter, "a", UP), (Learner, "b", UP)], None), [PROMOTE_2]);
+        assert_eq!(
+            plan(&[(Voter, "a", UP), (Learner, "b", UP), (Voter, "d", UP)], None),
+            [PROMOTE_2]
+        );
         for learner in [(Learner, "b", Some(false)), (Learner, "b", None), (Learner, "c", UP)] {
-            assert_eq!(plan(&[(Voter, "a", UP), learner], None), []);
+            assert_eq!(plan(&[(Voter, "a", UP), learner, (Voter, "d", UP)], None), []);
         }
     }
 
@@ -78,6 +89,13 @@ mod tests {
     fn a_learner_replaces_the_voter_that_is_down_at_its_address() {
         assert_eq!(plan(&[(Voter, "c", None), (Learner, "c", UP)], None), [PROMOTE_2, REMOVE_1]);
         assert_eq!(plan(&[(Voter, "b", UP), (Learner, "b", UP)], None), []);
+    }
+
+    #[test]
+    fn one_voter_becomes_three_in_one_change() {
+        let three = [(Voter, "a", UP), (Learner, "b", UP), (Learner, "d", UP)];
+        assert_eq!(plan(&three[..2], None), []);
+        assert_eq!(plan(&three, None), [PROMOTE_2, Change::Promote(ReplicaId(3))]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use crate::pb::Greeting;
 use crate::recover::{self, RecoveredState};
 use crate::server::health::Health;
 use flotilla_raftstore::ClusterId;
+use std::time::UNIX_EPOCH;
 
 /// Gives an empty folder its identity: as a member of a cluster that runs, or as the first of one
 /// that is new or rebuilt. Also returns what the stores know, if the map is to be rebuilt from that.
@@ -56,16 +57,15 @@ pub(super) async fn open_folder(
     }
     let folder = locked.open(identity)?;
     if let Some(address) = find_original(&greeting(settings, &folder)).await {
-        return Err(mismatch(&format!(
-            "it is a copy of that of member {}, which runs at {address}: a new member starts with an empty --dir",
-            identity.member
-        )));
+        return Err(NodeError::Copy { member: identity.member, address });
     }
     Ok((folder, recovered))
 }
 
 /// The part of a member's greeting that never changes.
 pub(super) fn greeting(settings: &Settings, folder: &Folder) -> Greeting {
-    let (member, lineage) = (folder.identity().member, folder.lineage());
-    Greeting { member, lineage, ..newcomer_greeting(settings) }
+    let Identity { cluster, member, .. } = folder.identity();
+    let started_us = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
+    let (cluster, lineage) = (cluster.to_string(), folder.lineage());
+    Greeting { cluster, member, lineage, started_us, ..newcomer_greeting(settings) }
 }

@@ -4,7 +4,7 @@
 use super::MemberState;
 use crate::driver::REGIONS_PER_COMMAND;
 use crate::recover::RecoveredState;
-use crate::state::{Command, SCHEDULING_LEVEL};
+use crate::state::{Command, SCHEDULING_LEVEL, Scheduler};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -45,6 +45,15 @@ impl MemberState {
         self.execute_gated(&Command::Rebuild { stores, regions: first.to_vec() }).await?;
         for batch in rest.chunks(REGIONS_PER_COMMAND) {
             self.replicated.execute(&Command::ChangeRegions { regions: batch.to_vec() }).await?;
+        }
+        if *level >= SCHEDULING_LEVEL {
+            // They would move data against the rules and drains that were lost.
+            for scheduler in [Scheduler::Replicas, Scheduler::Isolation, Scheduler::HotRegions] {
+                self.replicated.execute(&Command::Switch { scheduler, on: false }).await?;
+            }
+            tracing::warn!(
+                "set rules, limits, labels and drains again, then: kv schedulers on replicas isolation hot-regions"
+            );
         }
         tracing::info!(stores_found, regions_found, "made again from what the stores know");
         Ok(())

@@ -52,13 +52,13 @@ impl MemberState {
         members
     }
 
-    /// Greets the others until a leader says that this member was removed.
-    pub(crate) async fn greet_until_removed(&self) {
+    /// Greets the others until a leader says that this member was removed, or its original is heard.
+    pub(crate) async fn greet_until_excluded(&self) {
         let mut ticks = tokio::time::interval(GREETING_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Limited by their timeout. A silent member delays no greeting of another.
         let mut answers = FuturesUnordered::new();
-        loop {
+        while self.peers.original.get().is_none() {
             let other: Greeting = tokio::select! {
                 _ = ticks.tick() => {
                     self.follow_term();

@@ -3,33 +3,47 @@
 //!
 //! It rises in two steps, so that no older program can meet what belongs to the new level:
 //!
-//! 1. Every placement member, and every store that was not given up, has reported a program of that
+//! 1. Every placement member, and every store that is still needed, has reported a program of that
 //!    level. Each is asked to *prepare*: from then on older programs refuse its folder.
 //! 2. All have reported that they are prepared. This member's own folder is prepared, too, and the
 //!    new level is replicated.
 
 use super::MemberState;
-use crate::observe::Observed;
+use crate::observe::{Liveness, Observed};
 use crate::pb::Greeting;
 use crate::state::{ClusterMap, Command, CommandResult};
-use flotilla_raftstore::FEATURE_LEVEL;
+use flotilla_raftstore::{FEATURE_LEVEL, Nanos, StoreId};
 use std::sync::atomic::Ordering;
 use tonic::Status;
 
-/// The largest level that every store has, according to `reported`; the cluster's own when a store
-/// is missing there.
-fn lowest_level(map: &ClusterMap, reported: impl Fn(u64) -> Option<u32>) -> u32 {
+/// The stores that the level waits for, with the levels of their programs and folders; 0 if they were
+/// not heard. A dead one whose replicas were all replaced is not needed again.
+fn store_levels(
+    map: &ClusterMap,
+    observed: &Observed,
+    now: Nanos,
+) -> impl Iterator<Item = (StoreId, (u32, u32))> {
+    let replaced = move |store| {
+        !map.regions.is_empty()
+            && map.regions.replicas_on(store) == 0
+            && observed.liveness(store, now) == Liveness::Down
+    };
+    let needed =
+        map.stores.iter().filter(move |(store, record)| !record.lost && !replaced(**store));
+    needed.map(|(store, _)| (*store, observed.levels(store.0).unwrap_or_default()))
+}
+
+/// The lowest of `levels`, between the cluster's and this program's.
+fn lowest_level(map: &ClusterMap, levels: impl Iterator<Item = u32>) -> u32 {
     if map.level >= FEATURE_LEVEL {
         return map.level;
     }
-    let stores = map.stores.iter().filter(|(_, record)| !record.lost);
-    let levels = stores.map(|(store, _)| reported(store.0).unwrap_or_default());
-    levels.min().unwrap_or_default().min(FEATURE_LEVEL).max(map.level)
+    levels.min().unwrap_or_default().clamp(map.level, FEATURE_LEVEL)
 }
 
 /// The level for which stores are to prepare.
-pub(crate) fn level_to_prepare(map: &ClusterMap, observed: &Observed) -> u32 {
-    lowest_level(map, |store| observed.levels(store).map(|(level, _)| level))
+pub(crate) fn level_to_prepare(map: &ClusterMap, observed: &Observed, now: Nanos) -> u32 {
+    lowest_level(map, store_levels(map, observed, now).map(|(_, (program, _))| program))
 }
 
 impl MemberState {
@@ -86,17 +100,23 @@ impl MemberState {
 
     /// Raises the level once every store and member has prepared for it.
     pub(crate) async fn raise_level_if_due(&self) -> Result<(), Status> {
-        let due = {
-            let observed = self.observed();
-            let prepared = |store| observed.levels(store).map(|(_, prepared)| prepared);
-            self.replicated
-                .read(|map| Some(lowest_level(map, prepared)).filter(|due| *due > map.level))
-        };
-        let due = due.map(|level| self.within_members(level, |member| member.prepared));
-        match due.filter(|due| *due > self.level()) {
-            Some(level) => self.raise_level(level).await,
-            None => Ok(()),
-        }
+        let stores = self.with_driver(|driver, map, now| {
+            lowest_level(
+                map,
+                store_levels(map, &driver.observed, now).map(|(_, (_, folder))| folder),
+            )
+        });
+        let due = self.within_members(stores, |member| member.prepared);
+        if due > self.level() { self.raise_level(due).await } else { Ok(()) }
+    }
+
+    /// The first few stores that keep the cluster below `level`.
+    pub(super) fn stores_below(&self, level: u32) -> Vec<u64> {
+        self.with_driver(|driver, map, now| {
+            let below = store_levels(map, &driver.observed, now)
+                .filter(|(_, (program, _))| *program < level);
+            below.map(|(store, _)| store.0).take(10).collect()
+        })
     }
 
     pub(crate) async fn raise_level(&self, level: u32) -> Result<(), Status> {

@@ -100,8 +100,9 @@ impl MemberState {
         }
         if self.level() < MEMBERS_LEVEL {
             return Err(Status::unavailable(format!(
-                "the cluster has feature level {}, several members need {MEMBERS_LEVEL}: upgrade all stores",
-                self.level()
+                "the cluster has feature level {}, several members need {MEMBERS_LEVEL}: upgrade all stores (old or not heard: {:?})",
+                self.level(),
+                self.stores_below(MEMBERS_LEVEL)
             )));
         }
         self.check_level(&format!("the newcomer at {address}"), newcomer.level, 0).await?;

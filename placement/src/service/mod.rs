@@ -148,7 +148,7 @@ impl MemberState {
         self.metrics.heartbeats.inc();
         let answer = self.with_driver(|driver, map, now| {
             let answer = driver.heartbeat(map, &request, now);
-            HeartbeatResponse { prepare: level_to_prepare(map, &driver.observed), ..answer }
+            HeartbeatResponse { prepare: level_to_prepare(map, &driver.observed, now), ..answer }
         });
         self.metrics.transfers.inc_by(answer.transfers.len() as u64);
         // The answer has orders that are not given again soon, and the level rises with a later one.

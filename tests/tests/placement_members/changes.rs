@@ -79,6 +79,23 @@ fn an_operator_adds_and_removes_members() {
 }
 
 #[test]
+fn of_copies_of_a_sole_member_that_start_together_one_goes_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = Members::new(dir.path());
+    members.start_with(0, &[]);
+    members.leader_among(&[0]);
+    members.process(0).kill();
+    (1..3).for_each(|index| copy_folder(&members.folder(0), &members.folder(index)));
+    (0..3).for_each(|index| members.start(index));
+    let left = wait(|| {
+        let running: Vec<_> = (0..3).filter(|index| members.process(*index).is_running()).collect();
+        (running.len() == 1).then(|| running[0]).ok_or(running)
+    });
+    all_but(left).into_iter().for_each(|index| members.wait_exit(index, 1, "it is a copy"));
+    members.wait_voters(&[left]);
+}
+
+#[test]
 fn a_member_may_move_while_the_quorum_needs_it_but_not_run_twice() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = Members::found(dir.path());
@@ -119,6 +136,11 @@ async fn a_placement_that_is_rebuilt_keeps_old_members_out() {
     wait_stores_heard(&members.list());
     members.wait_voters(&[0, 1, 2]);
     assert_eq!(members.status(3)["ready"], false);
+    let schedulers = cluster.kv(&["schedulers"]);
+    assert!(
+        schedulers.lines().any(|line| line.split_whitespace().take(2).eq(["replicas", "off"])),
+        "{schedulers}"
+    );
     assert_eq!(client.routes().await.unwrap().regions.len(), 7);
     assert!(client.scheduling().split_at(["n"]).await.unwrap()[0] > split[1]);
 }
