@@ -173,6 +173,7 @@ pub mod feature;
 pub mod members;
 pub mod mutant;
 pub mod page_cache;
+mod prefetch;
 pub mod reshape;
 pub mod status;
 mod types;

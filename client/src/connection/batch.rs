@@ -24,8 +24,6 @@ const FRAME_BYTES_MAX: usize = 1 << 20;
 /// operations in flight. Fewer frames are larger and cost less CPU an operation (8 clients with
 /// batching: 12 % more operations with 4 than without a limit, 30 % more with 2).
 const FRAMES_IN_FLIGHT: usize = 2;
-/// Initial capacity for the writes of one region; the buffer doubles when it is full.
-const WRITES_EXPECTED: usize = 8;
 /// Largest overhead of tags and lengths for one write.
 const WRITE_OVERHEAD: usize = 24;
 
@@ -39,6 +37,8 @@ pub(crate) struct InflightRequests {
     ops_max: usize,
     /// Operations in `batches`, including those that were given up.
     ops: usize,
+    /// Operations a request in the last frame, to allocate the next one in that size.
+    ops_per_request: usize,
 }
 
 /// The operations of one request in flight. The position of a job is the position of its operation
@@ -78,6 +78,7 @@ impl InflightRequests {
             next_id: 1,
             ops_max,
             ops: 0,
+            ops_per_request: 1,
         }
     }
 
@@ -94,8 +95,10 @@ impl InflightRequests {
     /// Builds the next frame from the front of the queue. `None` when no caller in the queue waits
     /// any longer.
     pub(crate) fn pack(&mut self, queue: &mut VecDeque<Job>) -> Option<pb::RequestFrame> {
-        let mut builders: Vec<RequestBuilder> =
-            Vec::with_capacity(queue.len().min(self.ops_max).min(16));
+        let expected = queue.len().min(self.ops_max).div_ceil(self.ops_per_request);
+        let mut builders: Vec<RequestBuilder> = Vec::with_capacity(expected);
+        // Which regions may have a request already: with many regions most have none.
+        let mut seen = [false; 256];
         let mut ops = 0;
         let mut bytes = 0;
         while ops < self.ops_max {
@@ -110,15 +113,17 @@ impl InflightRequests {
             }
             self.earliest_expiry =
                 Some(self.earliest_expiry.map_or(job.expires, |at| at.min(job.expires)));
-            let expected_writes = (queue.len() + 1).min(self.ops_max - ops).min(WRITES_EXPECTED);
-            add(&mut builders, job, size, expected_writes);
+            let known = std::mem::replace(&mut seen[usize::from(job.region as u8)], true);
+            add(&mut builders, job, size, known, 2 * self.ops_per_request - 1);
             ops += 1;
             bytes += size;
         }
         if builders.is_empty() {
             return None;
         }
-        let requests = builders.into_iter().map(|request| self.close(request)).collect();
+        self.ops_per_request = ops / builders.len();
+        let mut requests = Vec::with_capacity(builders.len());
+        requests.extend(builders.into_iter().map(|request| self.close(request)));
         Some(pb::RequestFrame { requests })
     }
 
@@ -279,8 +284,8 @@ impl InflightBatch {
 }
 
 /// Adds the job to the request of its region, epoch, kind and consistency, or starts one with
-/// capacity for `expected_writes` writes like this one.
-fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, expected_writes: usize) {
+/// capacity for `expected` operations like this one. Unless `known`, its region has no request.
+fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, known: bool, expected: usize) {
     let kind = match job.operation {
         Operation::Put { .. } | Operation::Delete { .. } => RequestKind::Writes,
         Operation::Update(_) => RequestKind::Update,
@@ -288,7 +293,8 @@ fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, expected_write
         Operation::Scan(_) => RequestKind::Scan,
     };
     let consistency = job.operation.consistency();
-    let position = builders.iter().position(|request| {
+    let candidates = if known { &builders[..] } else { &[] };
+    let position = candidates.iter().position(|request| {
         request.batch.kind == kind
             && matches!(kind, RequestKind::Writes | RequestKind::Gets)
             && request.batch.region == job.region
@@ -302,13 +308,13 @@ fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, expected_write
             writes: match kind {
                 RequestKind::Writes => {
                     let one = size + WRITE_OVERHEAD;
-                    BytesMut::with_capacity((one * expected_writes).min(FRAME_BYTES_MAX.max(one)))
+                    BytesMut::with_capacity((one * expected).min(FRAME_BYTES_MAX.max(one)))
                 }
                 RequestKind::Update | RequestKind::Gets | RequestKind::Scan => BytesMut::new(),
             },
             keys: Vec::new(),
             scan: None,
-            batch: InflightBatch { region: job.region, kind, jobs: Vec::new() },
+            batch: InflightBatch { region: job.region, kind, jobs: Vec::with_capacity(expected) },
         });
         builders.len() - 1
     });

@@ -24,6 +24,8 @@ pub(crate) struct Region {
     pub(crate) start: Bytes,
     /// Empty = to the end of all keys.
     pub(crate) end: Bytes,
+    /// Keys with a smaller prefix are before `end`.
+    end_prefix: u64,
     pub(crate) epoch: pb::Epoch,
     /// The stores that hold a replica.
     pub(crate) stores: Vec<u64>,
@@ -39,6 +41,7 @@ impl Region {
             region: region.region,
             start: region.start.clone(),
             end: region.end.clone(),
+            end_prefix: prefix(&region.end),
             epoch: region.epoch.unwrap_or_default(),
             stores: region.replicas.iter().map(|replica| replica.store).collect(),
             changed_at,
@@ -100,11 +103,14 @@ impl RegionCache {
     pub(crate) fn find(&self, key: &[u8]) -> Option<&Arc<Region>> {
         let key_prefix = prefix(key);
         let from = self.prefixes.partition_point(|start| *start < key_prefix);
-        let equal = self.prefixes[from..].partition_point(|start| *start == key_prefix);
-        let after =
-            from + self.regions[from..from + equal].partition_point(|region| *region.start <= *key);
+        let mut after = from;
+        if self.prefixes.get(from) == Some(&key_prefix) {
+            let equal = self.prefixes[from..].partition_point(|start| *start == key_prefix);
+            after +=
+                self.regions[from..from + equal].partition_point(|region| *region.start <= *key);
+        }
         let region = self.regions.get(after.checked_sub(1)?)?;
-        region.contains(key).then_some(region)
+        (key_prefix < region.end_prefix || region.contains(key)).then_some(region)
     }
 
     /// Where the region or the gap that holds the key begins.

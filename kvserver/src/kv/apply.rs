@@ -40,19 +40,19 @@ pub fn apply(
     skip: usize,
 ) -> Result<ApplyOutput, Fatal> {
     let before = Arc::clone(&meta);
+    let commands: usize = task.entries.iter().map(|entry| entry.commands.len()).sum();
     let mut context = ApplyContext {
         engine,
         local,
         reshaped: None,
         meta,
         state,
-        changes: Vec::new(),
+        changes: Vec::with_capacity(2 * commands + 1),
         records: BytesMut::with_capacity(records_capacity(task)),
         last_changes: FxHashMap::default(),
         indexed: 0,
         found: BytesMut::new(),
     };
-    let commands: usize = task.entries.iter().map(|entry| entry.commands.len()).sum();
     let mut answers =
         BytesMut::with_capacity(if task.answer { commands * RESULT_BYTES } else { 0 });
 

@@ -196,7 +196,8 @@ where
     }
 
     fn take_frames(&mut self, frames: Vec<pb::RequestFrame>) {
-        let mut requests = Vec::new();
+        let mut requests =
+            Vec::with_capacity(frames.iter().map(|frame| frame.requests.len()).sum());
         for request in frames.into_iter().flat_map(|frame| frame.requests) {
             let id = request.id;
             let prepared = self.admit().and_then(|()| self.core.prepare(request));

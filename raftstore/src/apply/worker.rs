@@ -232,8 +232,9 @@ impl MergedTask {
 /// notified after all entries of the batch, also after later ones; for the state machine this looks
 /// like a slow callback.
 fn merge_tasks(tasks: Vec<ApplyTask>) -> Vec<MergedTask> {
-    let mut places: FxHashMap<GroupId, usize> = FxHashMap::default();
-    let mut merged: Vec<MergedTask> = Vec::new();
+    let mut places: FxHashMap<GroupId, usize> =
+        FxHashMap::with_capacity_and_hasher(tasks.len(), Default::default());
+    let mut merged: Vec<MergedTask> = Vec::with_capacity(tasks.len());
     for task in tasks {
         let at = *places.entry(task.group).or_insert_with(|| {
             merged.push(MergedTask::new(&task));

@@ -10,6 +10,8 @@ use std::collections::VecDeque;
 #[derive(Debug, Default)]
 pub(crate) struct EntryCache {
     entries: VecDeque<LogEntry>,
+    /// The index of the last one, so that a look-up touches no other entry.
+    last_index: u64,
     bytes: usize,
 }
 
@@ -28,7 +30,7 @@ impl EntryCache {
 
     /// First index held; `None` when empty.
     pub(crate) fn first_index(&self) -> Option<u64> {
-        self.entries.front().map(|e| e.index)
+        (!self.entries.is_empty()).then(|| self.last_index + 1 - self.entries.len() as u64)
     }
 
     /// Appends `entry`, after removing entries at its index and above (they were overwritten).
@@ -41,6 +43,7 @@ impl EntryCache {
             self.clear();
         }
         self.bytes += cost(&entry);
+        self.last_index = entry.index;
         self.entries.push_back(entry);
     }
 
@@ -48,6 +51,10 @@ impl EntryCache {
     pub(crate) fn get(&self, index: u64) -> Option<&LogEntry> {
         let first = self.first_index()?;
         self.entries.get(usize::try_from(index.checked_sub(first)?).ok()?)
+    }
+
+    pub(crate) fn last(&self) -> Option<&LogEntry> {
+        self.entries.back()
     }
 
     /// Entries from `index` on, if that one is held.

@@ -11,15 +11,19 @@ use super::extent::{Extent, Plan};
 use super::{GroupLog, GroupWrite, Install};
 use crate::error::LogError;
 use crate::members::GroupRecord;
+use crate::prefetch::prefetch;
 use crate::snapshot::SnapshotId;
 use crate::types::{GroupId, HardState, LogPosition};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use std::collections::hash_map;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The groups of one store.
 pub(super) struct Groups {
     held: Mutex<FxHashMap<GroupId, Box<Group>>>,
+    /// The sum over all groups, which every batch of requests asks for.
+    live_bytes: AtomicU64,
 }
 
 struct Group {
@@ -70,13 +74,16 @@ impl Groups {
             groups.insert(log.group, Box::new(group));
             found.push(log);
         }
-        (Groups { held: Mutex::new(groups) }, found)
+        let live_bytes = AtomicU64::new(groups.values().map(|group| group.extent.bytes()).sum());
+        (Groups { held: Mutex::new(groups), live_bytes }, found)
     }
 
     /// Validates all writes and hides the entries that they remove.
     pub fn prepare(&self, writes: &[GroupWrite]) -> Result<Vec<Prepared>, String> {
         let mut groups = self.held.lock();
         let mut all = Vec::with_capacity(writes.len());
+        writes.iter().filter_map(|write| groups.get(&write.group)).for_each(|g| prefetch(&**g));
+        let mut removed = 0;
         for write in writes {
             let id = write.group;
             let group = match (groups.entry(id), &write.record) {
@@ -99,17 +106,23 @@ impl Groups {
                     return Err(format!("group {id} is not created"));
                 }
             };
+            let before = group.extent.bytes();
             all.push(group.prepare(write).map_err(|why| format!("group {id} {why}"))?);
+            removed += before - group.extent.bytes();
         }
+        self.live_bytes.fetch_sub(removed, Ordering::Relaxed);
         Ok(all)
     }
 
     /// Makes the changes of a durable write visible.
     pub fn publish(&self, writes: &[GroupWrite]) {
         let mut groups = self.held.lock();
+        let mut added = 0;
         for write in writes {
             let group = groups.get_mut(&write.group).expect("a prepared group exists");
+            let before = group.extent.bytes();
             group.extent.extend(&write.append);
+            added += group.extent.bytes() - before;
             if let Some(record) = &write.record {
                 if record.removed {
                     group.hard_state = HardState::default();
@@ -122,6 +135,7 @@ impl Groups {
             group.installing = installing(write, group.installing);
             group.writing = false;
         }
+        self.live_bytes.fetch_add(added, Ordering::Relaxed);
     }
 
     /// Checks that the range can be read, and returns how often entries of the group were removed
@@ -144,7 +158,7 @@ impl Groups {
 
     /// Bytes of all entries, approximately.
     pub fn live_bytes(&self) -> u64 {
-        self.held.lock().values().map(|group| group.extent.bytes()).sum()
+        self.live_bytes.load(Ordering::Relaxed)
     }
 
     /// Every group, without the terms of its entries.

@@ -1,13 +1,13 @@
 //! The terms of a log as runs of equal terms, always in memory: `term(index)` never reads the disk.
 
 use crate::types::LogPosition;
-use std::collections::VecDeque;
+use smallvec::SmallVec;
 
 /// Runs as (first index, term), ascending, over `truncated.index + 1 ..= last_index`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Terms {
     truncated: LogPosition,
-    runs: VecDeque<(u64, u64)>,
+    runs: SmallVec<[(u64, u64); 1]>,
     last_index: u64,
 }
 
@@ -44,11 +44,11 @@ impl Terms {
             self.truncated.index + 1,
             self.last_index
         );
-        while self.runs.back().is_some_and(|(first, _)| *first >= index) {
-            self.runs.pop_back();
+        while self.runs.last().is_some_and(|(first, _)| *first >= index) {
+            self.runs.pop();
         }
-        if self.runs.back().is_none_or(|(_, last)| *last != term) {
-            self.runs.push_back((index, term));
+        if self.runs.last().is_none_or(|(_, last)| *last != term) {
+            self.runs.push((index, term));
         }
         self.last_index = index;
     }
@@ -57,10 +57,9 @@ impl Terms {
     pub(crate) fn truncate(&mut self, position: LogPosition) {
         assert!(position.index >= self.truncated.index && position.index <= self.last_index);
         self.truncated = position;
-        while self.runs.len() > 1 && self.runs[1].0 <= position.index + 1 {
-            self.runs.pop_front();
-        }
-        match self.runs.front_mut() {
+        let begun = self.runs.partition_point(|(first, _)| *first <= position.index + 1);
+        self.runs.drain(..begun.saturating_sub(1));
+        match self.runs.first_mut() {
             _ if position.index == self.last_index => self.runs.clear(),
             Some(front) => front.0 = front.0.max(position.index + 1),
             None => {}

@@ -2,13 +2,14 @@
 //! replicas; the first entry of a `BTreeMap` alone allocates room for eleven.
 
 use crate::types::ReplicaId;
+use smallvec::SmallVec;
 
-/// One value for each member, in no order.
-pub(super) struct ByMember<T>(Vec<(ReplicaId, T)>);
+/// One value for each member, in no order. The two peers of a group of three need no allocation.
+pub(super) struct ByMember<T>(SmallVec<[(ReplicaId, T); 2]>);
 
 impl<T> Default for ByMember<T> {
     fn default() -> Self {
-        ByMember(Vec::new())
+        ByMember(SmallVec::new())
     }
 }
 

@@ -35,6 +35,7 @@ use raft::eraftpb::MessageType::{
     MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse,
 };
 use raft::eraftpb::{Message, MessageType};
+use smallvec::SmallVec;
 
 /// The time stamp on a message, from which the lease is computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,7 +72,7 @@ pub(super) struct Lease {
     /// The term of `returned`.
     term: u64,
     /// The newest stamp that each peer has returned.
-    returned: Vec<(u64, u64)>,
+    returned: SmallVec<[(u64, u64); 2]>,
     /// The end of the lease as last computed, by [`Time::ahead`].
     until: u64,
     /// `returned` has changed since `until` was computed.
@@ -91,7 +92,7 @@ impl Lease {
             promise,
             received: None,
             term: 0,
-            returned: Vec::new(),
+            returned: SmallVec::new(),
             until: 0,
             changed: false,
         }

@@ -48,6 +48,7 @@ mod hibernate;
 mod lease;
 mod membership;
 mod outbox;
+mod prefetch;
 mod propose;
 mod read;
 mod ready;
@@ -108,13 +109,14 @@ pub(crate) struct Replica {
     pub(crate) log_writes: LogWrites,
     pub(crate) outbox: Outbox,
     pub(crate) truncation: Truncation,
-    pub(crate) transfers: LeaderTransfers,
+    /// Boxed, as `timer` is: no entry needs them.
+    pub(crate) transfers: Box<LeaderTransfers>,
     pub(crate) offers: Offers,
     pub(crate) installs: Installs,
     pub(crate) hibernation: HibernateState,
     pub(crate) role: KnownRole,
     apply: ApplyScheduler,
-    timer: ElectionTimer,
+    timer: Box<ElectionTimer>,
     lease: Lease,
     members: MembershipState,
     recovery: ForcedRecovery,
@@ -170,13 +172,13 @@ impl Replica {
             log_writes: LogWrites::new(hard_state),
             outbox: Outbox::default(),
             truncation: Truncation::new(durable),
-            transfers: LeaderTransfers::default(),
+            transfers: Box::default(),
             offers: Offers::new(seed),
             installs: Installs::default(),
             hibernation: HibernateState::default(),
             role: KnownRole::new(hard_state.term),
             apply: ApplyScheduler::new(applied),
-            timer: ElectionTimer::new(parts.config.election_ticks, seed),
+            timer: Box::new(ElectionTimer::new(parts.config.election_ticks, seed)),
             lease: Lease::new(parts.config, hard_state.term),
             members: MembershipState::default(),
             recovery: ForcedRecovery::default(),
@@ -307,6 +309,7 @@ impl Replica {
         self.core.raw.raft.raft_log.unstable.entries.shrink_to_fit();
         self.core.raw.mut_store().shrink();
         self.log_writes.shrink();
+        self.proposals.shrink();
     }
 
     /// Ticks start again. `silence`: ticks since a follower's leader was heard. `others`: the same

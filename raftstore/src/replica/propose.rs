@@ -17,15 +17,17 @@ use crate::completion::Reply;
 use crate::effects::Event;
 use crate::error::Error;
 use crate::members::{ChangeRefusal, GroupDesc};
+use crate::prefetch::prefetch;
 use crate::types::{EntryKind, GroupId, LogEntry, Nanos};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 /// An entry with fewer commands than this is small: most of its cost is fixed.
 const SMALL_ENTRY_COMMANDS: usize = 16;
 
 struct Proposal {
+    index: u64,
     term: u64,
     kind: EntryKind,
     callers: Vec<Reply>,
@@ -49,7 +51,8 @@ pub(super) struct ResolvedProposal {
 #[derive(Default)]
 pub(crate) struct ProposalQueue {
     queued: Vec<(Bytes, Reply)>,
-    pending: BTreeMap<u64, Proposal>,
+    /// Ascending by index.
+    pending: VecDeque<Proposal>,
     /// Index and bytes of entries that are committed and not known to be applied.
     unapplied: VecDeque<(u64, usize)>,
     /// The bytes of all commands in the three lists above.
@@ -71,12 +74,26 @@ impl ProposalQueue {
             return reply.send(Err(core.busy(what)));
         }
         self.bytes += command.len();
+        if self.queued.is_empty() {
+            self.queued.reserve(SMALL_ENTRY_COMMANDS / 2);
+        }
         self.queued.push((command, reply));
     }
 
     /// Whether the queued commands and one more are still a small entry.
     pub(crate) fn may_batch_more(&self) -> bool {
         self.queued.len() < SMALL_ENTRY_COMMANDS
+    }
+
+    /// The commands that wait, as long as they are a small entry.
+    pub(super) fn queued_commands(&self) -> impl Iterator<Item = &Bytes> {
+        self.queued.iter().take(SMALL_ENTRY_COMMANDS).map(|(command, _)| command)
+    }
+
+    pub(super) fn prefetch(&self) {
+        self.queued_commands().for_each(prefetch);
+        self.pending.front().into_iter().for_each(prefetch);
+        self.unapplied.front().into_iter().for_each(prefetch);
     }
 
     /// Whether commands wait to be proposed.
@@ -125,7 +142,7 @@ impl ProposalQueue {
         let mut callers = Vec::with_capacity(queued.len());
         callers.extend(queued.into_iter().map(|(_, reply)| reply));
         let index = self.propose_entry(core, entry, EntryKind::Normal, callers);
-        match index.and_then(|index| self.pending.get_mut(&index)) {
+        match index.and(self.pending.back_mut()) {
             Some(pending) => (pending.bytes, pending.proposed) = (bytes, Some(now)),
             None => self.bytes -= bytes,
         }
@@ -179,14 +196,15 @@ impl ProposalQueue {
         let term = core.raw.raft.term;
         self.fail_overwritten(index, core.group());
         let (bytes, proposed, expires) = (0, None, None);
-        let pending = Proposal { term, kind, callers, bytes, proposed, expires };
-        self.pending.insert(index, pending);
+        let pending = Proposal { index, term, kind, callers, bytes, proposed, expires };
+        self.pending.push_back(pending);
     }
 
     /// Removes the proposal at the index of a committed entry. Its callers are returned if it is
     /// the same entry, and get an error otherwise.
     pub(super) fn resolve(&mut self, entry: &LogEntry, group: GroupId) -> ResolvedProposal {
-        let Some(pending) = self.pending.remove(&entry.index) else {
+        let at = self.pending.binary_search_by_key(&entry.index, |pending| pending.index);
+        let Some(pending) = at.ok().and_then(|at| self.pending.remove(at)) else {
             return ResolvedProposal::default();
         };
         let same = pending.kind == entry.kind && pending.term == entry.term;
@@ -216,7 +234,7 @@ impl ProposalQueue {
 
     /// The replica no longer leads. From now on callers wait for a limited time only.
     pub(super) fn step_down(&mut self, expires: Nanos) {
-        for pending in self.pending.values_mut() {
+        for pending in &mut self.pending {
             pending.expires.get_or_insert(expires);
         }
     }
@@ -224,8 +242,10 @@ impl ProposalQueue {
     /// Answers callers whose outcome was not known in time.
     pub(super) fn expire(&mut self, now: Nanos, group: GroupId) {
         let over = |p: &Proposal| p.expires.is_some_and(|at| at <= now);
-        if self.pending.values().any(over) {
-            for (_, pending) in self.pending.extract_if(.., |_, p| over(p)) {
+        if self.pending.iter().any(over) {
+            let late: VecDeque<Proposal>;
+            (late, self.pending) = self.pending.drain(..).partition(over);
+            for pending in late {
                 self.bytes -= pending.bytes;
                 let error = Error::Unknown { group };
                 crate::planted!(
@@ -241,7 +261,8 @@ impl ProposalQueue {
     /// negative: the new entries may be lost again, and the old ones may be committed by a member
     /// that still has them (Raft paper, figure 8).
     fn fail_overwritten(&mut self, index: u64, group: GroupId) {
-        for (_, stale) in self.pending.split_off(&index) {
+        let kept = self.pending.partition_point(|pending| pending.index < index);
+        for stale in self.pending.drain(kept..) {
             self.bytes -= stale.bytes;
             fail(stale.callers, &Error::Unknown { group });
         }
@@ -251,15 +272,19 @@ impl ProposalQueue {
         for (_, reply) in self.queued.drain(..) {
             reply.send(Err(error.clone()));
         }
-        for (_, pending) in std::mem::take(&mut self.pending) {
+        for pending in std::mem::take(&mut self.pending) {
             fail(pending.callers, &Error::Unknown { group });
         }
         self.unapplied.clear();
         self.bytes = 0;
     }
 
+    pub(super) fn shrink(&mut self) {
+        self.pending.shrink_to_fit();
+    }
+
     pub(super) fn waiting(&self) -> usize {
-        self.queued.len() + self.pending.values().map(|p| p.callers.len()).sum::<usize>()
+        self.queued.len() + self.pending.iter().map(|p| p.callers.len()).sum::<usize>()
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -298,9 +323,10 @@ mod tests {
         let waits = |proposals: &mut ProposalQueue, index: u64| {
             let (reply, outcome) = Reply::pending();
             let (term, kind, callers) = (2, EntryKind::Normal, vec![reply]);
-            let pending = Proposal { term, kind, callers, bytes: 1, proposed: None, expires: None };
+            let pending =
+                Proposal { index, term, kind, callers, bytes: 1, proposed: None, expires: None };
             proposals.bytes += pending.bytes;
-            proposals.pending.insert(index, pending);
+            proposals.pending.push_back(pending);
             outcome
         };
         let (below, at, above) =

@@ -21,7 +21,7 @@ use crate::transport::Envelope;
 use crate::types::{HardState, LogEntry, Nanos, StoreId};
 use raft::eraftpb::Entry;
 use raft::{ReadState, Ready, StateRole};
-use std::collections::VecDeque;
+use smallvec::SmallVec;
 
 /// How many readies are handled in one round. The first may make entries of a group with a single
 /// voter committed at once, which the next one delivers.
@@ -30,7 +30,7 @@ const READIES_MAX: usize = 4;
 /// The log writes that belong to readies: which are not durable yet, and the last term and vote.
 pub(crate) struct LogWrites {
     /// Numbers of the readies, ascending; 0 = the group's creation.
-    unpersisted: VecDeque<u64>,
+    unpersisted: SmallVec<[u64; 2]>,
     /// The last ready that changed term or vote.
     last_vote_ready: u64,
     /// Term and vote as last handed to the log writer.
@@ -39,13 +39,13 @@ pub(crate) struct LogWrites {
 
 impl LogWrites {
     pub(super) fn new(hard_state: HardState) -> Self {
-        let (unpersisted, last_vote_ready) = (VecDeque::new(), 0);
+        let (unpersisted, last_vote_ready) = (SmallVec::new(), 0);
         LogWrites { unpersisted, last_vote_ready, last_hard_state: hard_state }
     }
 
     /// The group's creation is being written to the log. No message may leave before it is durable.
     pub(crate) fn expect_creation(&mut self) {
-        self.unpersisted.push_back(0);
+        self.unpersisted.push(0);
     }
 
     /// Hands the write of the ready `number` to the log writer. The `held` messages leave when it
@@ -61,7 +61,7 @@ impl LogWrites {
     ) {
         let (ready, write) = match write {
             Some(write) => {
-                self.unpersisted.push_back(number);
+                self.unpersisted.push(number);
                 (number, write)
             }
             None if self.all_persisted() => {
@@ -128,7 +128,7 @@ impl Replica {
     /// An install, and the creation of a child, move the start of the log. Nothing may be written
     /// behind such a write before it is durable.
     fn is_log_start_unpersisted(&self) -> bool {
-        let creating = self.log_writes.unpersisted.front() == Some(&0);
+        let creating = self.log_writes.unpersisted.first() == Some(&0);
         self.installs.writing() || (creating && self.core.log().first_index() > 1)
     }
 
@@ -203,7 +203,7 @@ impl Replica {
     /// Every ready up to `number` is durable.
     pub(crate) fn on_persisted(&mut self, number: u64) {
         let unpersisted = &mut self.log_writes.unpersisted;
-        while unpersisted.pop_front_if(|n| *n <= number).is_some() {}
+        unpersisted.drain(..unpersisted.iter().take_while(|n| **n <= number).count());
         if number > 0 {
             self.core.raw.on_persist_ready(number);
             self.installs.persisted(number);

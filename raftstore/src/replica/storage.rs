@@ -132,6 +132,10 @@ impl ReplicaStorage {
         self.log.group_bytes(self.group)
     }
 
+    pub(super) fn last_cached(&self) -> Option<&LogEntry> {
+        self.cache.last()
+    }
+
     pub(super) fn cache_bytes(&self) -> usize {
         self.cache.bytes()
     }

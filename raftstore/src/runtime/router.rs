@@ -78,7 +78,8 @@ impl Router {
     pub(crate) fn submit(&self, requests: Vec<Request>) {
         let log_bytes = self.log.live_bytes();
         let mut per_shard: Vec<Vec<Request>> = Vec::new();
-        per_shard.resize_with(self.inboxes.len(), Vec::new);
+        let each = requests.len() / self.inboxes.len();
+        per_shard.resize_with(self.inboxes.len(), || Vec::with_capacity(each));
         for request in requests {
             let shard = self.shard_of(request.group());
             per_shard[shard].extend(self.admit(request, log_bytes));
@@ -129,7 +130,8 @@ impl Router {
     pub(crate) fn deliver(&self, from: StoreId, envelopes: Vec<Envelope>) {
         let max = self.config.inbox_messages_max;
         let mut per_shard: Vec<Vec<Envelope>> = Vec::new();
-        per_shard.resize_with(self.inboxes.len(), Vec::new);
+        let each = envelopes.len() / self.inboxes.len();
+        per_shard.resize_with(self.inboxes.len(), || Vec::with_capacity(each));
         for envelope in envelopes {
             if envelope.group == NO_GROUP {
                 per_shard.iter_mut().for_each(|shard| shard.push(envelope.clone()));

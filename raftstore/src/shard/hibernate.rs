@@ -70,6 +70,10 @@ impl Hibernation {
         self.awake.iter().copied().collect()
     }
 
+    pub(super) fn awake_count(&self) -> usize {
+        self.awake.len()
+    }
+
     pub(super) fn insert(&mut self, group: GroupId) {
         self.awake.insert(group);
     }

@@ -3,6 +3,7 @@
 //! in the round.
 
 use super::Shard;
+use super::prefetch::Use;
 use super::slot::Slot;
 use crate::effects::{Event, Round};
 use crate::error::Error;
@@ -19,16 +20,19 @@ impl Shard {
     pub(super) fn handle_message(&mut self, message: ShardMessage, round: &mut Round) {
         match message {
             ShardMessage::Requests(requests) => {
-                requests.into_iter().for_each(|r| self.handle_request(r, round));
+                let handle = |shard: &mut Shard, r| shard.handle_request(r, round);
+                self.for_each_prefetched(requests, Use::Queue, Request::group, handle);
             }
             ShardMessage::Deliver { from, envelopes } => {
-                envelopes.into_iter().for_each(|e| self.deliver(from, e, round));
+                let handle = |shard: &mut Shard, e| shard.deliver(from, e, round);
+                self.for_each_prefetched(envelopes, Use::Step, |e| e.group, handle);
             }
             ShardMessage::Unreachable(store) => {
                 self.live().for_each(|live| live.replica().core.unreachable(store));
             }
             ShardMessage::Persisted(list) => {
-                list.into_iter().for_each(|p| self.persisted(p, round));
+                let handle = |shard: &mut Shard, p| shard.persisted(p, round);
+                self.for_each_prefetched(list, Use::Queue, |p| p.group, handle);
             }
             ShardMessage::Applied(list) => {
                 list.into_iter().for_each(|a| self.applied(a, round));

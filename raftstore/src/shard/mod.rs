@@ -19,6 +19,7 @@ mod input;
 mod invite;
 mod leader_eviction;
 mod membership;
+mod prefetch;
 mod proposal_scheduler;
 mod read;
 mod reshape;

@@ -40,6 +40,11 @@ impl ProposalScheduler {
         self.tick += 1;
     }
 
+    /// The groups that will probably propose now.
+    pub(super) fn upcoming(&self) -> impl Iterator<Item = GroupId> {
+        self.queue.iter().take(self.max.saturating_sub(self.in_flight)).map(|(group, _)| *group)
+    }
+
     /// The next group that may propose.
     pub(super) fn next(&mut self) -> Option<GroupId> {
         let (_, came) = *self.queue.front()?;

@@ -2,6 +2,7 @@
 
 use super::Shard;
 use super::apply_queue::apply_bytes;
+use super::prefetch::{BATCH, Use};
 use super::slot::Slot;
 use crate::clock::Moment;
 use crate::effects::{Event, Round};
@@ -47,7 +48,8 @@ impl Shard {
             self.ticks += 1;
             self.proposal_scheduler.tick();
             self.tick_heartbeats(&mut round);
-            self.tick(&mut round);
+            let tick = |shard: &mut Shard, group| shard.tick(group, &mut round);
+            self.for_each_prefetched(self.hibernation.awake(), Use::Step, |group| *group, tick);
             self.evict_leaders();
             self.truncate_largest_logs();
             self.tick_reshape(&mut round);
@@ -58,11 +60,15 @@ impl Shard {
         //    replicas become dirty, too.
         self.unpark(&mut round)?;
         // 4. Every dirty replica decides.
-        for group in std::mem::take(&mut self.dirty) {
-            self.process(group, false, &mut round);
-        }
+        let dirty = std::mem::take(&mut self.dirty);
+        let process = |shard: &mut Shard, group| shard.process(group, false, &mut round);
+        self.for_each_prefetched(dirty, Use::Step, |group| *group, process);
         // 5. Then those whose turn to propose has come: the commits of step 4 let them advance.
-        while let Some(group) = self.proposal_scheduler.next() {
+        for turn in 0.. {
+            if turn % BATCH == 0 {
+                self.prefetch(self.proposal_scheduler.upcoming(), Use::Step);
+            }
+            let Some(group) = self.proposal_scheduler.next() else { break };
             self.process(group, true, &mut round);
         }
         self.answer_ready_reads();
@@ -160,24 +166,22 @@ impl Shard {
         }
     }
 
-    fn tick(&mut self, round: &mut Round) {
+    fn tick(&mut self, group: GroupId, round: &mut Round) {
         let time = self.time;
         let election_ticks = self.parts.config.election_ticks;
-        for group in self.hibernation.awake() {
-            let lost_quorum = match self.slots.get(&group) {
-                Some(Slot::Live(live)) => {
-                    live.replica.is_leader() && self.has_lost_quorum(&live.replica)
-                }
-                _ => false,
-            };
-            match self.slots.get_mut(&group) {
-                Some(Slot::Removed(_)) => self.tick_removed(group, round),
-                Some(Slot::Quarantined(damaged)) => damaged.tick(election_ticks, round),
-                _ => drop(self.touch(group, |replica| {
-                    replica.hibernation.set_lost_quorum(lost_quorum);
-                    replica.tick(time);
-                })),
+        let lost_quorum = match self.slots.get(&group) {
+            Some(Slot::Live(live)) => {
+                live.replica.is_leader() && self.has_lost_quorum(&live.replica)
             }
+            _ => false,
+        };
+        match self.slots.get_mut(&group) {
+            Some(Slot::Removed(_)) => self.tick_removed(group, round),
+            Some(Slot::Quarantined(damaged)) => damaged.tick(election_ticks, round),
+            _ => drop(self.touch(group, |replica| {
+                replica.hibernation.set_lost_quorum(lost_quorum);
+                replica.tick(time);
+            })),
         }
     }
 
