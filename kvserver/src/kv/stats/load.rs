@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use std::sync::atomic::{AtomicI64, Ordering};
 
 /// Between two calls of [`LoadSampler::take`].
-const SAMPLES_MAX: usize = 1_024;
+const SAMPLES_MAX: usize = 512;
 
 /// What an operation does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -20,6 +20,7 @@ use flotilla_placement::pb::RegionStats;
 use flotilla_raftstore::Fatal;
 use load::Sample;
 use rustix::time::{ClockId, clock_gettime};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,10 +33,11 @@ const WINDOW_PASSES: usize = 8;
 const BACKOFF_MAX: u64 = 64;
 /// By then the memtable, which is only sampled, has gone to the base.
 const SETTLE_PASSES: u64 = 16;
-/// CPU time of a pass for regions of unknown size, and the most that is saved up for the others.
-const BUDGET_MAX_S: f64 = 0.1;
-/// What each pass adds to those savings: a hundredth of a core.
-const BUDGET_PER_PASS_S: f64 = 0.005;
+/// CPU time of a pass for regions of unknown size.
+const BUDGET_UNKNOWN_S: f64 = 0.1;
+/// The same for all others, half a percent of a core, and how much of it may be saved up.
+const BUDGET_PER_PASS_S: f64 = 0.002_5;
+const BUDGET_MAX_S: f64 = 0.01;
 /// Buckets of a histogram for each part that it is to be cut into.
 const BUCKETS_PER_PART: usize = 16;
 
@@ -128,7 +130,8 @@ impl StatsCollector {
         self.regions.iter_mut().filter_map(update).collect()
     }
 
-    /// The sizes that are due, as far as the budget goes: unknown ones first, then the most overdue.
+    /// The sizes that are due, as far as the budget goes: unknown ones first, then by the writes that
+    /// they have had and the time that they have waited.
     fn estimate_sizes(&mut self) -> BTreeMap<u64, RegionStats> {
         let (machine, pass) = (&*self.machine, self.pass);
         let mut due: Vec<_> =
@@ -136,8 +139,12 @@ impl StatsCollector {
         // Entries are also applied without a request here, as after an election.
         self.idle_until = due.iter().map(|(at, _)| *at).fold(pass + BACKOFF_MAX, u64::min);
         due.retain(|(at, _)| *at <= pass);
-        due.sort_by_key(|(at, _)| *at);
-        let (mut sizes, mut unknown_s) = (BTreeMap::new(), BUDGET_MAX_S);
+        due.sort_by_cached_key(|(at, led)| {
+            let revisions = machine.revision(led.meta.group).zip(led.revision);
+            let writes = revisions.map_or(u64::MAX, |(now, then)| now.abs_diff(then));
+            Reverse(writes.max(1).saturating_mul(pass + 1 - at))
+        });
+        let (mut sizes, mut unknown_s) = (BTreeMap::new(), BUDGET_UNKNOWN_S);
         for (_, led) in due {
             let budget_s = if led.stats.is_none() { &mut unknown_s } else { &mut self.budget_s };
             if *budget_s > 0.0 {
