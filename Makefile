@@ -45,6 +45,8 @@ MOVE_FLAGS ?=
 RESTART_FLAGS ?=
 ## ACTIVE_FLAGS: for active: ACTIVE_FLAGS="--groups 10000 --passes 3"
 ACTIVE_FLAGS ?=
+## GROW_FLAGS: for grow: GROW_FLAGS="--keys 3000000 --split-keys 200000 --passes 1"
+GROW_FLAGS ?=
 ## POWERCUTS_FLAGS: for powercuts: POWERCUTS_FLAGS="--cuts 20 --seed 1 --at-once all --log-engine rocksdb"
 POWERCUTS_FLAGS ?=
 ## PROFILE_FLAGS: for profile: PROFILE_FLAGS="--rows unary-puts-512,one-get"
@@ -52,7 +54,7 @@ PROFILE_FLAGS ?=
 ## BUDGET_FLAGS: for budget: BUDGET_FLAGS="--rows unary-puts-512 --seconds 20"
 BUDGET_FLAGS ?=
 
-.PHONY: bench bench-full bench-peers bench-compare bench-report idle move restart active plan-sim powercuts inside microbench counts counts-update profile budget
+.PHONY: bench bench-full bench-peers bench-compare bench-report idle move restart active grow plan-sim powercuts inside microbench counts counts-update profile budget
 .PHONY: deps deps-build announce build demo examples test fmt seams clippy doc configuration unit released sweep sim mutants clean help
 
 deps: ## install what a build and the tests need and is missing (without root: say how)
@@ -157,6 +159,9 @@ active: build ## 24 busy groups alone and among 1,000 idle ones, side by side (7
 
 plan-sim: build ## placement with 1,000 modelled stores and a million regions (7 minutes)
 	for scenario in leaders new-stores lost-zone; do $(BIN)/examples/plan_sim $$scenario $(PLAN_SIM_FLAGS) || exit; done
+
+grow: build ## one region grows to 10 M keys and splits, beside regions cut beforehand (4 minutes)
+	$(BIN)/bench grow $(GROW_FLAGS)
 
 inside: build ## the engine alone: requests made inside three store processes (2 minutes)
 	$(BIN)/inside $(INSIDE_FLAGS)

@@ -9,6 +9,7 @@ use crate::child::{ChildProcess, clear_settings, sibling, tie_to_parent};
 use crate::error::Error;
 use crate::files;
 use crate::processes::{self, Server};
+use flotilla_client::Client;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -45,6 +46,8 @@ pub struct Options {
     pub config: Option<String>,
     /// The folder with `kvserver` and `placement`; `None`: that of this program.
     pub programs: Option<PathBuf>,
+    /// Placement's schedulers that are turned off. By default the regions stay as they were cut.
+    pub schedulers_off: &'static [&'static str],
 }
 
 impl Default for Options {
@@ -57,6 +60,7 @@ impl Default for Options {
             log_engine: None,
             config: None,
             programs: None,
+            schedulers_off: &["split", "load-split"],
         }
     }
 }
@@ -126,7 +130,16 @@ impl Playground {
             .ok_or_else(|| failed("the playground ended early".to_owned()))?;
         let store = |number| format!("127.0.0.1:{}", base_port + STORE_PORT_OFFSET + number - 1);
         let stores = (1..=options.stores).map(|number| (number.into(), store(number))).collect();
-        Ok(Playground { child, placement, stores, dir })
+        let playground = Playground { child, placement, stores, dir };
+        for scheduler in options.schedulers_off {
+            let client = Client::connect(&[playground.placement()]).await?;
+            let switched = client.scheduling().switch(scheduler, false).await;
+            // Other programs may be too old to have schedulers.
+            if options.programs.is_none() {
+                switched?;
+            }
+        }
+        Ok(playground)
     }
 
     /// The address of placement.

@@ -1,5 +1,5 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
-//! linked. Each but `compare` can also be started by its own name (`../alias.rs`).
+//! linked. Each but `compare` and `grow` can also be started by its own name (`../alias.rs`).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
 
@@ -8,6 +8,7 @@ mod budget;
 mod compare;
 mod counts;
 mod demo;
+mod grow;
 mod idle;
 mod inside;
 mod moved;
@@ -37,6 +38,7 @@ enum Cli {
     Compare(compare::Cli),
     Counts(counts::Cli),
     Demo(demo::Cli),
+    Grow(grow::Cli),
     Idle(idle::Cli),
     Inside(inside::Cli),
     Moved(moved::Cli),
@@ -57,6 +59,7 @@ fn main() -> ExitCode {
             name = "\ndemo FAILED".to_owned();
             block_on(demo::run(&cli))
         }
+        Cli::Grow(cli) => block_on(or_interrupted(grow::run(&cli))),
         Cli::Idle(cli) => block_on(or_interrupted(idle::run(&cli))),
         Cli::Inside(cli) => inside::run(cli),
         Cli::Moved(cli) => block_on(or_interrupted(moved::run(&cli))),

@@ -107,7 +107,7 @@ async fn start(args: &Cli, screen: &mut Screen) -> Result<Stores, Error> {
     let show = screen.printer();
     screen.busy("waiting until every region has a leader");
     let split_at = layout::split_at(usize::from(args.consumers));
-    let options = Options { split_at, ..Options::default() };
+    let options = Options { split_at, schedulers_off: &[], ..Options::default() };
     Ok(Stores::new(Playground::start_shown(&options, show).await?))
 }
 

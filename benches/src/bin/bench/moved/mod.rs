@@ -81,6 +81,8 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
     let options = Options {
         storage: cli.storage.clone(),
         stores: STORES + 1,
+        // Nothing but the measured move is to happen.
+        schedulers_off: &["split", "load-split", "replicas", "hot-regions", "rules"],
         config: config.map_err(Error::system("--config"))?,
         ..Options::default()
     };
