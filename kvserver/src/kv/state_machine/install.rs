@@ -36,6 +36,7 @@ impl KvStateMachine {
             self.engine.write(&[GroupChanges { group, changes }])?;
             self.sync_now()?;
         }
+        self.garbage.lock().forget_group(group);
         self.catalog.change(|catalog| catalog.forget(group));
         Ok(())
     }
