@@ -124,6 +124,8 @@ async fn nothing_acknowledged_is_lost(taken_while_it_runs: bool) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     cluster.kill_store(0);
+    // A get is repeated, a put into a stream that has just broken is not.
+    get(&client, "k").await;
     client.put("k", "newer").await.expect("a put with the rebuilt replica");
     let anywhere = client.with_consistency(Consistency::Follower);
     assert_eq!(get(&anywhere, "k").await.as_deref(), Some("newer"));
