@@ -102,7 +102,7 @@ fn with_regions(dir: &Path, level: u32) -> Arc<MapStateMachine> {
     apply(&machine, 1, "a");
     execute_and_sync(
         &machine,
-        Command::CreateRegions { stores: 1, layout: Layout::even(2_500).unwrap() },
+        Command::CreateRegions { stores: 1, layout: Layout::even(5_000).unwrap() },
     );
     execute_and_sync(&machine, Command::RaiseLevel { level });
     machine
