@@ -44,7 +44,7 @@ const storeColor = (id) => (id ? `oklch(58% .12 ${70 + ((id * 173) % 280)})` : '
 // By the square root, so that a little load shows beside much.
 function heatColor(share) {
   const level = Math.sqrt(share);
-  return share ? `oklch(${90 - 34 * level}% ${0.1 + 0.11 * level} ${95 - 70 * level})` : 'var(--page)';
+  return share ? `oklch(${90 - 34 * level}% ${0.1 + 0.11 * level} ${95 - 70 * level} / ${0.3 + 1.4 * level})` : 'var(--page)';
 }
 
 const swatch = (className, background) => styled(element('span', className), { background });

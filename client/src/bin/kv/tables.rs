@@ -35,7 +35,7 @@ pub fn summary(overview: &pb::Overview) -> String {
     let stores = overview.stores.iter().filter_map(|detail| detail.store.as_ref());
     let load = |of: fn(&pb::StoreDetail) -> u64| count(overview.stores.iter().map(of).sum());
     format!(
-        "{} of {} stores up · {} of {} regions led · {} reads/s · {} writes/s · {} operators running",
+        "{} of {} stores up · {} of {} regions led · {} reads/s · {} writes/s · {} operators",
         stores.clone().filter(|store| store.state == "up").count(),
         overview.stores.len(),
         stores.map(|store| store.leaders).sum::<u64>(),

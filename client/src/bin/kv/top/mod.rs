@@ -1,13 +1,23 @@
-//! `top`: the cluster at a glance.
+//! `top`: the cluster at a glance, printed once or kept up to date on a `screen`.
+
+mod screen;
+
+use std::io::{self, IsTerminal};
+use std::time::Duration;
 
 use clap::Args;
 use flotilla_client::escape::printable;
 use flotilla_client::{Client, json, pb};
+use futures::StreamExt;
+use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
+use screen::Screen;
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::tables;
 
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Regions and operators that are printed; `regions --hot` and `operators` have more.
 const ROWS_MAX: usize = 10;
 
@@ -18,12 +28,48 @@ pub struct TopArgs {
     once: bool,
 }
 
-pub async fn run(client: &Client, _args: &TopArgs, out: &mut Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, args: &TopArgs, out: &mut Output) -> Result<(), Failure> {
     let overview = client.scheduling().overview().await?;
     if out.json {
         return out.object(&json::overview(&overview));
     }
-    print(&overview, out)
+    if args.once || !io::stdout().is_terminal() {
+        return print(&overview, out);
+    }
+    let watched = watch(client, overview).await;
+    Ok(watched.and(ratatui::try_restore())?)
+}
+
+async fn watch(client: &Client, overview: pb::Overview) -> io::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut terminal = ratatui::try_init()?;
+    // The thread is not joined; it ends with the program.
+    let (sender, mut events) = tokio::sync::mpsc::channel(1);
+    std::thread::spawn(move || while sender.blocking_send(event::read()).is_ok() {});
+    // A stream, so that a key neither waits for placement nor cuts a request off.
+    let mut overviews = std::pin::pin!(futures::stream::repeat(()).then(|()| async {
+        tokio::time::sleep(REFRESH_INTERVAL).await;
+        client.scheduling().overview().await
+    }));
+    let mut screen = Screen::default();
+    screen.overview = overview;
+    loop {
+        terminal.draw(|frame| screen.draw(frame))?;
+        tokio::select! {
+            _ = terminate.recv() => return Ok(()),
+            Some(news) = overviews.next() => match news {
+                Ok(overview) => (screen.overview, screen.failure) = (overview, None),
+                Err(error) => screen.failure = Some(error.message().to_owned()),
+            },
+            Some(event) = events.recv() => if let Event::Key(key) = event? {
+                match key.code {
+                    KeyCode::Char('q') | KeyCode::Esc => return Ok(()),
+                    KeyCode::Char('c') if key.modifiers == KeyModifiers::CONTROL => return Ok(()),
+                    other => screen.press(other),
+                }
+            },
+        }
+    }
 }
 
 fn print(overview: &pb::Overview, out: &mut Output) -> Result<(), Failure> {
