@@ -9,18 +9,22 @@ use flotilla_client::pb;
 use flotilla_client::pb::kv_client::KvClient;
 use flotilla_client::pb::placement_members_client::PlacementMembersClient;
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REGISTERED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a cluster that is not new has to spread its leaders. Rules, drained stores and
+/// schedulers that are off may keep them uneven for good.
+const SPREAD_WAIT: Duration = Duration::from_secs(10);
 
 /// Returns once every region has a leader, the leaders are spread evenly over all stores, and
 /// the stores say so themselves. `progress` holds, at any time, what is missing.
 pub async fn wait(plan: &Plan, progress: &mut String) {
+    let begun = Instant::now();
     loop {
-        match check(plan).await {
+        match check(plan, plan.is_new() || begun.elapsed() < SPREAD_WAIT).await {
             Ok(()) => return,
             Err(missing) => *progress = missing,
         }
@@ -35,12 +39,12 @@ pub async fn registered(spec: &ChildSpec) {
     }
 }
 
-async fn check(plan: &Plan) -> Result<(), String> {
+async fn check(plan: &Plan, even: bool) -> Result<(), String> {
     let stores = plan.store_addresses();
     let members = plan.placement_addresses();
     check_members(&members).await.map_err(|e| format!("placement: {e}"))?;
     let routes = routes(&members[0]).await.map_err(|e| format!("placement: {e}"))?;
-    let leaders = leaders_by_store(&routes, &stores, plan.regions_at_least())?;
+    let leaders = leaders_by_store(&routes, &stores, plan.regions_at_least(), even)?;
     for (number, address) in stores.iter().enumerate() {
         let name = format!("store-{}", number + 1);
         let own = self::routes(address).await.map_err(|e| format!("{name}: {e}"))?;
@@ -56,11 +60,12 @@ async fn check(plan: &Plan) -> Result<(), String> {
 }
 
 /// Regions (with their leader's store id) by the address of the leader, once they are complete
-/// and even.
+/// and, if that is asked, `even`.
 fn leaders_by_store(
     routes: &pb::RoutesResponse,
     stores: &[String],
     regions_at_least: usize,
+    even: bool,
 ) -> Result<BTreeMap<String, Vec<(u64, u64)>>, String> {
     let regions = routes.regions.len();
     if regions < regions_at_least {
@@ -95,7 +100,7 @@ fn leaders_by_store(
     let (low, high) = (counts.iter().min().copied(), counts.iter().max().copied());
     // A store that replaces a wiped one cannot lead before it has its replicas, which may take long.
     let repairing = routes.stores.iter().any(|store| store.state != "up" && store.replicas > 0);
-    if high.unwrap_or(0) - low.unwrap_or(0) > 1 && !repairing {
+    if even && high.unwrap_or(0) - low.unwrap_or(0) > 1 && !repairing {
         return Err(format!("leaders are not spread evenly: {counts:?} a store"));
     }
     Ok(leaders)

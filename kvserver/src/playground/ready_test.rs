@@ -29,7 +29,7 @@ fn routes(leaders: &[u64], up: &[u64]) -> pb::RoutesResponse {
 
 fn judge(leaders: &[u64], up: &[u64]) -> Result<(), String> {
     let stores = ["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
-    leaders_by_store(&routes(leaders, up), &stores, 4).map(|_| ())
+    leaders_by_store(&routes(leaders, up), &stores, 4, true).map(|_| ())
 }
 
 #[test]
