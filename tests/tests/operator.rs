@@ -2,6 +2,7 @@
 
 use flotilla_tests::playground::{Playground, http_get, kv};
 use flotilla_tests::process::{run_within, write_file};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -204,6 +205,8 @@ fn every_member_serves_the_page_and_keys_are_shown_as_text() {
         assert!(text.contains(MARKUP) && !text.contains('\x1b'), "{text}");
     }
 
+    assert!(shell.ok("status").contains("too few replicas"));
+
     let members = shell.json("placement members");
     let addresses: Vec<&str> = members.iter().map(|one| one["address"].as_str().unwrap()).collect();
     assert!(addresses.iter().all(|address| http_get(address, "/overview").1.contains("north")));
@@ -220,6 +223,12 @@ fn every_member_serves_the_page_and_keys_are_shown_as_text() {
         let heat: Vec<&str> = page.split("class=\"heat\"").skip(1).collect();
         assert!(heat.len() == 2 && heat[1].split('>').next().unwrap().contains("oklch"), "{page}");
     }
+
+    let row = playground.lines().into_iter().find(|line| line.contains(addresses[2])).unwrap();
+    let pid = row.split('┆').nth(1).unwrap().trim().parse().unwrap();
+    kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
+    let shell = Shell(addresses.join(","));
+    shell.until(|overview| overview["alerts"].to_string().contains("placement member"));
 }
 
 /// The page at `address` after its script has run, in a browser that reaches no other host. Whatever

@@ -9,14 +9,12 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use tonic::Code;
 use tonic::transport::Channel;
 
 use super::client::Client;
 use crate::connection::{MESSAGE_BYTES_MAX, channel, was_not_accepted};
 use crate::pb::admin_client::AdminClient;
 use crate::pb::error::Kind;
-use crate::pb::stores_client::StoresClient;
 use crate::{Error, Refusal, Result, pb};
 
 #[allow(deprecated)]
@@ -103,7 +101,7 @@ impl Admin<'_> {
     /// [`Error::Unavailable`] when no server can list the stores.
     pub async fn describe(&self, group: u64) -> Result<Vec<StoreReplicas>> {
         let deadline = Instant::now() + self.client.timeout();
-        let mut stores = self.client.routes().await?.stores;
+        let mut stores = self.client.routes_in("", "\0").await?.stores;
         stores.sort_by_key(|store| store.store);
         let ask = stores.into_iter().map(|store| async move {
             let request = self.client.request(pb::DescribeRequest { group });
@@ -118,34 +116,9 @@ impl Admin<'_> {
         self.client.routes().await
     }
 
-    /// The addresses that the caller of [`Client::connect`] gave.
-    pub(crate) fn addresses(&self) -> Vec<String> {
-        self.client.addresses()
-    }
-
     /// Wraps a message for one call and names the cluster in its metadata.
     pub(crate) fn request<T>(&self, message: T) -> tonic::Request<T> {
         self.client.request(message)
-    }
-
-    /// Asks placement at `address` to declare `stores` lost. `Err`: no answer, or the server is not
-    /// placement.
-    pub(crate) async fn give_up_at(
-        &self,
-        address: &str,
-        stores: &[u64],
-        force: bool,
-    ) -> std::result::Result<Option<pb::Error>, String> {
-        let deadline = Instant::now() + self.client.timeout();
-        let request = self.request(pb::GiveUpRequest { stores: stores.to_vec(), force });
-        let ask = async {
-            let answer = StoresClient::new(channel(address).await?).give_up(request).await;
-            answer.map(|answer| answer.into_inner().error).map_err(|status| match status.code() {
-                Code::Unimplemented => "this is a store, not placement".to_owned(),
-                _ => status.message().to_owned(),
-            })
-        };
-        timeout_at(deadline, ask).await.unwrap_or_else(|_| Err("no answer in time".to_owned()))
     }
 
     /// Changes the members of `request.group`. Repeating the same operation id has no further

@@ -65,7 +65,8 @@ impl Client {
             let message = status.message().to_owned();
             match status.code() {
                 Code::InvalidArgument => return Err(Error::Invalid { message }),
-                Code::FailedPrecondition => {
+                // A member of another cluster has the same code, and is passed over.
+                Code::FailedPrecondition if !message.contains("the request is for cluster") => {
                     return Err(Error::NotApplied { kind: Refusal::Refused, message });
                 }
                 _ => maybe_applied |= effect != Effect::Reads && !was_not_accepted(&status),

@@ -18,6 +18,8 @@
 use std::collections::BTreeMap;
 
 use super::admin::{Admin, AdminTarget, OnLostReply, StoreReplicas, max_replica_id};
+use super::placement::Effect;
+use crate::pb::stores_client::StoresClient;
 use crate::{Error, Refusal, Result, pb};
 
 #[allow(deprecated)]
@@ -132,19 +134,13 @@ impl Admin<'_> {
     /// [`Error::NotApplied`] with [`Refusal::Refused`] when one of them is not down (`force`
     /// overrules that), or none of the client's addresses is placement's.
     pub async fn give_up_stores(&self, stores: &[u64], force: bool) -> Result<()> {
-        let mut failures = Vec::new();
-        for address in self.addresses() {
-            match self.give_up_at(&address, stores, force).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(error)) => {
-                    let message = error.message;
-                    return Err(Error::NotApplied { kind: Refusal::Refused, message });
-                }
-                Err(why) => failures.push(format!("{address}: {why}")),
-            }
-        }
-        let failures = failures.join("; ");
-        let message = format!("no placement member took the order, name one: {failures}");
+        let ask = |to, request| async { StoresClient::new(to).give_up(request).await };
+        let request = pb::GiveUpRequest { stores: stores.to_vec(), force };
+        let message = match self.client.ask_placement(Effect::Idempotent, request, ask).await {
+            Ok(pb::AdminResponse { error: None }) => return Ok(()),
+            Ok(pb::AdminResponse { error: Some(error) }) => error.message,
+            Err(why) => format!("no placement member took the order, name one: {}", why.message()),
+        };
         Err(Error::NotApplied { kind: Refusal::Refused, message })
     }
 

@@ -50,6 +50,8 @@ pub(crate) struct Router {
     /// The source that the next refresh asks first, so that one server with outdated routes is not
     /// always first.
     next_source: AtomicUsize,
+    /// Is asked first about keys without a route, so that silent servers do not delay each of them.
+    last_answered: parking_lot::Mutex<String>,
     /// Round-robin counter for reads that any replica may serve.
     next_follower: AtomicUsize,
 }
@@ -70,6 +72,7 @@ impl Router {
             update_lock: parking_lot::Mutex::new(()),
             refreshed: tokio::sync::Mutex::default(),
             next_source: AtomicUsize::new(0),
+            last_answered: parking_lot::Mutex::default(),
             next_follower: AtomicUsize::new(0),
         }
     }
@@ -186,13 +189,16 @@ impl Router {
             refreshed.retain(|_, at| at.elapsed() < REFRESH_KEPT_FOR);
             let start = Bytes::copy_from_slice(key);
             let request = pb::RoutesRequest { start, end: Bytes::new(), limit: REFRESH_REGIONS };
-            let asked = query::ask(&self.context, self.sources_for(key), &request, |_, routes| {
-                self.apply_routes(&routes);
-                let now = Instant::now();
-                refreshed.extend(routes.regions.iter().map(|region| (region.start.clone(), now)));
-                routes.regions.iter().any(|region| region.contains(key))
-                    && self.region_cache.load().find(key).is_some()
-            });
+            let asked =
+                query::ask(&self.context, self.sources_for(key), &request, |from, routes| {
+                    from.clone_into(&mut self.last_answered.lock());
+                    self.apply_routes(&routes);
+                    let now = Instant::now();
+                    refreshed
+                        .extend(routes.regions.iter().map(|region| (region.start.clone(), now)));
+                    routes.regions.iter().any(|region| region.contains(key))
+                        && self.region_cache.load().find(key).is_some()
+                });
             asked.await?;
             refreshed.insert(border(), Instant::now());
             Ok(())
@@ -244,7 +250,11 @@ impl Router {
     /// them one other store, to which the region may have moved without their knowledge.
     fn sources_for(&self, key: &[u8]) -> Vec<String> {
         let cache = self.region_cache.load();
-        let Some(region) = cache.find(key) else { return self.sources(&[]) };
+        let Some(region) = cache.find(key) else {
+            let (mut sources, last) = (self.sources(&[]), self.last_answered.lock());
+            sources.sort_by_key(|address| *address != *last);
+            return sources;
+        };
         let mut sources = self.sources(&region.stores);
         let likely = sources.len().min(self.seeds.len() + region.stores.len() + 1);
         sources[..likely].rotate_left(self.next_source.fetch_add(1, Ordering::Relaxed) % likely);

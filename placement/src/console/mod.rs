@@ -61,11 +61,18 @@ impl Console {
     fn overview(&self) -> Result<pb::Overview, Status> {
         self.shared.replicated.check_ready()?;
         let ranges = self.heat.lock().ranges();
+        let mut overview =
+            self.shared.with_driver(|driver, map, now| report::overview(driver, map, now));
+        let silent = self.shared.member_list().into_iter().filter(|member| member.state != "up");
+        let alert = |pb::PlacementMember { member, state, .. }| {
+            format!("placement member {member} is {state}: see `kv placement members`")
+        };
+        overview.alerts.splice(..0, silent.map(alert));
         Ok(pb::Overview {
             cluster: self.shared.cluster.to_string(),
             ranges,
             sample_interval_ms: heat::SAMPLE_INTERVAL.as_millis() as u64,
-            ..self.shared.with_driver(|driver, map, now| report::overview(driver, map, now))
+            ..overview
         })
     }
 

@@ -1,11 +1,14 @@
 //! `status`, `regions`, `stores`.
 
+use std::time::Duration;
+
 use clap::Args;
+use flotilla_client::escape::printable;
 use flotilla_client::{Client, json, pb, warnings};
 use serde_json::json;
 
 use crate::common::Common;
-use crate::failure::Failure;
+use crate::failure::{Failure, print_note};
 use crate::output::{Output, table};
 use crate::tables::{self, bound};
 
@@ -22,11 +25,44 @@ pub struct RegionsArgs {
     hot: bool,
 }
 
+/// How long placement has before the routes are asked, which stores give, too.
+const OVERVIEW_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The stores, and sums over the regions.
+struct Summary {
+    cluster: String,
+    stores: Vec<pb::Store>,
+    regions: u64,
+    leaders: u64,
+    alerts: Vec<String>,
+}
+
+/// From placement's overview if there is one, since that is small at any number of regions.
+async fn summary(client: &Client) -> Result<Summary, Failure> {
+    if let Ok(overview) = client.with_timeout(OVERVIEW_TIMEOUT).scheduling().overview().await {
+        let pb::Overview { cluster, stores, regions, alerts, .. } = overview;
+        let stores: Vec<_> = stores.into_iter().filter_map(|detail| detail.store).collect();
+        let leaders = stores.iter().map(|store| store.leaders).sum();
+        return Ok(Summary { cluster, stores, regions, leaders, alerts });
+    }
+    let pb::RoutesResponse { cluster, stores, regions, .. } = client.routes().await?;
+    let leaders = regions.iter().filter(|region| region.leader_store != 0).count() as u64;
+    let alerts = Vec::from_iter(first_gap(&regions));
+    Ok(Summary { cluster, stores, regions: regions.len() as u64, leaders, alerts })
+}
+
+/// A warning if some keys have none of `regions`.
+fn first_gap(regions: &[pb::Region]) -> Option<String> {
+    let ends = [&b""[..]].into_iter().chain(regions.iter().map(|region| &region.end[..]));
+    let starts = regions.iter().map(|region| &region.start[..]).chain([&b""[..]]);
+    let (key, _) = ends.zip(starts).find(|(end, start)| end != start)?;
+    Some(format!("regions are missing: no server that answers knows that of '{}'", bound(key)))
+}
+
 pub async fn status(client: &Client, out: &mut Output) -> Result<(), Failure> {
-    let routes = client.routes().await?;
-    let stores_up = routes.stores.iter().filter(|store| store.state == "up").count();
-    let leaders = routes.regions.iter().filter(|region| region.leader_store != 0).count();
-    let (cluster, stores, regions) = (&routes.cluster, routes.stores.len(), routes.regions.len());
+    let Summary { cluster, stores, regions, leaders, alerts } = summary(client).await?;
+    let stores_up = stores.iter().filter(|store| store.state == "up").count();
+    let (warnings, stores) = (warnings(&stores), stores.len());
     if out.json {
         return out.object(&json!({
             "cluster": cluster,
@@ -39,7 +75,10 @@ pub async fn status(client: &Client, out: &mut Output) -> Result<(), Failure> {
     out.line(&format!("cluster  {cluster}"))?;
     out.line(&format!("stores   {stores_up} of {stores} up"))?;
     out.line(&format!("regions  {leaders} of {regions} with a leader"))?;
-    warnings(&routes.stores).iter().try_for_each(|line| out.line(&format!("warning  {line}")))
+    for alert in alerts.iter().filter(|alert| !warnings.contains(alert)) {
+        out.line(&format!("alert    {}", printable(alert)))?;
+    }
+    warnings.iter().try_for_each(|line| out.line(&format!("warning  {}", printable(line))))
 }
 
 pub async fn regions(
@@ -68,6 +107,9 @@ pub async fn regions(
         None => client.routes().await?,
     };
     check_store(args.store, routes.stores.iter())?;
+    if let Some(gap) = first_gap(&routes.regions).filter(|_| key.is_none()) {
+        print_note(out.json, &gap);
+    }
     routes.regions.retain(wanted);
     print_regions(&routes.regions, out)
 }
@@ -110,7 +152,7 @@ fn print_regions(regions: &[pb::Region], out: &mut Output) -> Result<(), Failure
 }
 
 pub async fn stores(client: &Client, out: &mut Output) -> Result<(), Failure> {
-    let mut stores = client.routes().await?.stores;
+    let mut stores = summary(client).await?.stores;
     stores.sort_by_key(|store| store.store);
     if out.json {
         for store in &stores {
@@ -132,4 +174,21 @@ pub async fn stores(client: &Client, out: &mut Output) -> Result<(), Failure> {
         ]);
     }
     out.table(&table)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_without_a_region_are_named() {
+        let [left, right] = [("", "m"), ("m", "")].map(|(start, end)| pb::Region {
+            start: start.into(),
+            end: end.into(),
+            ..Default::default()
+        });
+        assert_eq!(first_gap(&[left.clone(), right.clone()]), None);
+        assert!(first_gap(&[left]).unwrap().ends_with("'m'"));
+        assert!(first_gap(&[right]).unwrap().ends_with("''"));
+    }
 }

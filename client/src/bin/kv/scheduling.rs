@@ -70,6 +70,9 @@ Examples:
     Remove {
         /// As `kv rules` shows it
         name: String,
+        /// Even if its keys have too few stores then
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -192,8 +195,8 @@ pub async fn rules(
             scheduling.force(args.force).submit(Order::SetRule(rule.clone())).await?;
             vec![rule]
         }
-        Some(RulesCommand::Remove { name }) => {
-            scheduling.submit(Order::RemoveRule(name.clone())).await?;
+        Some(RulesCommand::Remove { name, force }) => {
+            scheduling.force(*force).submit(Order::RemoveRule(name.clone())).await?;
             let object = json!({"rule": name, "removed": true});
             return out.result(&object, &format!("rule {name} is removed"));
         }

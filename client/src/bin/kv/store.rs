@@ -126,7 +126,12 @@ async fn wait_until_drained(client: &Client, store: u64, out: &mut Output) -> Re
         let overview = client.scheduling().overview().await.map_err(|error| Error::Unknown {
             message: format!("store {store} may not be drained yet: {}", error.message()),
         })?;
-        let detail = find(overview, store)?;
+        // Placement stops listing a store that has long been silent when its last replica is gone.
+        let detail = find(overview, store).unwrap_or_else(|_| pb::StoreDetail {
+            store: Some(pb::Store { store, state: "down".to_owned(), ..Default::default() }),
+            drain: Some(pb::DrainProgress { safe_to_stop: true, ..Default::default() }),
+            ..Default::default()
+        });
         let Some(pb::DrainProgress { safe_to_stop, waits_for }) = &detail.drain else {
             return Err(Failure::refused(format!("the drain of store {store} was called off")));
         };
@@ -142,19 +147,10 @@ async fn wait_until_drained(client: &Client, store: u64, out: &mut Output) -> Re
 }
 
 async fn remove(client: &Client, store: u64, force: bool, out: &mut Output) -> Result<(), Failure> {
-    let routes = client.routes().await?;
-    let Some(pb::Store { replicas, .. }) = routes.stores.iter().find(|s| s.store == store) else {
-        return Err(Failure::no_store(store));
-    };
-    if let Some(group) = group_that_needs(&routes, store).filter(|_| !force) {
-        return Err(Failure::refused(format!(
-            "group {group} has no majority without store {store}: bring stores back, or see `kv admin group \
-             recover --help`"
-        )));
-    }
+    let stores = client.routes_in("", "\0").await?.stores;
+    let replicas = stores.iter().find(|s| s.store == store).map_or(0, |s| s.replicas);
     match client.scheduling().force(force).submit(Order::RemoveStore(store)).await {
-        // A placement of an earlier release has this call only, and leaves the check above to us.
-        Err(Error::Unavailable { .. }) => client.admin().give_up_stores(&[store], force).await?,
+        Err(Error::Unavailable { .. }) => give_up(client, store, force).await?,
         other => drop(other?),
     }
     if out.json {
@@ -163,6 +159,21 @@ async fn remove(client: &Client, store: u64, force: bool, out: &mut Output) -> R
     out.line(&format!(
         "store {store} is given up; replicas to replace: {replicas}, see `kv status`"
     ))
+}
+
+/// For a placement of an earlier release, which leaves these checks to its caller.
+async fn give_up(client: &Client, store: u64, force: bool) -> Result<(), Failure> {
+    let routes = client.routes().await?;
+    if routes.stores.iter().all(|known| known.store != store) {
+        return Err(Failure::no_store(store));
+    }
+    if let Some(group) = group_that_needs(&routes, store).filter(|_| !force) {
+        return Err(Failure::refused(format!(
+            "group {group} has no majority without store {store}: bring stores back, or see `kv admin group \
+             recover --help`"
+        )));
+    }
+    Ok(client.admin().give_up_stores(&[store], force).await?)
 }
 
 fn group_that_needs(routes: &pb::RoutesResponse, store: u64) -> Option<u64> {

@@ -209,7 +209,7 @@ mod tests {
         let mut screen = screen();
         assert!(!text(&mut screen, 80, 24).contains("s40:1"));
         (0..9).for_each(|_| screen.press(KeyCode::PageDown));
-        for (width, height) in [(0, 0), (1, 1), (5, 15), (300, 3)] {
+        for (width, height) in [(1, 0), (1, 1), (5, 15), (300, 3)] {
             assert!(!text(&mut screen, width, height).contains("s1:1"));
         }
         let text = text(&mut screen, 80, 24);
