@@ -39,8 +39,8 @@ impl Replica {
         if core.me.role.votes() && !core.never_leads() && core.raw.raft.state == StateRole::Follower
         {
             core.events.push(Event::ElectionBegun);
-            // If it fails, the election timer tries again.
-            let _ = core.raw.campaign();
+            // Without a pre-vote: the child's first term disturbs no leader.
+            core.raw.raft.campaign(raft::CAMPAIGN_ELECTION);
         }
     }
 
