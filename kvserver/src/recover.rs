@@ -13,6 +13,13 @@ use flotilla_raftstore::{
 use std::io::Write;
 use std::path::PathBuf;
 
+/// What one store's log cannot tell.
+const RESHAPE_NOTES: &str = "\
+note: if this store has missed a split or a merge, its regions will serve keys that others have: \
+only `kv admin group recover` prevents that, so prefer it where another store is left
+note: a split at the end of a log makes groups that need a recovery too: start the store, and if \
+regions stay without a leader, stop it and run this again";
+
 /// Flags of `kvserver recover`.
 #[derive(Args, Debug)]
 #[command(group(clap::ArgGroup::new("which").required(true).multiple(true).args(["groups", "all", "dry_run"])))]
@@ -168,6 +175,9 @@ fn recover(
         if let Some(why) = &one.quarantine {
             writeln!(out, "note: replica {replica} was quarantined: {why}")?;
         }
+    }
+    if !found.is_empty() {
+        writeln!(out, "{RESHAPE_NOTES}")?;
     }
     if args.dry_run {
         writeln!(out, "dry run: nothing was changed")?;

@@ -128,6 +128,10 @@ pub trait Reshape: Send + Sync {
     /// Whether `command` is a split that makes `child`.
     fn splits_off(&self, command: &Bytes, child: GroupId) -> bool;
 
+    /// A command that a forced recovery of `group` commits behind the survivor's log, in the same
+    /// write. The survivor may have missed splits and merges, and must not serve before that is known.
+    fn fence(&self, group: GroupId) -> Option<Bytes>;
+
     /// Whether a tombstone may replace the group's log: not while a split or merge of it is not
     /// durable. After `true`, children of entries that are still applied are born only once they are
     /// durable.

@@ -77,6 +77,8 @@ pub(crate) enum AdminTarget {
     Leader(u64),
     /// This store.
     Store(u64),
+    /// This store, or the leader that it names: for a group that the routes may not have.
+    LeaderVia(u64),
 }
 
 /// What to do when a request was sent and its response was lost.
@@ -101,7 +103,15 @@ impl Admin<'_> {
     /// [`Error::Unavailable`] when no server can list the stores.
     pub async fn describe(&self, group: u64) -> Result<Vec<StoreReplicas>> {
         let deadline = Instant::now() + self.client.timeout();
-        let mut stores = self.client.routes_in("", "\0").await?.stores;
+        Ok(self.describe_on(self.client.routes_in("", "\0").await?.stores, group, deadline).await)
+    }
+
+    pub(super) async fn describe_on(
+        &self,
+        mut stores: Vec<pb::Store>,
+        group: u64,
+        deadline: Instant,
+    ) -> Vec<StoreReplicas> {
         stores.sort_by_key(|store| store.store);
         let ask = stores.into_iter().map(|store| async move {
             let request = self.client.request(pb::DescribeRequest { group });
@@ -109,7 +119,7 @@ impl Admin<'_> {
             let replicas = asked.unwrap_or_else(|_| Err("no answer in time".to_owned()));
             StoreReplicas { store: store.store, replicas }
         });
-        Ok(futures::future::join_all(ask).await)
+        futures::future::join_all(ask).await
     }
 
     pub(crate) async fn routes(&self) -> Result<pb::RoutesResponse> {
@@ -129,7 +139,8 @@ impl Admin<'_> {
     /// write.
     pub async fn change_members(&self, request: pb::ChangeMembersRequest) -> Result<()> {
         let group = request.group;
-        let send = async |mut admin: AdminClient<Channel>| {
+        let send = async |channel| {
+            let mut admin = AdminClient::new(channel);
             let request = self.client.request(request.clone());
             admin.change_members(request).await.map(|answer| answer.into_inner().error)
         };
@@ -143,7 +154,8 @@ impl Admin<'_> {
     pub async fn snapshot(&self, group: u64, store: Option<u64>) -> Result<SnapshotMade> {
         let made = std::sync::Mutex::new(pb::SnapshotResponse::default());
         let store = store.unwrap_or_default();
-        let send = async |mut admin: AdminClient<Channel>| {
+        let send = async |channel| {
+            let mut admin = AdminClient::new(channel);
             let request = self.client.request(pb::SnapshotRequest { group, store });
             admin.snapshot(request).await.map(|answer| {
                 let mut answer = answer.into_inner();
@@ -164,7 +176,8 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Admin::change_members`].
     pub async fn transfer_leader(&self, group: u64, to: u64) -> Result<()> {
-        let send = async |mut admin: AdminClient<Channel>| {
+        let send = async |channel| {
+            let mut admin = AdminClient::new(channel);
             let request = self.client.request(pb::TransferLeaderRequest { group, to });
             admin.transfer_leader(request).await.map(|answer| answer.into_inner().error)
         };
@@ -177,9 +190,7 @@ impl Admin<'_> {
         group: u64,
         target: AdminTarget,
         on_lost_reply: OnLostReply,
-        send: impl AsyncFn(
-            AdminClient<Channel>,
-        ) -> std::result::Result<Option<pb::Error>, tonic::Status>,
+        send: impl AsyncFn(Channel) -> std::result::Result<Option<pb::Error>, tonic::Status>,
     ) -> Result<()> {
         let deadline = Instant::now() + self.client.timeout();
         let mut last = Error::unavailable("no store was asked");
@@ -208,7 +219,7 @@ impl Admin<'_> {
                     last = refusal(&address, &error)
                         .map_err(|error| or_unknown(maybe_applied, error))?;
                     let to_leader =
-                        matches!(target, AdminTarget::Leader(_)) && !leader.address.is_empty();
+                        !matches!(target, AdminTarget::Store(_)) && !leader.address.is_empty();
                     hint = to_leader.then_some(leader.address);
                 }
                 // An attempt that only the deadline cut off says less than the error before it.
@@ -244,7 +255,7 @@ impl Admin<'_> {
         let address = |store: u64| {
             routes.stores.iter().find(|known| known.store == store).map(|s| s.address.clone())
         };
-        if let AdminTarget::Store(store) = target {
+        if let AdminTarget::Store(store) | AdminTarget::LeaderVia(store) = target {
             return address(store).ok_or_else(|| {
                 let message = format!("store {store} is unknown: `kv stores` lists the stores");
                 Error::NotApplied { kind: Refusal::Refused, message }
@@ -269,14 +280,14 @@ impl Admin<'_> {
 async fn call_once(
     address: &str,
     deadline: Instant,
-    send: &impl AsyncFn(AdminClient<Channel>) -> std::result::Result<Option<pb::Error>, tonic::Status>,
+    send: &impl AsyncFn(Channel) -> std::result::Result<Option<pb::Error>, tonic::Status>,
 ) -> CallOutcome {
     let channel = match timeout_at(deadline, channel(address)).await {
         Ok(Ok(channel)) => channel,
         Ok(Err(why)) => return CallOutcome::Unsent(why),
         Err(_) => return CallOutcome::Unsent(format!("cannot connect to {address} in time")),
     };
-    match timeout_at(deadline, send(AdminClient::new(channel))).await {
+    match timeout_at(deadline, send(channel)).await {
         Ok(Ok(error)) => CallOutcome::Answered(error),
         Ok(Err(status)) if was_not_accepted(&status) => {
             CallOutcome::Unsent(format!("{address}: {}", status.message()))

@@ -4,7 +4,7 @@
 //! One lock covers all of it, and is never held during I/O.
 
 use super::record::GroupState;
-use super::region::{MergeState, RegionMeta};
+use super::region::{Epoch, MergeState, RegionMeta};
 use super::region_map::RegionMap;
 use super::reshape::{ReshapeCommand, Step};
 use super::snapshot::SnapshotReader;
@@ -35,6 +35,8 @@ pub(super) struct Catalog {
     /// See [`Reshape::is_older_copy`].
     pub(super) older_copy: bool,
     pub(super) quarantined: BTreeSet<GroupId>,
+    /// Groups whose forced recovery was asked for with a fence.
+    pub(super) to_fence: BTreeSet<GroupId>,
     /// Key ranges that no other snapshot may take: those of admitted snapshots, and those whose
     /// records are being deleted.
     pub(super) reserved: BTreeMap<GroupId, Arc<RegionMeta>>,
@@ -73,7 +75,7 @@ impl Catalog {
     /// Adds a group whose state is durable: found by a start, or loaded from a snapshot.
     pub(super) fn insert_durable(&mut self, meta: Arc<RegionMeta>, state: GroupState) {
         let (group, index) = (meta.group, meta.lineage.changed_at);
-        if meta.is_merged() {
+        if meta.has_ended() {
             self.events.push(ReshapeEvent::Dissolved(group));
         } else if meta.is_reshaped() {
             self.events.extend(born(&meta, &state, false));
@@ -96,7 +98,7 @@ impl Catalog {
         self.sequence += 1;
         self.unsynced.insert(group, self.sequence);
         match born(&meta, &state, proposed_here) {
-            _ if meta.is_merged() => {
+            _ if meta.has_ended() => {
                 self.after_sync.push((self.sequence, ReshapeEvent::Dissolved(group)));
             }
             Some(born) if self.released.contains(&cause) => {
@@ -117,6 +119,7 @@ impl Catalog {
         self.reserved.remove(&group);
         self.received.remove(&group);
         self.quarantined.remove(&group);
+        self.to_fence.remove(&group);
         self.released.remove(&group);
         self.dissolved.remove(&group);
     }
@@ -136,7 +139,8 @@ impl Catalog {
     /// not be replaced then: the left neighbour may take them over at any moment.
     pub(super) fn has_records_of(&self, new: &RegionMeta) -> bool {
         self.regions.group(new.group).is_some_and(|own| {
-            let same = own.meta.epoch.version == new.epoch.version && own.state.lock().applied > 0;
+            let same = (own.meta.epoch.version, &own.meta.end) == (new.epoch.version, &new.end)
+                && own.state.lock().applied > 0;
             own.meta.is_merged() || (own.meta.is_frozen() && same)
         })
     }
@@ -237,8 +241,16 @@ impl Reshape for SharedCatalog {
     }
 
     fn splits_off(&self, command: &Bytes, child: GroupId) -> bool {
-        matches!(ReshapeCommand::decode(command).map(|command| command.step),
-            Some(Step::Split { children, .. }) if children.iter().any(|c| c.id == child.0))
+        match ReshapeCommand::decode(command).map(|command| command.step) {
+            Some(Step::Split { children, .. }) => children.iter().any(|c| c.id == child.0),
+            Some(Step::Resume { parts, .. }) => parts.iter().any(|p| p.id == child.0),
+            _ => false,
+        }
+    }
+
+    fn fence(&self, group: GroupId) -> Option<Bytes> {
+        let fence = ReshapeCommand { epoch: Epoch::default(), step: Step::Fence };
+        self.read().to_fence.contains(&group).then(|| fence.encode())
     }
 
     fn release_log(&self, group: GroupId) -> bool {

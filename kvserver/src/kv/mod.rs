@@ -36,7 +36,7 @@ mod update;
 
 pub use catalog::SyncPoint;
 pub use reader::Reader;
-pub use region::{Epoch, Freeze, Lineage, MergeState, RegionMeta};
+pub use region::{Epoch, Freeze, Lineage, MergeState, RecoveryState, RegionMeta};
 pub use salvage::salvage;
 pub use state_machine::KvStateMachine;
 

@@ -54,6 +54,19 @@ pub struct Lineage {
     pub birth: Option<Box<Membership>>,
     /// How far its merge into its left neighbour has come.
     pub merge: Option<MergeState>,
+    /// Set while a forced recovery keeps it from serving.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<RecoveryState>,
+}
+
+/// Why a region does not serve after a forced recovery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecoveryState {
+    /// Later regions may have some of its keys.
+    Fenced,
+    /// They have all of them. Its group is about to end, and its records are deleted.
+    Discarded,
 }
 
 impl Lineage {
@@ -88,10 +101,22 @@ pub struct Freeze {
 }
 
 impl RegionMeta {
-    /// Whether it serves nothing, because of a merge.
+    /// Whether it serves nothing, because of a merge or a forced recovery.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.lineage.merge.is_some()
+        self.lineage.merge.is_some() || self.lineage.recovery.is_some()
+    }
+
+    /// Whether a forced recovery has yet to say which keys it serves.
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        self.lineage.recovery == Some(RecoveryState::Fenced) && !self.is_merged()
+    }
+
+    /// Whether it never serves again.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.is_merged() || self.lineage.recovery == Some(RecoveryState::Discarded)
     }
 
     /// Whether its keys are another region's by now.

@@ -4,7 +4,7 @@ use super::answer::ApplyResult;
 use super::command::Command;
 use super::engine::{open_memory, open_rocks};
 use super::reader::{Reader, ScanRange};
-use super::reshape::{Child, ReshapeCommand, Step};
+use super::reshape::{Child, Part, ReshapeCommand, Step};
 use super::{Epoch, KvStateMachine, Lineage, RegionMeta};
 use bytes::Bytes;
 use flotilla_client::pb;
@@ -235,5 +235,56 @@ fn snapshots_replace_a_region_that_was_merged_and_split_off_again() {
         assert!(behind.install(&ahead, 3) && behind.is_dissolved(2) && behind.install(&ahead, 4));
         behind.machine.destroy(GroupId(2)).unwrap();
         assert_eq!(behind.content(), "1:a@3 3:m@3 4:x@3");
+    });
+}
+
+/// Parts are kept at version 9, or given up to a region of version 2.
+fn resume(parts: &[(u64, &'static str, bool)]) -> Step {
+    let part = |&(id, start, keep): &(u64, &'static str, bool)| Part {
+        id,
+        start: start.into(),
+        keep,
+        version: if keep { 9 } else { 2 },
+    };
+    Step::Resume { parts: parts.iter().map(part).collect(), membership: Box::default() }
+}
+
+#[test]
+fn a_fenced_region_serves_nothing_until_it_has_made_room_for_a_later_one() {
+    each(|store| {
+        let (ahead, stale) = (store(), store());
+        assert!(ahead.step(1, split(&[(2, "k"), (3, "t")])));
+        let around = resume(&[(1, "", true), (7, "k", false), (8, "t", true)]);
+        assert!(!stale.step(1, around.clone()) && stale.step(1, Step::Fence));
+        assert_eq!(stale.apply(1, &[&[put(1, 1, "n")]]), [false]);
+        let twice = resume(&[(1, "", true), (1, "k", true)]);
+        for wrong in [split(&[(5, "c")]), resume(&[]), resume(&[(1, "b", true)]), twice] {
+            assert!(!stale.step(1, wrong));
+        }
+        assert_eq!(stale.content(), "1:frozen");
+        assert!(stale.step(1, around));
+        assert_eq!(stale.content(), "1:a@3 7:frozen 8:x@3");
+        stale.machine.sync().unwrap();
+        assert!(stale.is_dissolved(7));
+        stale.machine.destroy(GroupId(7)).unwrap();
+        assert!(stale.install(&ahead, 2));
+        stale.seal(2);
+        stale.finish_merge();
+        assert_eq!(stale.content(), "1:am@3 8:x@3");
+    });
+}
+
+#[test]
+fn a_sealed_region_resumes_as_another_group() {
+    each(|store| {
+        let store = store();
+        assert!(store.step(1, split(&[(2, "k")])));
+        store.seal(2);
+        assert!(store.step(2, Step::Fence) && !store.step(2, Step::Thaw { left_changed: true }));
+        assert!(store.step(2, resume(&[(7, "k", true)])));
+        store.machine.sync().unwrap();
+        assert!(store.is_dissolved(2));
+        store.machine.destroy(GroupId(2)).unwrap();
+        assert_eq!(store.content(), "1:a@3 7:mx@3");
     });
 }

@@ -78,6 +78,14 @@ impl KvStateMachine {
         self.catalog.change(|catalog| catalog.older_copy = older_copy);
     }
 
+    /// Says whether a forced recovery of `group` fences its region. See [`Reshape::fence`].
+    pub fn fence_on_recovery(&self, group: GroupId, fence: bool) {
+        self.catalog.change(|catalog| match fence {
+            true => catalog.to_fence.insert(group),
+            false => catalog.to_fence.remove(&group),
+        });
+    }
+
     /// The groups whose replica here is quarantined, or has stopped at an entry.
     pub fn quarantined(&self) -> Vec<GroupId> {
         self.catalog.read().quarantined.iter().copied().collect()

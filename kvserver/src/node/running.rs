@@ -139,9 +139,15 @@ impl RunningStore {
             Arc::clone(&self.machine),
             Arc::clone(&self.directory),
         );
+        let recovery = service::recovery_service(
+            self.store.clone(),
+            Arc::clone(&self.machine),
+            Arc::clone(&self.directory),
+        );
         let routes = Routes::from(pages).add_service(server.health.service()).add_service(kv);
         routes
             .add_service(server.identity_service.service())
+            .add_service(recovery)
             .add_service(admin)
             .add_service(self.transport.service())
     }

@@ -6,11 +6,14 @@
 use super::core::Core;
 use super::refuse::error;
 use crate::directory::Directory;
-use crate::kv::KvStateMachine;
+use crate::kv::answer::ApplyResult;
+use crate::kv::reshape::{self, Part, ReshapeCommand, Step};
+use crate::kv::{KvStateMachine, MergeState, RegionMeta};
 use flotilla_client::pb;
 use flotilla_client::pb::admin_server::Admin;
 use flotilla_client::pb::change::What;
 use flotilla_client::pb::error::Kind;
+use flotilla_client::pb::recovery_server::Recovery;
 use flotilla_placement::server::oneshot_reply;
 use flotilla_raftstore::{
     Answer, Change, ChangeRequest, Error, GroupId, GroupView, OperationId, Priority,
@@ -20,7 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// Implements `flotilla.kv.v1.Admin`.
+/// Implements `flotilla.kv.v1.Admin` and `flotilla.kv.v1.Recovery`.
 pub struct AdminService {
     core: Arc<Core>,
 }
@@ -119,11 +122,65 @@ impl AdminService {
             let what = format!("store {own} has no replica of group {group}");
             return Err(error(Kind::Refused, what));
         }
+        if request.fence {
+            self.core.check_level(reshape::LEVEL).map_err(|error| *error)?;
+        }
+        self.core.machine.fence_on_recovery(group, request.fence);
         let lost = request.lost_stores.into_iter().map(StoreId).collect();
         let gone = request.gone_replicas.into_iter().map(ReplicaId).collect();
         let replica_max = ReplicaId(request.replica_max);
         let request = RecoverRequest { operation, lost, gone, replica_max };
         self.outcome(|reply| self.core.store.recover(group, request, reply)).await.map(drop)
+    }
+
+    async fn resume_region(&self, request: pb::ResumeRequest) -> Result<(), pb::Error> {
+        let (group, Core { store, machine, .. }) = (GroupId(request.group), &*self.core);
+        let meta = machine.region_of(group);
+        // The request is a repeated one, or the left neighbour has taken the region over.
+        if meta.as_ref().map_or(store.removed(group).is_some(), |meta| !meta.is_fenced()) {
+            return Ok(());
+        }
+        let desc = Arc::clone(&self.led_group(group)?.record.desc);
+        let Some(meta) = meta.filter(|meta| meta.epoch.version == request.version) else {
+            let what = format!("version: group {group} is not at {}: plan again", request.version);
+            return Err(error(Kind::Refused, what));
+        };
+        let part = |pb::ResumePart { id, start, keep, version }| Part { id, start, keep, version };
+        let parts: Vec<Part> = request.parts.into_iter().map(part).collect();
+        reshape::check_parts(&parts, &meta).map_err(|why| error(Kind::Invalid, why))?;
+        let used = |id: &GroupId| store.group(*id).is_some() || store.removed(*id).is_some();
+        if let Some(id) =
+            parts.iter().map(|part| GroupId(part.id)).filter(|id| *id != group).find(used)
+        {
+            return Err(error(Kind::Refused, format!("parts: id {id} is in use: plan again")));
+        }
+        if let Some(MergeState::Sealed(freeze)) = meta.lineage.merge
+            && machine.region_of(freeze.left).is_some_and(|left| left.epoch == freeze.left_epoch)
+            && !machine.quarantined().contains(&freeze.left)
+        {
+            let what = format!("group {} may still take group {group} over", freeze.left);
+            return Err(error(Kind::Busy, what));
+        }
+        let changing = error(Kind::Busy, format!("the members of group {group} are changing"));
+        if desc.is_joint() || meta.with_members(&desc).epoch != meta.epoch {
+            return Err(changing);
+        }
+        let step = Step::Resume { parts, membership: Box::new(desc.membership.clone()) };
+        let command = ReshapeCommand { epoch: meta.epoch, step }.encode();
+        let propose = |reply| flotilla_raftstore::Request::Propose {
+            group,
+            command,
+            takes_away: true,
+            reply,
+        };
+        match self.outcome(|reply| store.submit(vec![propose(reply)])).await? {
+            Answer::Applied(result)
+                if matches!(ApplyResult::decode(&result), Some(ApplyResult::Written(_))) =>
+            {
+                Ok(())
+            }
+            _ => Err(changing),
+        }
     }
 
     async fn make_snapshot(
@@ -159,19 +216,24 @@ impl Admin for AdminService {
     ) -> Result<Response<pb::DescribeResponse>, Status> {
         self.core.check_cluster(request.metadata())?;
         let wanted = request.into_inner().group;
-        let store = self.core.store.clone();
+        let (store, machine) = (self.core.store.clone(), &self.core.machine);
+        // Before the replicas, so that no parent is shown after a split without its children.
+        let regions = machine.regions_in(b"", b"", usize::MAX);
+        let mut regions: BTreeMap<_, _> = regions.into_iter().map(|m| (m.group, m)).collect();
         // Waits for the shards: not on a network thread.
         let statuses = tokio::task::spawn_blocking(move || store.describe()).await;
         let statuses = statuses.expect("describing does not panic");
-        let regions = self.core.machine.regions();
-        let regions: BTreeMap<GroupId, u64> = regions.iter().map(|m| (m.group, m.region)).collect();
+        let reshapes = self.core.check_level(reshape::LEVEL).is_ok();
         let replicas = statuses
             .iter()
             .filter(|status| wanted == 0 || status.group.0 == wanted)
             .filter_map(|status| {
                 let view = self.core.store.group(status.group)?;
-                let region = regions.get(&status.group).copied().unwrap_or_default();
-                Some(state_to_pb(status, &view, region))
+                let meta =
+                    regions.remove(&status.group).or_else(|| machine.region_of(status.group));
+                let region = meta.as_ref().map_or(0, |meta| meta.region);
+                let shape = meta.filter(|_| reshapes).map(|meta| shape_to_pb(&meta));
+                Some(state_to_pb(status, &view, region, shape))
             })
             .collect();
         let store = self.core.directory.store().0;
@@ -204,6 +266,14 @@ impl Admin for AdminService {
     }
 }
 
+#[tonic::async_trait]
+impl Recovery for AdminService {
+    async fn resume(&self, request: Request<pb::ResumeRequest>) -> AdminResult {
+        self.core.check_cluster(request.metadata())?;
+        admin_response(self.resume_region(request.into_inner()).await)
+    }
+}
+
 fn operation(text: &str) -> Result<OperationId, String> {
     text.parse().map_err(|e| format!("operation '{text}': {e}: 32 hexadecimal digits"))
 }
@@ -229,7 +299,26 @@ fn change_from_pb(change: pb::Change) -> Result<Change, String> {
     })
 }
 
-fn state_to_pb(status: &ReplicaStatus, view: &GroupView, region: u64) -> pb::ReplicaState {
+fn shape_to_pb(meta: &RegionMeta) -> pb::Shape {
+    pb::Shape {
+        start: meta.start.clone(),
+        end: meta.end.clone(),
+        epoch: Some(pb::Epoch { version: meta.epoch.version, members: meta.epoch.members }),
+        merges_into: match meta.lineage.merge {
+            Some(MergeState::Frozen(freeze) | MergeState::Sealed(freeze)) => freeze.left.0,
+            Some(MergeState::Merged) | None => 0,
+        },
+        fenced: meta.is_fenced(),
+        ended: meta.has_ended(),
+    }
+}
+
+fn state_to_pb(
+    status: &ReplicaStatus,
+    view: &GroupView,
+    region: u64,
+    shape: Option<pb::Shape>,
+) -> pb::ReplicaState {
     let desc = &view.record.desc;
     let member = |r: &ReplicaDesc| pb::Member {
         replica: r.replica.0,
@@ -271,6 +360,8 @@ fn state_to_pb(status: &ReplicaStatus, view: &GroupView, region: u64) -> pb::Rep
         proposal_bytes: status.proposal_bytes as u64,
         apply_bytes: status.apply_bytes as u64,
         parked: status.parked,
+        shape,
+        split_off: desc.membership.version == 0 && desc.membership.position.index > 0,
         peers: status
             .peers
             .iter()

@@ -136,7 +136,7 @@ impl Core {
     }
 
     /// What an older program would misread is not proposed while one may be in the cluster.
-    fn check_level(&self, needed: u32) -> Result<(), Box<pb::Error>> {
+    pub(super) fn check_level(&self, needed: u32) -> Result<(), Box<pb::Error>> {
         let level = self.directory.features().level();
         if needed <= level {
             return Ok(());

@@ -30,6 +30,7 @@ use crate::directory::Directory;
 use crate::kv::KvStateMachine;
 use flotilla_client::pb::admin_server::AdminServer;
 use flotilla_client::pb::kv_server::KvServer;
+use flotilla_client::pb::recovery_server::RecoveryServer;
 use flotilla_raftstore::Store;
 use std::sync::Arc;
 
@@ -55,6 +56,16 @@ pub fn admin_service(
     directory: Arc<Directory>,
 ) -> AdminServer<AdminService> {
     AdminServer::new(AdminService::new(store, machine, directory))
+}
+
+/// The service that resumes recovered regions.
+#[must_use]
+pub fn recovery_service(
+    store: Store,
+    machine: Arc<KvStateMachine>,
+    directory: Arc<Directory>,
+) -> RecoveryServer<AdminService> {
+    RecoveryServer::new(AdminService::new(store, machine, directory))
 }
 
 #[cfg(test)]

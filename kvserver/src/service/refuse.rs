@@ -107,6 +107,13 @@ impl Core {
         let Some(meta) = self.machine.region(region) else {
             return self.no_region(region);
         };
+        if meta.is_fenced() {
+            let remedy = "if that stays so, run `kv admin group recover` again";
+            return error(Kind::Busy, format!("region {region} is being recovered: {remedy}"));
+        }
+        if meta.has_ended() {
+            return self.no_region(region);
+        }
         if meta.is_frozen() && meta.epoch.version == asked.version {
             return error(Kind::Busy, format!("region {region} is being merged"));
         }

@@ -13,6 +13,7 @@ use super::membership::{forced_conf_changes, members_message, reconfigure};
 use super::ready::LogWrites;
 use super::storage::{CHANGE, members_entry};
 use crate::clock::Time;
+use crate::commands::pack;
 use crate::completion::{Answer, Reply};
 use crate::effects::Round;
 use crate::error::Error;
@@ -20,7 +21,12 @@ use crate::members::{
     ChangeRefusal, GroupDesc, GroupRecord, RecoverRequest, ReplicaDesc, recovered_members,
 };
 use crate::types::{EntryKind, LogPosition, ReplicaId};
+use bytes::Bytes;
 use raft::eraftpb::Entry;
+
+/// Terms that the lost replicas may have used. Whoever has seen one believes no leader of a lower
+/// term, and would never learn what a fenced group becomes.
+const TERMS_SKIPPED: u64 = 1_000_000;
 
 /// The recovery whose entry is not applied yet, if there is one.
 #[derive(Default)]
@@ -65,10 +71,11 @@ impl ForcedRecovery {
 
 impl Replica {
     /// Makes this replica the only voter, if nobody leads. Answers with [`Answer::Accepted`] when
-    /// that is durable and applied.
+    /// that is durable and applied. `fence`: see [`crate::reshape::Reshape::fence`].
     pub(crate) fn recover(
         &mut self,
         request: &RecoverRequest,
+        fence: Option<Bytes>,
         reply: Reply,
         time: Time,
         round: &mut Round,
@@ -83,7 +90,7 @@ impl Replica {
             return reply.send(Ok(Answer::Accepted));
         }
         match self.check_recovery(request, time) {
-            Ok(next) => self.force_leader(next, reply, round),
+            Ok(next) => self.force_leader(next, fence, reply, round),
             Err(error) => reply.send(Err(error)),
         }
     }
@@ -123,18 +130,35 @@ impl Replica {
     }
 
     /// Makes `next` the members, with this replica as the only voter. So it becomes the leader.
-    fn force_leader(&mut self, mut next: GroupDesc, reply: Reply, round: &mut Round) {
+    fn force_leader(
+        &mut self,
+        mut next: GroupDesc,
+        fence: Option<Bytes>,
+        reply: Reply,
+        round: &mut Round,
+    ) {
         let (group, replica) = (self.core.group().0, self.core.me.replica.0);
         let raft = &mut self.core.raw.raft;
         let last = raft.raft_log.last_index();
         crate::planted!("recovery_drops_tail", let last = raft.raft_log.committed);
-        let (index, term) = (last + 1, raft.term + 1);
+        let (index, term) = match fence {
+            Some(_) => (last + 2, raft.term + TERMS_SKIPPED),
+            None => (last + 1, raft.term + 1),
+        };
         tracing::warn!(group, replica, index, term, "goes on without a lost majority");
         next.membership.position = LogPosition { index, term };
         raft.become_follower(term, raft::INVALID_ID);
         let steps = forced_conf_changes(&self.core.record.desc, &next);
         reconfigure(&mut self.core, &steps, &next);
         let log = &mut self.core.raw.raft.raft_log;
+        if let Some(fence) = fence {
+            log.append(&[Entry {
+                index: last + 1,
+                term,
+                data: pack([&fence].into_iter()),
+                ..Entry::default()
+            }]);
+        }
         log.append(&[Entry { index, term, ..members_entry(CHANGE, &next) }]);
         log.commit_to(index);
         self.proposals.register(&self.core, index, EntryKind::Membership, vec![reply]);

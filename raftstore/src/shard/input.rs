@@ -147,7 +147,8 @@ impl Shard {
                     return reply.send(Err(Error::Busy { group, what }));
                 }
                 let time = self.time;
-                self.touch(group, |replica| replica.recover(&request, reply, time, round));
+                let fence = self.reshape.hooks().and_then(|hooks| hooks.fence(group));
+                self.touch(group, |replica| replica.recover(&request, fence, reply, time, round));
             }
             Request::Snapshot { reply, .. } => {
                 self.touch(group, |r| r.offers.request(&r.core, reply));

@@ -20,9 +20,13 @@
 //! replica would never show the seal, so the left leader there proposes `Decline`.
 
 mod owned;
+mod resume;
+
+pub use resume::Part;
+pub(crate) use resume::check_parts;
 
 use super::record::GroupState;
-use super::region::{Epoch, Freeze, MergeState, RegionMeta};
+use super::region::{Epoch, Freeze, MergeState, RecoveryState, RegionMeta};
 use bytes::Bytes;
 use flotilla_raftstore::{GroupId, LogPosition, Membership, planted};
 use serde::{Deserialize, Serialize};
@@ -77,6 +81,15 @@ pub enum Step {
         right: GroupId,
         /// Its version.
         version: u64,
+    },
+    /// A forced recovery: in whatever epoch, the region takes nothing but `Resume` from here on.
+    Fence,
+    /// A fenced region serves again, in parts or as a whole: see `resume.rs`.
+    Resume {
+        /// Ascending by key.
+        parts: Vec<Part>,
+        /// That of the group in this epoch.
+        membership: Box<Membership>,
     },
 }
 
@@ -134,19 +147,26 @@ impl ReshapeCommand {
         position: LogPosition,
         local: &dyn Fn(GroupId) -> Option<Region>,
     ) -> Result<(Region, Reshaped), NotApplied> {
-        let meant = self.epoch == meta.epoch;
+        let meant = self.epoch == meta.epoch || self.step == Step::Fence;
         planted!("old_merge_step_counts", let meant = true);
         if !meant {
             return Err(NotApplied::Refused);
         }
         let mut reshaped = Reshaped::Alone;
         match (self.step, meta.lineage.merge) {
+            (Step::Fence, _) if !meta.has_ended() => {
+                meta.lineage.recovery = Some(RecoveryState::Fenced);
+            }
+            (Step::Resume { parts, membership }, _)
+                if meta.is_fenced() && check_parts(&parts, &meta).is_ok() =>
+            {
+                check_new(&resume::children(&parts, &meta), local)?;
+                let born = resume::apply(&mut meta, &state, &membership, &parts, position);
+                reshaped = Reshaped::Split(born);
+            }
+            _ if meta.lineage.recovery.is_some() => return Err(NotApplied::Refused),
             (Step::Split { children, membership }, None) if are_inside(&children, &meta) => {
-                if let Some(Child { id, .. }) =
-                    children.iter().find(|c| local(GroupId(c.id)).is_some())
-                {
-                    return Err(NotApplied::Damaged(format!("its child {id} exists already")));
-                }
+                check_new(&children, local)?;
                 let born = owned::divide(&mut meta, &state, &membership, &children, position);
                 reshaped = Reshaped::Split(born);
             }
@@ -169,7 +189,7 @@ impl ReshapeCommand {
             (Step::Decline, None) => meta.epoch.version += 1,
             (Step::Absorb { right, version }, None) => {
                 let is_frozen = |(found, state): &Region| {
-                    found.epoch.version == version && !found.is_merged() && state.applied > 0
+                    found.epoch.version == version && !found.has_ended() && state.applied > 0
                 };
                 let missing = || NotApplied::Damaged(format!("frozen group {right} is not here"));
                 let frozen = local(right).filter(is_frozen).ok_or_else(missing)?;
@@ -180,6 +200,18 @@ impl ReshapeCommand {
         }
         (state.epoch, meta.lineage.changed_at) = (meta.epoch, position.index);
         Ok(((meta, state), reshaped))
+    }
+}
+
+fn check_new(
+    children: &[Child],
+    local: &dyn Fn(GroupId) -> Option<Region>,
+) -> Result<(), NotApplied> {
+    match children.iter().find(|child| local(GroupId(child.id)).is_some()) {
+        Some(Child { id, .. }) => {
+            Err(NotApplied::Damaged(format!("its child {id} exists already")))
+        }
+        None => Ok(()),
     }
 }
 

@@ -39,7 +39,7 @@ pub(super) fn divide(
         version: 0,
         position,
         replica_max: membership.replica_max,
-        pending: None,
+        pending: membership.pending.clone(),
         operations: membership.operations.clone(),
         priorities: membership.priorities.clone(),
         recoveries: Vec::new(),
@@ -57,6 +57,7 @@ pub(super) fn divide(
                 end_since: std::mem::replace(&mut parent.lineage.end_since, epoch.version),
                 birth: Some(Box::new(birth.clone())),
                 merge: None,
+                recovery: None,
             },
         };
         (meta, state)
@@ -67,7 +68,7 @@ pub(super) fn divide(
 /// Gives `left` what its right neighbour owns.
 pub(super) fn join(left: &mut RegionMeta, state: &mut GroupState, right: Region) {
     let RegionMeta { end, epoch, lineage, region: _, group: _, start: _, replicas: _ } = right.0;
-    let Lineage { end_since, changed_at: _, birth: _, merge: _ } = lineage;
+    let Lineage { end_since, changed_at: _, birth: _, merge: _, recovery: _ } = lineage;
     let GroupState { revision, applied: _, commit: _, epoch: _ } = right.1;
     (left.end, left.lineage.end_since) = (end, end_since);
     planted!("merge_keeps_left_version", let epoch = left.epoch);

@@ -1,6 +1,10 @@
 //! `admin group recover`: prints the recovery plan and executes it group by group.
 
-use flotilla_client::recover::{GroupRecovery, Plan, Survivor, UnusableReplica};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use flotilla_client::recover::{
+    GroupRecovery, KeyRange, Plan, Resumption, Survivor, UnusableReplica,
+};
 use flotilla_client::{Client, Error, Refusal};
 use serde_json::json;
 
@@ -22,17 +26,24 @@ pub async fn execute(client: &Client, args: &Recover, out: &mut Output) -> Resul
     }
     let listed = |recovery: &&GroupRecovery| group == 0 || recovery.group == group;
     let listed: Vec<&GroupRecovery> = plan.fates.iter().filter(listed).collect();
+    let resumptions = plan.resumptions(without_damaged);
+    let fenced: Vec<u64> = resumptions.iter().filter(|r| r.fenced).map(|r| r.group).collect();
     // If no group continues without them, the stores are still useful when they come back.
-    let needed = listed.iter().any(|recovery| refusal(recovery, without_damaged).is_none());
+    let needed = !fenced.is_empty()
+        || listed.iter().any(|recovery| recovery.refusal(without_damaged).is_none());
     let turned_away = if needed || force { &lost[..] } else { &[] };
     plan.not_down.retain(|store| turned_away.contains(store) && !force);
     if dry_run || !out.json {
         show(&plan, turned_away, out)?;
     }
-    if listed.is_empty() {
+    if !fenced.is_empty() {
+        let line = format!("left fenced by an earlier recovery: groups {}", list(&fenced));
+        out.result(&json!({"group": null, "unfinished": fenced}), &line)?;
+    } else if listed.is_empty() {
         print_nothing_to_recover(group, &plan, turned_away, out)?;
     }
     if dry_run {
+        print_ranges(&resumptions, &plan.lost_keys(), out)?;
         if !out.json {
             if !lost.is_empty() {
                 out.line(&rejected_stores_line(turned_away, "would be turned away"))?;
@@ -52,20 +63,16 @@ pub async fn execute(client: &Client, args: &Recover, out: &mut Output) -> Resul
         out.line(&rejected_stores_line(turned_away, "turned away from now on"))?;
     }
     let operation = format!("{:032x}", id.unwrap_or_else(rand::random));
-    let mut failed: Option<Error> = None;
-    for recovery in listed {
-        // A group that cannot be recovered does not stop the others.
-        let outcome = match refusal(recovery, without_damaged) {
-            None => admin.recover(&plan, recovery, &operation).await,
-            Some(message) => Err(Error::NotApplied { kind: Refusal::Refused, message }),
-        };
+    let failure = |error: Error| error.with_context(&format!("operation {operation}"));
+    let report = admin
+        .recover_groups(&plan, args.group, without_damaged, &operation)
+        .await
+        .map_err(failure)?;
+    for (recovery, outcome) in &report.groups {
         print_outcome(recovery, turned_away, &operation, outcome.as_ref().err(), out)?;
-        failed = failed.or(outcome.err());
     }
-    match failed {
-        Some(error) => Err(error.with_context(&format!("operation {operation}")).into()),
-        None => Ok(()),
-    }
+    print_ranges(&report.resumptions, &report.lost_keys, out)?;
+    Ok(report.into_result().map_err(failure)?)
 }
 
 fn print_nothing_to_recover(
@@ -91,8 +98,7 @@ fn rejected_stores_line(stores: &[u64], what: &str) -> String {
         let why = "no group goes on without them; --force does it all the same";
         return format!("stores {what}: none ({why})");
     }
-    let stores: Vec<String> = stores.iter().map(u64::to_string).collect();
-    format!("stores {what}: {}", stores.join(", "))
+    format!("stores {what}: {}", list(stores))
 }
 
 fn print_outcome(
@@ -122,21 +128,45 @@ fn print_outcome(
     out.line(&line)
 }
 
-/// Why a group is not recovered: no replica can continue it, or others are damaged and may have a
-/// longer log.
-fn refusal(recovery: &GroupRecovery, without_damaged: bool) -> Option<String> {
-    let unable = recovery.unable.first().map(|UnusableReplica { replica, store, why }| {
-        format!("replica {replica} at store {store} cannot go on ({why})")
-    });
-    let reason = match (&recovery.survivor, unable) {
-        (None, None) => "no replica is left: its data is gone".to_owned(),
-        (None, Some(unable)) => format!("{unable}, and no sound one is left: mend it"),
-        (Some(_), Some(unable)) if !without_damaged => format!(
-            "{unable} and may hold writes that the others lack; mend it, or go on without it with --without-damaged"
-        ),
-        (Some(_), _) => return None,
-    };
-    Some(format!("group {}: {reason}", recovery.group))
+/// Prints the regions that do not simply serve what they had.
+fn print_ranges(
+    resumptions: &[Resumption],
+    lost: &[KeyRange],
+    out: &mut Output,
+) -> Result<(), Failure> {
+    let range = |keys: &KeyRange| json!({"start_b64": BASE64.encode(&keys.start), "end_b64": BASE64.encode(&keys.end)});
+    for Resumption { group, keeps, gives_up, replaces, obstacle, .. } in resumptions {
+        if let Some(why) = obstacle {
+            out.result(
+                &json!({"group": group, "fenced": why}),
+                &format!("stays fenced: group={group}: {why}"),
+            )?;
+        } else if !gives_up.is_empty() || !replaces.is_empty() {
+            let mut line = format!("out of date: group={group} keeps {}", list(keeps));
+            if !gives_up.is_empty() {
+                line += &format!("; later regions have {}", list(gives_up));
+            }
+            if !replaces.is_empty() {
+                line += &format!("; its older records replace groups {}", list(replaces));
+            }
+            let [keeps, gives_up] =
+                [keeps, gives_up].map(|all| all.iter().map(range).collect::<Vec<_>>());
+            let object =
+                json!({"group": group, "keeps": keeps, "gives_up": gives_up, "replaces": replaces});
+            out.result(&object, &line)?;
+        }
+    }
+    lost.iter().try_for_each(|keys| {
+        out.result(
+            &json!({"group": null, "lost_keys": range(keys)}),
+            &format!("no replica is left of the keys {keys}"),
+        )
+    })
+}
+
+fn list(items: &[impl ToString]) -> String {
+    let items: Vec<String> = items.iter().map(ToString::to_string).collect();
+    if items.is_empty() { "nothing".to_owned() } else { items.join(", ") }
 }
 
 fn show(plan: &Plan, turned_away: &[u64], out: &mut Output) -> Result<(), Failure> {

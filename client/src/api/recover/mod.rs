@@ -14,10 +14,24 @@
 //!    the membership that they have applied.
 //! 3. Placement rejects the lost stores from then on. Only then are the groups recovered, one by
 //!    one. Without a group to recover no store needs to be rejected.
+//! 4. A survivor may have missed splits and merges, so its region is *fenced*: it applies the rest of
+//!    its log and serves nothing. That may make new groups without a quorum, so the steps are repeated
+//!    (`execute.rs`).
+//! 5. Each key goes to the latest region that has it (`claims.rs`), and the fenced regions *resume*
+//!    with what is theirs. Below feature level 2 ranges are fixed, and nothing is fenced.
+
+mod claims;
+mod execute;
 
 use std::collections::BTreeMap;
 
-use super::admin::{Admin, AdminTarget, OnLostReply, StoreReplicas, max_replica_id};
+use tokio::time::Instant;
+
+use claims::{Claims, Health};
+pub use claims::{KeyRange, Resumption};
+pub use execute::Report;
+
+use super::admin::{Admin, StoreReplicas, max_replica_id};
 use super::placement::Effect;
 use crate::pb::stores_client::StoresClient;
 use crate::{Error, Refusal, Result, pb};
@@ -43,6 +57,25 @@ pub struct GroupRecovery {
     pub gone: Vec<u64>,
     /// Remaining replicas that cannot continue. Writes that only they hold are lost, too.
     pub unable: Vec<UnusableReplica>,
+}
+
+impl GroupRecovery {
+    /// Why the group is not recovered: no replica can continue it, or others are damaged and may have
+    /// a longer log.
+    pub fn refusal(&self, without_damaged: bool) -> Option<String> {
+        let unable = self.unable.first().map(|UnusableReplica { replica, store, why }| {
+            format!("replica {replica} at store {store} cannot go on ({why})")
+        });
+        let reason = match (&self.survivor, unable) {
+            (None, None) => "no replica is left: its data is gone".to_owned(),
+            (None, Some(unable)) => format!("{unable}, and no sound one is left: mend it"),
+            (Some(_), Some(unable)) if !without_damaged => format!(
+                "{unable} and may hold writes that the others lack; mend it, or go on without it with --without-damaged"
+            ),
+            (Some(_), _) => return None,
+        };
+        Some(format!("group {}: {reason}", self.group))
+    }
 }
 
 /// A replica that cannot continue its group.
@@ -84,6 +117,7 @@ pub struct Plan {
     /// Stores to be declared lost that are not down as far as placement knows; it would refuse
     /// them.
     pub not_down: Vec<u64>,
+    claims: Claims,
 }
 
 impl Admin<'_> {
@@ -95,15 +129,24 @@ impl Admin<'_> {
     /// answer, or nobody knows of a lost one; [`Error::Unavailable`] when nobody tells which stores
     /// there are.
     pub async fn plan_recovery(&self, lost: &[u64], group: Option<u64>) -> Result<Plan> {
+        // Any other group may have keys of this one.
+        let mut plan = self.survey(lost, lost).await?;
+        plan.fates.retain(|recovery| group.is_none_or(|group| recovery.group == group));
+        Ok(plan)
+    }
+
+    /// The plan for all groups. Of the `lost` stores, those that are `unchecked` must be known.
+    async fn survey(&self, lost: &[u64], unchecked: &[u64]) -> Result<Plan> {
         let routes = self.routes().await?;
-        let described = self.describe(group.unwrap_or(0)).await?;
         // Stores that were declared lost before never come back, either.
         let before = routes.stores.iter().filter(|s| s.state == "lost").map(|s| s.store);
         let mut all_lost: Vec<u64> = lost.iter().copied().chain(before).collect();
         all_lost.sort_unstable();
         all_lost.dedup();
-        let given_up = |store: u64| all_lost.contains(&store);
-        let silent = |one: &&StoreReplicas| !given_up(one.store) && one.replicas.is_err();
+        let remaining = routes.stores.iter().filter(|s| !all_lost.contains(&s.store)).cloned();
+        let deadline = Instant::now() + self.client.timeout();
+        let described = self.describe_on(remaining.collect(), 0, deadline).await;
+        let silent = |one: &&StoreReplicas| one.replicas.is_err();
         if let Some(StoreReplicas { store, replicas: Err(why) }) = described.iter().find(silent) {
             let message = format!(
                 "store {store} does not answer ({why}), and may hold what others lack: start it, or \
@@ -111,16 +154,13 @@ impl Admin<'_> {
             );
             return Err(Error::NotApplied { kind: Refusal::Refused, message });
         }
-        check_known(lost, &routes, &described)?;
-        let answered = described.into_iter().filter(|one| !given_up(one.store));
-        let answered: Vec<StoreReplicas> = answered.collect();
-        let stores: Vec<u64> = answered.iter().map(|one| one.store).collect();
-        let described = answered.into_iter().flat_map(|one| {
+        check_known(unchecked, &routes, &described)?;
+        let stores: Vec<u64> = described.iter().map(|one| one.store).collect();
+        let described = described.into_iter().flat_map(|one| {
             let store = one.store;
             one.replicas.unwrap_or_default().into_iter().map(move |replica| (store, replica))
         });
-        let known = routes.regions.iter().filter(|r| group.is_none_or(|group| r.group == group));
-        let mut plan = plan(&all_lost, &stores, known, described.collect());
+        let mut plan = plan(&all_lost, &stores, routes.regions.iter(), described.collect());
         let state =
             |store: &u64| routes.stores.iter().find(|s| s.store == *store).map(|s| &*s.state);
         let not_down = |store: &u64| state(store).is_some_and(|s| !["down", "lost"].contains(&s));
@@ -143,46 +183,24 @@ impl Admin<'_> {
         };
         Err(Error::NotApplied { kind: Refusal::Refused, message })
     }
-
-    /// Has the survivor of `recovery` continue the group. Repeating the same operation id has no
-    /// further effect.
-    ///
-    /// # Errors
-    /// As [`Admin::change_members`].
-    pub async fn recover(
-        &self,
-        plan: &Plan,
-        recovery: &GroupRecovery,
-        operation: &str,
-    ) -> Result<()> {
-        let Some(survivor) = &recovery.survivor else {
-            let message = format!("group {}: no replica is left", recovery.group);
-            return Err(Error::NotApplied { kind: Refusal::Refused, message });
-        };
-        let request = pb::RecoverRequest {
-            group: recovery.group,
-            operation: operation.to_owned(),
-            lost_stores: plan.lost.clone(),
-            replica_max: plan.replica_max(recovery.group),
-            gone_replicas: recovery.gone.clone(),
-        };
-        self.send_request(
-            recovery.group,
-            AdminTarget::Store(survivor.store),
-            OnLostReply::Retry,
-            async |mut admin| {
-                let request = self.request(request.clone());
-                admin.recover(request).await.map(|answer| answer.into_inner().error)
-            },
-        )
-        .await
-    }
 }
 
 impl Plan {
     /// Whether placement or a remaining store knows the group.
     pub fn knows(&self, group: u64) -> bool {
         self.max_replica_ids.contains_key(&group)
+    }
+
+    /// The keys that each region would serve after the recovery. A split or a merge that no remaining
+    /// replica has applied yet may still change that. `without_damaged`: an older region gets the keys
+    /// of one that has only damaged replicas left.
+    pub fn resumptions(&self, without_damaged: bool) -> Vec<Resumption> {
+        self.claims.resumptions(without_damaged)
+    }
+
+    /// The keys that no remaining replica has. Below feature level 2 only `fates` tells of them.
+    pub fn lost_keys(&self) -> Vec<KeyRange> {
+        self.claims.unclaimed()
     }
 
     /// The id that new replicas of `group` must exceed: above all ids of the cluster that are near.
@@ -230,16 +248,28 @@ fn plan<'a>(
     for (store, replica) in described {
         groups.entry(replica.group).or_default().push((store, replica));
     }
-    let known: BTreeMap<u64, &pb::Region> = known.map(|region| (region.group, region)).collect();
+    let routes: Vec<&pb::Region> = known.collect();
+    let known: BTreeMap<u64, &pb::Region> =
+        routes.iter().copied().map(|region| (region.group, region)).collect();
     let changed = |group| known.get(group).is_some_and(|r| r.epoch.unwrap_or_default().members > 1);
     let mut fates: Vec<GroupRecovery> = groups
         .iter()
         .filter_map(|(group, left)| plan_group(*group, changed(group), left, lost, answered))
         .collect();
+    let health = |group| match fates.binary_search_by_key(&group, |recovery| recovery.group) {
+        Ok(at) if fates[at].survivor.is_some() => Health::Recoverable,
+        Ok(_) => Health::Damaged,
+        Err(_) => Health::Serving,
+    };
+    let claims = Claims::new(&groups, &routes, health);
     // Groups without any remaining replica.
     for region in known.values().filter(|region| !groups.contains_key(&region.group)) {
         max_replica_ids.entry(region.group).or_default();
-        if !region.replicas.is_empty() && region.replicas.iter().all(|r| lost.contains(&r.store)) {
+        // Only the first regions are created empty on the stores that lack them.
+        let reshaped = region.epoch.unwrap_or_default().version > 1;
+        let is_gone =
+            |r: &pb::Replica| lost.contains(&r.store) || (reshaped && answered.contains(&r.store));
+        if !region.replicas.is_empty() && region.replicas.iter().all(is_gone) {
             fates.push(GroupRecovery {
                 group: region.group,
                 region: region.region,
@@ -251,8 +281,9 @@ fn plan<'a>(
             });
         }
     }
+    fates.retain(|recovery| recovery.survivor.is_some() || !claims.is_replaced(recovery.group));
     fates.sort_by_key(|recovery| recovery.group);
-    Plan { fates, max_replica_ids, lost: lost.to_vec(), not_down: Vec::new() }
+    Plan { fates, max_replica_ids, lost: lost.to_vec(), not_down: Vec::new(), claims }
 }
 
 /// `changed`: its members have changed since it was created, which those `left` may have missed.
@@ -267,12 +298,13 @@ fn plan_group(
         let follows = replica.leader != 0 && !lost.contains(&replica.leader_store);
         replica.role == "leader" || follows
     };
-    if left.iter().any(led) {
+    if left.iter().any(led) || claims::has_ended(left) {
         return None;
     }
-    // A replica that joined and never received its first snapshot has no data.
-    let has_state =
-        |replica: &pb::ReplicaState| replica.members_version == 0 || replica.last_index > 0;
+    // A replica that was invited and never received its first snapshot has no data.
+    let has_state = |replica: &pb::ReplicaState| {
+        (replica.members_version == 0 && !replica.split_off) || replica.last_index > 0
+    };
     let usable = left.iter().filter(|(_, replica)| replica.damage.is_empty() && has_state(replica));
     let end = |replica: &pb::ReplicaState| (replica.last_term, replica.last_index);
     // With equal logs a voter is preferred.
@@ -282,6 +314,8 @@ fn plan_group(
     let best = usable
         .max_by_key(|(store, replica)| (end(replica), votes(replica), std::cmp::Reverse(*store)));
     let (_, latest) = left.iter().max_by_key(|(_, replica)| replica.members_version)?;
+    // A split is not made up for on a store that has missed it, if the parent has no quorum either.
+    let orphaned = latest.split_off && latest.members.iter().any(|m| lost.contains(&m.store));
     // A store without a replica of the group, with another or a damaged one, does not vote for this
     // member.
     let is_gone = |member: &&pb::Member| {
@@ -290,7 +324,7 @@ fn plan_group(
         };
         let there = left.iter().any(|(store, _)| *store == member.store);
         // The initial members may not have been created yet; later ones existed once.
-        let came = there || changed || latest.members_version > 0;
+        let came = there || changed || orphaned || latest.members_version > 0;
         answered.contains(&member.store) && came && !left.iter().any(sound)
     };
     let votes = |member: &&pb::Member| !["learner", "joining"].contains(&member.role.as_str());
@@ -307,7 +341,7 @@ fn plan_group(
         (left.len() + out.len(), left.len())
     };
     let halves = [in_half(&["voter", "incoming"]), in_half(&["voter", "outgoing", "demoting"])];
-    if halves.iter().all(|(voters, left)| left * 2 > *voters) {
+    if best.is_some() && halves.iter().all(|(voters, left)| left * 2 > *voters) {
         return None;
     }
     let unable = left.iter().filter(|(_, replica)| !replica.damage.is_empty());
@@ -330,180 +364,4 @@ fn plan_group(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn replica(
-        group: u64,
-        replica: u64,
-        last: (u64, u64),
-        members: &[(u64, &str)],
-    ) -> pb::ReplicaState {
-        let member = |(store, role): &(u64, &str)| pb::Member {
-            replica: *store,
-            store: *store,
-            role: (*role).to_owned(),
-            priority: -1,
-        };
-        pb::ReplicaState {
-            group,
-            replica,
-            role: "follower".to_owned(),
-            last_term: last.0,
-            last_index: last.1,
-            members: members.iter().map(member).collect(),
-            replica_max: 10 + replica,
-            ..pb::ReplicaState::default()
-        }
-    }
-
-    const FIVE: [(u64, &str); 5] =
-        [(1, "voter"), (2, "voter"), (3, "voter"), (4, "voter"), (5, "voter")];
-
-    #[test]
-    fn replica_with_the_most_up_to_date_log_survives() {
-        let described = vec![
-            (4, replica(1, 4, (2, 90), &FIVE)),
-            (5, replica(1, 5, (3, 7), &FIVE)),
-            // Three of five are left.
-            (4, replica(2, 4, (1, 1), &[(1, "voter"), (4, "voter"), (5, "voter")])),
-            (5, replica(2, 5, (1, 1), &[(1, "voter"), (4, "voter"), (5, "voter")])),
-        ];
-        let plan = plan(&[1, 2, 3], &[4, 5], [].iter(), described);
-        let survivor = Survivor { replica: 5, store: 5, last_term: 3, last_index: 7, commit: 0 };
-        let recovery = GroupRecovery {
-            group: 1,
-            region: 0,
-            voters: 5,
-            left: 2,
-            gone: Vec::new(),
-            survivor: Some(survivor),
-            unable: Vec::new(),
-        };
-        assert_eq!(plan.fates, [recovery]);
-        assert_eq!((plan.replica_max(1), &plan.lost[..]), (15, &[1, 2, 3][..]));
-    }
-
-    /// Such a replica is empty; without another one the data is lost.
-    #[test]
-    fn replica_without_its_first_snapshot_cannot_survive() {
-        let invited = |group| {
-            let replica = replica(group, 4, (0, 0), &FIVE);
-            (4, pb::ReplicaState { members_version: 2, ..replica })
-        };
-        let first = |group| (5, replica(group, 5, (0, 0), &FIVE));
-        let plan = plan(&[1, 2, 3], &[4, 5], [].iter(), vec![invited(1), invited(2), first(2)]);
-        let stores = plan.fates.iter().map(|recovery| recovery.survivor.as_ref().map(|s| s.store));
-        assert_eq!(stores.collect::<Vec<_>>(), [None, Some(5)]);
-        assert!(plan.fates.iter().all(|recovery| recovery.unable.is_empty()));
-    }
-
-    /// One store is lost. On another one the replica is damaged, or was destroyed while its
-    /// successor is empty or does not exist yet.
-    #[test]
-    fn quarantined_replicas_do_not_count_for_the_quorum() {
-        const THREE: [(u64, &str); 3] = [(3, "voter"), (4, "voter"), (5, "voter")];
-        let mut damaged = replica(1, 4, (2, 9), &THREE);
-        damaged.damage = "a hole".to_owned();
-        let next = replica(2, 44, (0, 0), &THREE);
-        let next = pb::ReplicaState { members_version: 2, ..next };
-        let described = vec![
-            (5, replica(1, 5, (2, 9), &THREE)),
-            (4, damaged),
-            (5, replica(2, 5, (2, 9), &THREE)),
-            (4, next),
-            (5, pb::ReplicaState { members_version: 1, ..replica(3, 5, (2, 9), &THREE) }),
-            // Just being created.
-            (5, replica(4, 5, (2, 9), &THREE)),
-        ];
-        let plan = plan(&[3], &[4, 5], [].iter(), described);
-        let fates =
-            plan.fates.iter().map(|recovery| (recovery.group, recovery.left, &recovery.gone[..]));
-        assert_eq!(fates.collect::<Vec<_>>(), [(1, 1, &[4][..]), (2, 1, &[4]), (3, 1, &[4])]);
-        let stores = plan.fates.iter().map(|recovery| recovery.survivor.as_ref().map(|s| s.store));
-        assert_eq!(stores.collect::<Vec<_>>(), [Some(5), Some(5), Some(5)]);
-    }
-
-    /// Replica ids are unique in a cluster by convention, and in a group by rule.
-    #[test]
-    fn max_replica_id_ignores_distant_ids_of_other_groups() {
-        let with = |group, replica_max| {
-            (4, pb::ReplicaState { replica_max, ..replica(group, 4, (1, 1), &FIVE) })
-        };
-        let described = vec![with(1, 20), with(2, 900), with(3, u64::MAX), with(4, 1 << 40)];
-        let plan = plan(&[1, 2, 3], &[4], [].iter(), described);
-        assert_eq!(
-            [1, 2, 3, 4].map(|group| plan.replica_max(group)),
-            [900, 900, u64::MAX, 1 << 40]
-        );
-    }
-
-    #[test]
-    fn recovery_distinguishes_led_damaged_and_lost_replicas() {
-        let mut led = replica(1, 3, (1, 1), &FIVE);
-        led.leader = 9;
-        let mut damaged = replica(2, 3, (9, 9), &FIVE);
-        damaged.damage = "a hole".to_owned();
-        let described = vec![
-            (3, led),
-            (3, damaged.clone()),
-            (4, replica(2, 4, (1, 1), &FIVE)),
-            (3, { pb::ReplicaState { group: 3, ..damaged } }),
-        ];
-        let gone = pb::Region {
-            region: 40,
-            group: 4,
-            replicas: vec![pb::Replica { replica: 1, store: 1, role: "voter".to_owned() }],
-            ..pb::Region::default()
-        };
-        let half = pb::Region {
-            group: 5,
-            replicas: [1, 9]
-                .map(|store| pb::Replica { replica: store, store, role: "voter".to_owned() })
-                .to_vec(),
-            ..gone.clone()
-        };
-        let plan = plan(&[1, 2, 5], &[3, 4], [gone, half].iter(), described);
-        let survivors: Vec<_> =
-            plan.fates.iter().map(|f| (f.group, f.survivor.as_ref().map(|s| s.store))).collect();
-        assert_eq!(survivors, [(2, Some(4)), (3, None), (4, None)]);
-        let unable = |at: usize| plan.fates[at].unable.iter().map(|u| (u.store, &*u.why)).collect();
-        let unable: [Vec<(u64, &str)>; 3] = [0, 1, 2].map(unable);
-        let damaged = [(3, "a hole")];
-        assert_eq!(unable, [&damaged[..], &damaged[..], &[]], "they are shown");
-    }
-
-    /// Replica 4 was removed and does not know it yet: 5, 6 and 7 will elect a leader among
-    /// themselves.
-    #[test]
-    fn voters_are_those_of_the_newest_applied_membership() {
-        const NEXT: [(u64, &str); 3] = [(5, "voter"), (6, "voter"), (7, "voter")];
-        let mut behind = replica(1, 4, (3, 10), &FIVE);
-        behind.members_version = 3;
-        let ahead = |store| {
-            let mut ahead = replica(1, store, (3, 10), &NEXT);
-            ahead.members_version = 4;
-            (store, ahead)
-        };
-        let both = |others: &[u64]| {
-            let others = others.iter().map(|store| ahead(*store));
-            let described = [(4, behind.clone())].into_iter().chain(others).collect();
-            plan(&[1, 2, 3], &[4, 5, 6, 7], [].iter(), described).fates
-        };
-        assert_eq!(both(&[5, 6, 7]), []);
-        // Judged by the membership of the replica that lags behind.
-        assert_eq!(both(&[])[0].survivor.as_ref().map(|s| s.store), Some(4));
-    }
-
-    /// The group had moved to stores 4 to 6 while store 3 was away.
-    #[test]
-    fn a_replica_that_missed_its_removal_can_go_on() {
-        let kept = replica(1, 3, (1, 9), &[(1, "voter"), (2, "voter"), (3, "voter")]);
-        let kept = pb::ReplicaState { members_version: 0, ..kept };
-        let epoch = Some(pb::Epoch { version: 1, members: 10 });
-        let region = pb::Region { group: 1, epoch, ..pb::Region::default() };
-        let fates = plan(&[4, 5, 6], &[1, 2, 3], [&region].into_iter(), vec![(3, kept)]).fates;
-        assert_eq!(fates[0].gone, [1, 2]);
-        assert_eq!(fates[0].survivor.as_ref().map(|survivor| survivor.store), Some(3));
-    }
-}
+mod plan_test;
