@@ -8,7 +8,7 @@ use flotilla_tests::playground::Kv;
 use flotilla_tests::process::{command, free_ports, run_within};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The list of what is in every folder: key, value and revision.
 fn expected() -> Vec<[Value; 3]> {
@@ -36,8 +36,16 @@ async fn everything_is_there(folder: &str) {
         }
     }
     assert_eq!(regions.values().map(Vec::len).sum::<usize>(), found.len(), "{folder}");
-    let split = continued.cluster.kv(&["--timeout", "30s", "region", "split", "--at", "twice"]);
-    assert_eq!(split.code, 0, "{split:?}");
+    // Refused until the feature level has risen.
+    let due = Instant::now() + Duration::from_secs(60);
+    loop {
+        let split = continued.cluster.kv(&["region", "split", "--at", "twice"]);
+        if split.code == 0 {
+            break;
+        }
+        assert!(Instant::now() < due, "{split:?}");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
     let after = continued.cluster.kv(&["dump"]).json();
     assert!(after.iter().map(fields).eq(found), "{folder}: the split has changed records");
     assert!(after.iter().any(|line| !regions.contains_key(&line["region"].as_u64().unwrap())));
