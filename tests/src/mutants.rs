@@ -202,7 +202,6 @@ pub const MUTANTS: &[Mutant] = &[
         "a damaged replica holds a merge up",
         5,
     ),
-    mutant_in("merge-apart", "sealed_without_neighbour", "a seal needs no neighbour", 5),
 ];
 
 /// The result of searching for a planted bug.

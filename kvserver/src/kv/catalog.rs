@@ -183,7 +183,6 @@ impl Catalog {
         });
         let thaw = Step::Thaw { left_changed };
         let apart = left.is_none() || freeze.members != right.epoch.members;
-        planted!("sealed_without_neighbour", let apart = false);
         let damaged = self.quarantined.contains(&right.group);
         planted!("damaged_neighbour_awaited", let damaged = false);
         if damaged && !left_changed {

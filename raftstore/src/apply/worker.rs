@@ -134,6 +134,8 @@ impl ApplyWorker {
                 }
                 Notice::Fails(error) if failed_at.is_none() => self.notify_failure(group, &error),
                 Notice::Destroy => {
+                    // A failure in this very batch has not ended its role.
+                    self.change_role(group, NotifiedRole::default(), LeaderStop::Failed);
                     self.notified_roles.remove(&group);
                     self.failed.remove(&group);
                     destroyed = true;

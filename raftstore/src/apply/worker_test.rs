@@ -271,6 +271,15 @@ fn a_group_that_fails_stops_at_its_entry_and_others_go_on() {
 }
 
 #[test]
+fn a_replica_that_fails_and_is_destroyed_in_one_batch_ends_its_role() {
+    let mut bench = Bench::new();
+    let (bad, ends) = (bench.entries(1, 1, &["bad"]), Notice::Ends(LeaderStop::Removed));
+    bench.run(vec![leads(1, 5)]);
+    bench.run(vec![bad, notice(1, ends), notice(1, Notice::Destroy)]);
+    assert_eq!(bench.machine.take_notified()[..2], ["1 leads in 5", "1 leads no longer: Failed"]);
+}
+
+#[test]
 fn a_damaged_replica_ends_with_its_error() {
     let mut bench = Bench::new();
     let error = Error::Quarantined { group: GroupId(1), reason: "a hole".to_owned() };

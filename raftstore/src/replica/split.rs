@@ -2,6 +2,7 @@
 //! flow.
 
 use super::{Replica, members_message};
+use crate::completion::OnceCompletion;
 use crate::effects::{Event, Round};
 use raft::StateRole;
 
@@ -41,6 +42,17 @@ impl Replica {
             core.events.push(Event::ElectionBegun);
             // Without a pre-vote: the child's first term disturbs no leader.
             core.raw.raft.campaign(raft::CAMPAIGN_ELECTION);
+        }
+    }
+
+    /// Transfers leadership to the live voter with the next id, in a circle.
+    pub(crate) fn pass_leadership_on(&mut self) {
+        let (core, me) = (&self.core, self.id());
+        let voters = core.record.desc.replicas.iter().filter(|r| r.role.votes()).map(|r| r.replica);
+        let able = voters
+            .filter(|id| *id != me && core.is_live(*id) && !core.record.desc.never_leads(*id));
+        if let Some(next) = able.min_by_key(|id| (*id < me, *id)) {
+            self.transfers.request(&mut self.core, next, OnceCompletion::reply(|_| {}));
         }
     }
 

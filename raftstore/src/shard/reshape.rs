@@ -8,6 +8,7 @@ use crate::completion::OnceCompletion;
 use crate::effects::Round;
 use crate::error::Error;
 use crate::members::{GroupDesc, GroupRecord, Quarantine};
+use crate::replica::Replica;
 use crate::reshape::{Due, MergeStep, Reshape, ReshapeEvent};
 use crate::transport::{Envelope, Payload};
 use crate::types::{GroupId, HardState, ReplicaId, StoreId};
@@ -31,6 +32,8 @@ pub(super) struct ReshapeState {
     /// message with the tick of its arrival.
     early_messages: VecDeque<(u64, StoreId, Envelope)>,
     frozen: Vec<GroupId>,
+    /// Those of them that were frozen, and led here, at the last look for stalled merges.
+    stalled: Vec<GroupId>,
     /// With the tick from which on each may be proposed.
     steps: BTreeMap<MergeStep, u64>,
 }
@@ -63,6 +66,7 @@ impl Shard {
         self.reshape.seen = changes;
 
         merges.frozen.retain(|group| owns(*group));
+        self.reshape.stalled.retain(|group| merges.frozen.contains(group));
         let before = std::mem::replace(&mut self.reshape.frozen, merges.frozen.clone());
         for group in before.iter().chain(&merges.frozen) {
             self.touch(*group, |replica| replica.core.frozen = merges.frozen.contains(group));
@@ -83,6 +87,20 @@ impl Shard {
         for event in std::mem::take(&mut self.reshape.postponed) {
             self.on_reshape_event(event, round);
         }
+        let interval = (MERGE_TIMEOUTS + 1) * self.parts.config.election_ticks as u64;
+        if self.ticks.is_multiple_of(interval) {
+            self.pass_on_stalled_merges();
+        }
+    }
+
+    /// The next step of a merge may be known on another store only: the group that was to take over
+    /// may have left this one. So the members of a group that stays frozen lead it in turn.
+    fn pass_on_stalled_merges(&mut self) {
+        for group in std::mem::take(&mut self.reshape.stalled) {
+            self.touch(group, Replica::pass_leadership_on);
+        }
+        let leads = |group: &GroupId| matches!(self.slots.get(group), Some(Slot::Live(live)) if live.replica.is_leader());
+        self.reshape.stalled = self.reshape.frozen.iter().copied().filter(leads).collect();
     }
 
     /// Proposes the steps of merges that are due in groups that are led here.
