@@ -1,12 +1,14 @@
 //! A cluster of real processes: one placement member and several stores, each of which can be
 //! killed and restarted. Everything listens on 127.0.0.1 and uses a temporary folder.
 
+use crate::playground::try_http_get;
 use crate::process::{Process, command, free_ports, run_within, write_file};
 use flotilla_client::Client;
 use flotilla_client::pb::kv_client::KvClient;
 use flotilla_client::pb::request::Consistency;
 use flotilla_client::pb::{Record, Region, Request, RoutesRequest, Scan};
 use std::collections::BTreeMap;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -202,7 +204,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until a write into every region succeeds.
+    /// Waits until a write into every region succeeds, and every store that was started listens.
     ///
     /// # Panics
     /// When that takes longer than a minute, or a process ended by itself.
@@ -220,7 +222,26 @@ impl Cluster {
         }
     }
 
+    /// Waits until the store with this index says that it is ready.
+    ///
+    /// # Panics
+    /// When that takes longer than a minute.
+    pub async fn wait_ready(&self, index: u16) {
+        let deadline = Instant::now() + SERVING_MAX;
+        while !matches!(try_http_get(&self.store_address(index), "/readyz"), Ok((200, _))) {
+            assert!(Instant::now() < deadline, "not ready:\n{}", self.log_tails());
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
     async fn unserved_region(&self, client: &Client) -> Result<(), String> {
+        // The others may serve everything before it has opened its port.
+        for index in
+            self.store_indexes().filter(|index| self.stores[usize::from(*index)].was_started())
+        {
+            let address = self.store_address(index);
+            TcpStream::connect(&address).map_err(|e| format!("{address}: {e}"))?;
+        }
         let routes = client.routes().await.map_err(|e| e.to_string())?;
         if routes.regions.len() < self.options.regions as usize {
             return Err(format!("{} of {} regions", routes.regions.len(), self.options.regions));

@@ -42,7 +42,7 @@ async fn leaders_leave_a_disk_that_becomes_slow_and_come_back() {
     let disk = FaultyDisk::new(cluster.dir());
     assert!(cluster.store(0).terminate().success());
     cluster.store(0).start_on(&disk);
-    cluster.wait_serving().await;
+    cluster.wait_ready(0).await;
     wait_until("leading", &mut cluster, |(leaders, slow)| leaders > 0 && !slow).await;
 
     let client = cluster.client().await;
