@@ -9,7 +9,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
-        // It grows with every new kind of update.
+        // Rare, and large beside the messages that hold them.
+        .boxed(".flotilla.kv.v1.Request.renew")
+        .boxed(".flotilla.kv.v1.Response.renewed")
+        .boxed(".flotilla.kv.v1.Txn.session")
+        .boxed(".flotilla.kv.v1.TxnResult.error")
+        .boxed(".flotilla.kv.v1.TxnResult.joined")
+        // These grow.
+        .enum_attribute(".flotilla.kv.v1.Error.Reason", "#[non_exhaustive]")
+        .enum_attribute(".flotilla.kv.v1.Op.Kind", "#[non_exhaustive]")
+        .enum_attribute(".flotilla.kv.v1.Condition.Target", "#[non_exhaustive]")
         .enum_attribute(".flotilla.kv.v1.Update.Kind", "#[non_exhaustive]")
         .compile_fds(files)?;
     Ok(())

@@ -62,6 +62,7 @@ mod error;
 pub mod escape;
 #[doc(hidden)]
 pub mod json;
+pub mod limits;
 mod operation;
 pub mod pb;
 mod queue;
@@ -80,6 +81,6 @@ pub use connection::settled_status;
 pub use connection::{Rpc, dial};
 pub use consistency::Consistency;
 pub use error::{Error, Refusal, Result};
-pub use operation::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+pub use limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 #[doc(hidden)]
 pub use warnings::warnings;

@@ -7,13 +7,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::consistency::Consistency;
+use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::queue::Sender;
 use crate::{Error, Result, pb};
-
-/// Longest key in bytes.
-pub const KEY_BYTES_MAX: usize = 4 << 10;
-/// Longest value in bytes.
-pub const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// The operation that the caller asked for. It has one owner at a time and is handed back when an
 /// attempt fails, so that a retry copies nothing.

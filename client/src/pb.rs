@@ -2,3 +2,40 @@
 #![allow(missing_docs, clippy::all, clippy::pedantic)]
 
 tonic::include_proto!("flotilla.kv.v1");
+
+/// Digits of the revision behind a sequential key.
+pub const SEQUENTIAL_DIGITS: usize = 20;
+
+impl Txn {
+    /// The operations of both branches.
+    pub fn ops(&self) -> impl Iterator<Item = &Op> + Clone {
+        self.then.iter().chain(&self.otherwise)
+    }
+
+    /// The key whose region serves it.
+    pub fn first_key(&self) -> bytes::Bytes {
+        let condition = self.conditions.first().map(|condition| condition.key.clone());
+        let session = || self.session.as_ref().map(|session| session.start.clone());
+        condition
+            .or_else(|| self.ops().next().map(Op::routing_key))
+            .or_else(session)
+            .unwrap_or_default()
+    }
+
+    /// Whether it changes nothing, and needs no log entry.
+    pub fn is_read(&self) -> bool {
+        self.session.is_none()
+            && self.once.is_none()
+            && self.ops().all(|op| op.kind() == op::Kind::Get)
+    }
+}
+
+impl Op {
+    /// Its key; of a sequential put, the last that it may get.
+    pub fn routing_key(&self) -> bytes::Bytes {
+        match self.kind() {
+            op::Kind::PutSequential => [&self.key[..], &[b'9'; SEQUENTIAL_DIGITS]].concat().into(),
+            _ => self.key.clone(),
+        }
+    }
+}

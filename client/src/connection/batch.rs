@@ -335,6 +335,7 @@ fn scan_request(range: &Range) -> pb::Scan {
         end: range.end_in_region.clone(),
         limit: range.limit,
         bytes_max: 0,
+        ..Default::default()
     }
 }
 

@@ -502,6 +502,7 @@ impl ClusterState {
                     found: true,
                     value: value.clone(),
                     mod_revision: *revision,
+                    ..Default::default()
                 });
             }
             response.more = found.next().is_some();

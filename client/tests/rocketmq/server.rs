@@ -119,6 +119,7 @@ impl State {
             found: value.is_some(),
             value: value.cloned().unwrap_or_default(),
             mod_revision: 1,
+            ..Default::default()
         };
         for key in request.gets.iter().flat_map(|gets| &gets.keys) {
             response.records.push(record(key, self.records.get(key)));

@@ -1,7 +1,7 @@
 //! The result of applying a command. It is equal on every replica, so it has nothing local in it.
 //!
 //! Encoded as one byte for the variant and one number (u64, little endian). Behind them stands what
-//! the command's updates answer, as the encoded field `records` of a `Response`.
+//! the command's updates or transactions answer, as an encoded `Response`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_client::pb;
@@ -68,13 +68,14 @@ impl ApplyResult {
     }
 }
 
-/// What the updates answer, one record each; `None` when the bytes are malformed.
+/// What updates and transactions answer; `None` when the bytes are malformed.
 #[must_use]
-pub fn records(mut answer: Bytes) -> Option<Vec<pb::Record>> {
+#[inline]
+pub fn response(mut answer: Bytes) -> Option<pb::Response> {
     if answer.len() <= RESULT_BYTES {
-        return Some(Vec::new());
+        return Some(pb::Response::default());
     }
-    pb::Response::decode(answer.split_off(RESULT_BYTES)).ok().map(|response| response.records)
+    pb::Response::decode(answer.split_off(RESULT_BYTES)).ok()
 }
 
 #[cfg(test)]

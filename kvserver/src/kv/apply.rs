@@ -2,18 +2,20 @@
 
 use super::answer::{ApplyResult, RESULT_BYTES, Refusal};
 use super::command::{self, Command, Malformed};
-use super::engine::{Change, Column, Engine, GroupChanges};
+use super::engine::{Engine, GroupChanges};
 use super::keys;
+use super::overlay::{Current, Overlay};
 use super::reader::PAGE_BYTES_MAX;
-use super::record::{GroupState, RECORD_OVERHEAD, Record};
+use super::record::{GroupState, RECORD_OVERHEAD};
 use super::region::RegionMeta;
-use super::reshape::{NotApplied, Region, ReshapeCommand, Reshaped};
+use super::reshape::{NotApplied, Region, ReshapeCommand, Reshaped, Step};
+use super::session::{self, SessionTable, Uses};
+use super::txn::{Applier, TxnCommand};
 use super::update::{self, Effect};
 use bytes::{Bytes, BytesMut};
 use flotilla_client::pb;
-use flotilla_raftstore::{Fatal, GroupApply, GroupId, LogPosition, planted};
+use flotilla_raftstore::{FEATURE_LEVEL, Fatal, GroupApply, GroupId, LogPosition, planted};
 use prost::Message;
-use rustc_hash::FxHashMap;
 use std::sync::Arc;
 
 /// What applying entries to a group gives.
@@ -26,10 +28,14 @@ pub struct ApplyOutput {
     pub meta: Option<Arc<RegionMeta>>,
     /// Set if the last applied entry has changed its shape. Later ones are left for the next call.
     pub reshaped: Option<Reshaped>,
+    /// What the children of a split get beside region, state and records.
+    pub children: Vec<GroupChanges>,
+    /// The sessions that were used, or have ended.
+    pub uses: Uses,
 }
 
 /// Applies `task`, without its first `skip` entries, on top of `state`, and fills in the results for
-/// the callers. Only updates read `engine`, which has everything that was applied before; only splits
+/// the callers. Only transactions and updates read `engine`, which has everything that was applied before; only splits
 /// and merges look for another `local` region.
 pub fn apply(
     engine: &dyn Engine,
@@ -47,10 +53,10 @@ pub fn apply(
         reshaped: None,
         meta,
         state,
-        changes: Vec::with_capacity(2 * commands + 1),
-        records: BytesMut::with_capacity(records_capacity(task)),
-        last_changes: FxHashMap::default(),
-        indexed: 0,
+        overlay: Overlay::with_capacity(2 * commands + 1, records_capacity(task)),
+        sessions: None,
+        uses: Vec::new(),
+        children: Vec::new(),
         found: BytesMut::new(),
     };
     let mut answers =
@@ -75,7 +81,7 @@ pub fn apply(
             Ok(())
         });
         match applied {
-            Ok(()) => {}
+            Ok(()) => context.close_sessions(),
             Err(Fatal { damage: true, what, reason }) => {
                 context.roll_back(begun);
                 damage = Some((index, format!("{what}: {reason}")));
@@ -102,14 +108,16 @@ pub fn apply(
     context.state.commit = task.commit;
     let meta = (!Arc::ptr_eq(&before, &context.meta)).then(|| Arc::clone(&context.meta));
     if let Some(meta) = &meta {
-        context.system(keys::meta(group), meta.encode());
+        context.overlay.set_system(keys::meta(group), Some(meta.encode()));
     }
-    context.system(keys::state(group), context.state.encode());
+    context.overlay.set_system(keys::state(group), Some(context.state.encode()));
     Ok(ApplyOutput {
-        changes: GroupChanges { group, changes: context.changes },
+        changes: GroupChanges { group, changes: context.overlay.into_changes() },
         state: context.state,
         meta,
         reshaped: context.reshaped,
+        children: context.children,
+        uses: context.uses,
     })
 }
 
@@ -135,13 +143,12 @@ struct ApplyContext<'a> {
     reshaped: Option<Reshaped>,
     meta: Arc<RegionMeta>,
     state: GroupState,
-    changes: Vec<Change>,
-    records: BytesMut,
-    /// The last one of each key among the first `indexed` changes. Updates fill it when they look
-    /// for a record, so that blind writes pay nothing for it.
-    last_changes: FxHashMap<Bytes, usize>,
-    indexed: usize,
-    /// What the updates of the current command answer, encoded.
+    overlay: Overlay,
+    /// Open from the first transaction of an entry to its end.
+    sessions: Option<SessionTable>,
+    uses: Uses,
+    children: Vec<GroupChanges>,
+    /// What the current command answers, as an encoded `Response`.
     found: BytesMut,
 }
 
@@ -172,6 +179,9 @@ impl ApplyContext<'_> {
         match self.write(bytes) {
             Ok(()) => Ok(ApplyResult::Written(self.state.revision)),
             Err(Failure::Refused(refusal)) => {
+                if let Some(command) = TxnCommand::from_bytes(bytes) {
+                    return self.transact(&command, entry);
+                }
                 if let Some(command) = ReshapeCommand::decode(bytes) {
                     return self.reshape(command, entry);
                 }
@@ -181,6 +191,86 @@ impl ApplyContext<'_> {
             }
             Err(Failure::Fatal(fatal)) => Err(fatal),
         }
+    }
+
+    /// Whether a command for this version of the region is applied.
+    fn serves(&self, version: u64) -> bool {
+        let meant = version == self.meta.epoch.version;
+        planted!("epoch_unchecked_at_apply", let meant = true);
+        let frozen = self.meta.is_frozen();
+        planted!("frozen_takes_writes", let frozen = false);
+        meant && !frozen && self.reshaped.is_none()
+    }
+
+    #[inline(never)]
+    fn transact(&mut self, command: &TxnCommand, entry: LogPosition) -> Result<ApplyResult, Fatal> {
+        if command.level > FEATURE_LEVEL {
+            let reason = format!("it needs feature level {}: use a newer program", command.level);
+            return Err(Fatal::new(
+                format!("apply entry {} of group {}", entry.index, self.meta.group),
+                reason,
+            ));
+        }
+        if !self.serves(command.version) {
+            return Ok(ApplyResult::Refused(Refusal::EpochNotMatch));
+        }
+        let view = self.engine.view(self.meta.group);
+        let mut current = Current { view: &*view, overlay: &mut self.overlay };
+        let sessions = match &mut self.sessions {
+            Some(sessions) => sessions,
+            none => none.insert(SessionTable::open(&mut current, self.meta.group, entry.index)?),
+        };
+        let applier =
+            Applier { current, sessions, meta: &self.meta, revision: &mut self.state.revision };
+        applier.apply(command, entry.term, &mut self.found)?;
+        Ok(ApplyResult::Written(self.state.revision))
+    }
+
+    fn close_sessions(&mut self) {
+        if let Some(sessions) = self.sessions.take() {
+            sessions.close(&mut self.overlay, &mut self.uses);
+        }
+    }
+
+    /// Divides or joins the sessions, as the region has become `meta`. `false`, and nothing is changed,
+    /// if they are too many for a split that may be refused.
+    fn reshape_sessions(
+        &mut self,
+        meta: &RegionMeta,
+        reshaped: &Reshaped,
+        may_refuse: bool,
+    ) -> Result<bool, Fatal> {
+        self.close_sessions();
+        // One view at a time: both may need the same lock.
+        let right = match reshaped {
+            Reshaped::Absorbed(right) => {
+                session::table::stored(&*self.engine.view(*right), *right)?
+            }
+            _ => Vec::new(),
+        };
+        let view = self.engine.view(meta.group);
+        let current = &mut Current { view: &*view, overlay: &mut self.overlay };
+        match reshaped {
+            Reshaped::Split(children) => {
+                let bytes = SessionTable::open(current, meta.group, 0)?.bytes();
+                if may_refuse && !session::reshape::may_divide(bytes, children.len()) {
+                    tracing::warn!(
+                        region = meta.region,
+                        bytes,
+                        "too many sessions: split it into fewer parts"
+                    );
+                    return Ok(false);
+                }
+                self.children = session::reshape::divide(
+                    current,
+                    meta,
+                    children.iter().map(|(child, _)| child),
+                )?;
+            }
+            Reshaped::Absorbed(_) => session::reshape::join(current, meta.group, &right)?,
+            Reshaped::Alone => {}
+        }
+        Ok(true)
     }
 
     #[cold]
@@ -193,8 +283,12 @@ impl ApplyContext<'_> {
         if self.reshaped.is_some() {
             return refused;
         }
+        let may_refuse = matches!(command.step, Step::Split { .. });
         match command.apply((RegionMeta::clone(&self.meta), self.state), entry, self.local) {
             Ok(((meta, state), reshaped)) => {
+                if !self.reshape_sessions(&meta, &reshaped, may_refuse)? {
+                    return refused;
+                }
                 (self.meta, self.state, self.reshaped) = (Arc::new(meta), state, Some(reshaped));
                 Ok(ApplyResult::Written(state.revision))
             }
@@ -205,26 +299,18 @@ impl ApplyContext<'_> {
 
     /// The number of changes, and the revision.
     fn position(&self) -> (usize, u64) {
-        (self.changes.len(), self.state.revision)
+        (self.overlay.len(), self.state.revision)
     }
 
     fn roll_back(&mut self, (changes, revision): (usize, u64)) {
-        self.changes.truncate(changes);
+        self.overlay.truncate(changes);
         self.state.revision = revision;
-        if self.indexed > changes {
-            self.last_changes.clear();
-            self.indexed = 0;
-        }
     }
 
     fn write(&mut self, bytes: &Bytes) -> Result<(), Failure> {
         let malformed = |error: Malformed| Refusal::Malformed(error.at as u64);
         let Command { region, epoch, batch } = Command::decode(bytes).map_err(malformed)?;
-        let meant = (region, epoch.version) == (self.meta.region, self.meta.epoch.version);
-        planted!("epoch_unchecked_at_apply", let meant = true);
-        let frozen = self.meta.is_frozen();
-        planted!("frozen_takes_writes", let frozen = false);
-        if !meant || frozen || self.reshaped.is_some() {
+        if region != self.meta.region || !self.serves(epoch.version) {
             return Err(Refusal::EpochNotMatch.into());
         }
         for (number, write) in command::writes(&batch).enumerate() {
@@ -255,11 +341,10 @@ impl ApplyContext<'_> {
     #[inline(always)]
     fn set(&mut self, key: Bytes, value: Option<&[u8]>) {
         self.state.revision += 1;
-        let value = value.map(|value| {
-            Record::put(&mut self.records, self.state.revision, value);
-            self.records.split().freeze()
-        });
-        self.changes.push(Change { column: Column::Data, key, value });
+        match value {
+            Some(value) => self.overlay.put_new(key, self.state.revision, value),
+            None => self.overlay.delete(key, self.state.revision),
+        }
     }
 
     fn update(&mut self, number: usize, bytes: Bytes) -> Result<(), Failure> {
@@ -267,15 +352,15 @@ impl ApplyContext<'_> {
         let update = pb::Update::decode(bytes).map_err(|_| malformed)?;
         let key = update.key.clone();
         self.check_key(number, &key)?;
-        let found = self.record(&key)?;
+        let found =
+            Current { view: &*self.engine.view(self.meta.group), overlay: &mut self.overlay }
+                .record(&key)?;
         let Effect { change, answer } = update::decide(update, found).ok_or(malformed)?;
         if let Some(value) = change {
             self.set(key, value.as_deref());
         }
         let record = match answer {
-            Some(Record { revision: mod_revision, value }) => {
-                pb::Record { found: true, value, mod_revision, ..pb::Record::default() }
-            }
+            Some(record) => record.into_pb(Bytes::new()),
             None => pb::Record { mod_revision: self.state.revision, ..pb::Record::default() },
         };
         let answer = pb::Response { records: vec![record], ..pb::Response::default() };
@@ -284,22 +369,5 @@ impl ApplyContext<'_> {
             return Err(Refusal::AnswerTooLong.into());
         }
         Ok(())
-    }
-
-    /// The key's record after everything that was applied so far.
-    fn record(&mut self, key: &Bytes) -> Result<Option<Record>, Fatal> {
-        for (at, change) in self.changes.iter().enumerate().skip(self.indexed) {
-            self.last_changes.insert(change.key.clone(), at);
-        }
-        self.indexed = self.changes.len();
-        let record = match self.last_changes.get(key) {
-            Some(at) => self.changes[*at].value.clone(),
-            None => self.engine.view(self.meta.group).get(Column::Data, key)?,
-        };
-        record.map(Record::decode).transpose()
-    }
-
-    fn system(&mut self, key: Bytes, value: Bytes) {
-        self.changes.push(Change { column: Column::System, key, value: Some(value) });
     }
 }

@@ -11,19 +11,13 @@
 use super::region::Epoch;
 use super::update;
 use bytes::Bytes;
+pub use flotilla_client::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, check_key};
 use flotilla_client::pb;
 use flotilla_raftstore::varint;
 use prost::Message;
 use std::ops::Range;
 
 const VERSION: u8 = 1;
-
-/// Longest key in bytes; the shortest has one.
-pub const KEY_BYTES_MAX: usize = 4 << 10;
-/// Longest value in bytes.
-pub const VALUE_BYTES_MAX: usize = 1 << 20;
-/// Longest encoded batch in bytes.
-pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// A command as the state machine reads it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -226,15 +220,6 @@ fn check_lengths(key: &[u8], value_bytes: usize) -> Result<(), String> {
     match value_bytes {
         ..=VALUE_BYTES_MAX => Ok(()),
         _ => Err(format!("value: {value_bytes} bytes, at most {VALUE_BYTES_MAX}")),
-    }
-}
-
-/// Checks the length of a key; the error names `field`, the length and the limit.
-pub fn check_key(field: &str, key: &[u8]) -> Result<(), String> {
-    match key.len() {
-        0 => Err(format!("{field}: empty, at least 1 byte")),
-        len if len > KEY_BYTES_MAX => Err(format!("{field}: {len} bytes, at most {KEY_BYTES_MAX}")),
-        _ => Ok(()),
     }
 }
 

@@ -8,6 +8,8 @@ use flotilla_raftstore::GroupId;
 const STATE: u8 = b's';
 /// The group's region: a [`super::RegionMeta`] as JSON.
 const META: u8 = b'm';
+/// The region's sessions: many records, laid out by `session/table.rs`.
+pub(super) const SESSIONS: u8 = b'x';
 
 /// Bytes of the group's id at the front of every `System` key.
 pub const GROUP_BYTES: usize = 8;
@@ -22,6 +24,12 @@ pub fn state(group: GroupId) -> Bytes {
 #[must_use]
 pub fn meta(group: GroupId) -> Bytes {
     key(group, META)
+}
+
+/// The range of the keys of the group's sessions.
+#[must_use]
+pub fn sessions(group: GroupId) -> (Bytes, Bytes) {
+    (key(group, SESSIONS), key(group, SESSIONS + 1))
 }
 
 /// The group that a `System` key belongs to; `None` when it is too short to be one.

@@ -3,8 +3,9 @@
 //! 1. The service checks a request and encodes a log command (`command.rs`).
 //! 2. Once committed, the state machine (`state_machine.rs`) checks epoch and range again, gives
 //!    every write its revision (`apply.rs`), writes data and applied state of all groups in one
-//!    engine batch, and returns the results (`answer.rs`). What is more than a put or a delete is
-//!    an update: all that is special about each kind is in `update.rs`.
+//!    engine batch, and returns the results (`answer.rs`). What reads before it writes is a
+//!    transaction (`txn`, with its `session`) or an update (`update.rs`), and sees earlier commands
+//!    through `overlay.rs`.
 //! 3. A read runs after its barrier (`reader.rs`) and checks epoch and range in its own view.
 //! 4. A region is sent to other stores, and received from them, as a snapshot (`snapshot.rs`).
 //! 5. Regions that an earlier run found damaged are emptied at the next start, and rebuilt by their
@@ -23,15 +24,18 @@ pub mod engine;
 mod garbage;
 mod hash;
 pub mod keys;
+mod overlay;
 pub mod reader;
 pub mod record;
 mod region;
 mod region_map;
 pub mod reshape;
 mod salvage;
+pub mod session;
 mod snapshot;
 mod state_machine;
 pub mod stats;
+pub mod txn;
 mod update;
 
 pub use catalog::SyncPoint;

@@ -5,12 +5,15 @@
 
 use super::answer::Refusal;
 use super::command::KEY_BYTES_MAX;
+use super::engine::moves::intersection;
 use super::engine::{Column, View};
-use super::keys;
+use super::overlay::{Current, Overlay};
 use super::record::{GroupState, Record};
 use super::region::{Epoch, RegionMeta};
 use super::state_machine::KvStateMachine;
+use super::{keys, session, txn};
 use bytes::Bytes;
+use flotilla_client::pb;
 use flotilla_raftstore::{Fatal, planted};
 use std::sync::Arc;
 
@@ -187,6 +190,42 @@ impl<'a> RegionView<'a> {
             "a record of a later revision than its region's in the same view"
         );
         Ok(ScanPage { revision: self.state.revision, records, more })
+    }
+
+    /// The region's revision.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.state.revision
+    }
+
+    /// Runs transactions that only read.
+    pub fn txns(&self, epoch: Epoch, txns: &[pb::Txn]) -> Result<Vec<pb::TxnResult>, ReadError> {
+        self.check(epoch)?;
+        let mut current = Current { view: &*self.view, overlay: &mut Overlay::default() };
+        Ok(txn::read(&mut current, &self.meta, self.state.revision, txns)?)
+    }
+
+    /// The answer to `renew`, for which [`session::Leases::renew`] has found `expiring` before the barrier.
+    pub fn renewed(
+        &self,
+        epoch: Epoch,
+        renew: &pb::Renew,
+        expiring: &[u64],
+    ) -> Result<pb::Renewed, ReadError> {
+        self.check(epoch)?;
+        let range = intersection(&(renew.start.clone(), renew.end.clone()), &self.meta.range());
+        let range = range.ok_or(ReadError::Refused(Refusal::KeyNotInRegion(0)))?;
+        let mut missing = Vec::new();
+        for (at, id) in renew.sessions.iter().enumerate() {
+            let state = session::table::read(&*self.view, self.meta.group, *id)?;
+            let ticket = renew.tickets.get(at);
+            if !state.is_some_and(|state| {
+                ticket.is_none_or(|ticket| state.gaps(&range, *ticket).is_empty())
+            }) {
+                missing.push(*id);
+            }
+        }
+        Ok(pb::Renewed { missing, expiring: expiring.to_vec(), region_end: self.meta.end.clone() })
     }
 
     fn check(&self, epoch: Epoch) -> Result<(), ReadError> {

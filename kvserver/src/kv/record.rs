@@ -1,14 +1,21 @@
 //! What the engine holds behind a key: user records and a group's applied state.
 //!
-//! A user record is one byte of flags (0; leases and expiry will have theirs), the revision that
-//! wrote it (u64, little endian), the value.
+//! ```text
+//! a new record of no session:  0 | revision | value
+//! any other (feature level 3): 1 | revision | create revision | version | session | value
+//! ```
+//!
+//! Numbers are u64, little endian.
 
 use super::region::Epoch;
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use flotilla_client::pb;
 use flotilla_raftstore::{AppliedState, Fatal, LogPosition};
 
 const PLAIN: u8 = 0;
-/// Bytes in front of a record's value.
+const FULL: u8 = 1;
+const FULL_OVERHEAD: usize = 33;
+/// Bytes in front of a new record's value.
 pub const RECORD_OVERHEAD: usize = 9;
 
 /// A user record.
@@ -16,12 +23,45 @@ pub const RECORD_OVERHEAD: usize = 9;
 pub struct Record {
     /// The region's revision that wrote it.
     pub revision: u64,
+    /// The revision that began it. A blind put reads nothing, and so begins a new record.
+    pub created: u64,
+    /// How often it was written since, from 1.
+    pub version: u64,
+    /// The session that it ends with, or 0.
+    pub session: u64,
     /// As the client wrote it.
     pub value: Bytes,
 }
 
 impl Record {
-    /// Appends a record's bytes to `out`.
+    /// A new record of no session.
+    #[must_use]
+    pub fn new(revision: u64, value: Bytes) -> Record {
+        Record { revision, created: revision, version: 1, session: 0, value }
+    }
+
+    /// As the client gets it.
+    #[must_use]
+    pub fn into_pb(self, key: Bytes) -> pb::Record {
+        let Record { revision: mod_revision, created, version, session, value } = self;
+        let (create_revision, version) = if version == 1 { (0, 0) } else { (created, version) };
+        pb::Record { key, found: true, value, mod_revision, create_revision, version, session }
+    }
+
+    /// Appends its bytes to `out`.
+    pub fn encode(&self, out: &mut BytesMut) {
+        if self.version == 1 && self.session == 0 {
+            return Record::put(out, self.revision, &self.value);
+        }
+        out.reserve(FULL_OVERHEAD + self.value.len());
+        out.put_u8(FULL);
+        for number in [self.revision, self.created, self.version, self.session] {
+            out.put_u64_le(number);
+        }
+        out.extend_from_slice(&self.value);
+    }
+
+    /// Appends the bytes of a new record of no session to `out`.
     #[inline]
     pub fn put(out: &mut BytesMut, revision: u64, value: &[u8]) {
         let mut header = [PLAIN; RECORD_OVERHEAD];
@@ -31,10 +71,18 @@ impl Record {
     }
 
     /// Reads a record back; an unknown layout is damage or a newer version, never skipped.
-    pub fn decode(bytes: Bytes) -> Result<Record, Fatal> {
+    pub fn decode(mut bytes: Bytes) -> Result<Record, Fatal> {
         match bytes.first() {
             Some(&PLAIN) if bytes.len() >= RECORD_OVERHEAD => {
-                Ok(Record { revision: u64_at(&bytes, 1), value: bytes.slice(RECORD_OVERHEAD..) })
+                let revision = u64_at(&bytes, 1);
+                bytes.advance(RECORD_OVERHEAD);
+                Ok(Record::new(revision, bytes))
+            }
+            Some(&FULL) if bytes.len() >= FULL_OVERHEAD => {
+                let [revision, created, version, session] =
+                    [1, 9, 17, 25].map(|at| u64_at(&bytes, at));
+                bytes.advance(FULL_OVERHEAD);
+                Ok(Record { revision, created, version, session, value: bytes })
             }
             first => Err(Fatal::new(
                 "read a record",
@@ -129,7 +177,11 @@ mod tests {
         let mut out = BytesMut::new();
         Record::put(&mut out, 77, b"value");
         let record = Record::decode(out.freeze()).unwrap();
-        assert_eq!(record, Record { revision: 77, value: Bytes::from_static(b"value") });
+        assert_eq!(record, Record::new(77, Bytes::from_static(b"value")));
+        let (full, mut out) =
+            (Record { created: 5, version: 3, session: 9, ..record }, BytesMut::new());
+        full.encode(&mut out);
+        assert_eq!(Record::decode(out.freeze()).unwrap(), full);
 
         let state = GroupState {
             applied: 5,

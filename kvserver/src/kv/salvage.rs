@@ -13,9 +13,9 @@
 //! anything. Runs before anything else uses the data.
 
 use super::engine::{Change, Column, Engine, GroupChanges, KeyRange, OpenError, RocksEngine};
-use super::keys;
 use super::record::GroupState;
 use super::region::RegionMeta;
+use super::{keys, session};
 use bytes::Bytes;
 use flotilla_raftstore::{DiskGauge, Fatal, GroupId, Shortage};
 use std::path::Path;
@@ -77,7 +77,7 @@ fn scan_regions(engine: &RocksEngine) -> Result<RegionScan, Fatal> {
             Err(error) if error.damage => {
                 let reason = &error.reason;
                 tracing::error!(group = group.0, region = meta.region, reason, "left out");
-                scan.resets.push(reset_region(&meta));
+                scan.resets.push(reset_region(engine, &meta)?);
             }
             Err(error) => return Err(error),
         }
@@ -107,12 +107,14 @@ fn drop_damaged(engine: &mut RocksEngine, scan: RegionScan) -> Result<Vec<GroupI
     Ok(resets.into_iter().map(|changes| changes.group).collect())
 }
 
-/// The region with applied index 0.
-fn reset_region(meta: &RegionMeta) -> GroupChanges {
+/// The region with applied index 0, and without sessions.
+fn reset_region(engine: &RocksEngine, meta: &RegionMeta) -> Result<GroupChanges, Fatal> {
     let state = GroupState::empty(meta.epoch);
     let value: Option<Bytes> = Some(state.encode());
     let change = Change { column: Column::System, key: keys::state(meta.group), value };
-    GroupChanges { group: meta.group, changes: vec![change] }
+    let mut changes = session::table::deletes(&*engine.view(meta.group), meta.group)?;
+    changes.push(change);
+    Ok(GroupChanges { group: meta.group, changes })
 }
 
 #[cfg(test)]

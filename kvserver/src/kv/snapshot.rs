@@ -2,7 +2,8 @@
 //! region's old data.
 //!
 //! ```text
-//! "FLOTSNAP" | format u8 = 1 | region: length u32, its JSON | applied state: length u32, its bytes
+//! "FLOTSNAP" | format u8 | region: length u32, its JSON | applied state: length u32, its bytes
+//! in format 2: the records of its sessions, as below | all ones u32
 //! then a record, ascending by key: key length u32 | value length u32 | key | value
 //! at the end: all ones u32 | records u64
 //! ```
@@ -11,20 +12,20 @@
 //! the snapshot threads.
 
 use super::engine::{Column, Engine, Pair, View};
-use super::keys;
 use super::record::GroupState;
 use super::region::RegionMeta;
+use super::{keys, overlay, session};
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId};
 use std::io::{self, ErrorKind, Read, Write};
 
 const MAGIC: &[u8; 8] = b"FLOTSNAP";
 const FORMAT: u8 = 1;
+/// Only a region that has had sessions needs it, and so feature level 3.
+const FORMAT_WITH_SESSIONS: u8 = 2;
 const END: u32 = u32::MAX;
 /// Longest part that is accepted: far above every limit on keys, values and regions.
 const PART_BYTES_MAX: u32 = 64 << 20;
-/// Bytes of records that are read at once.
-const STEP_BYTES: usize = 1 << 20;
 
 /// Writes the group's region as it is in `view`. Returns its applied index, or `None` if there is
 /// no region yet, or any more.
@@ -39,34 +40,30 @@ pub fn save(view: &dyn View, group: GroupId, out: &mut dyn Write) -> Result<Opti
     let fatal = |e: io::Error| Fatal::new(format!("write a snapshot of group {group}"), e);
     let mut head = Vec::with_capacity(text.len() + 64);
     head.extend_from_slice(MAGIC);
-    head.push(FORMAT);
+    let sessions = session::table::stored(view, group)?;
+    head.push(if sessions.is_empty() { FORMAT } else { FORMAT_WITH_SESSIONS });
     for part in [&text, &state] {
         head.extend_from_slice(&length(part).to_le_bytes());
         head.extend_from_slice(part);
     }
     out.write_all(&head).map_err(fatal)?;
-    let (mut start, mut records) = (meta.start.to_vec(), 0_u64);
-    loop {
-        let (page, more) = view.scan(Column::Data, &start, &meta.end, usize::MAX, STEP_BYTES)?;
-        records += page.len() as u64;
-        for (key, value) in &page {
-            out.write_all(&length(key).to_le_bytes()).map_err(fatal)?;
-            out.write_all(&length(value).to_le_bytes()).map_err(fatal)?;
-            out.write_all(key).map_err(fatal)?;
-            out.write_all(value).map_err(fatal)?;
-        }
-        match page.last() {
-            Some((key, _)) if more => {
-                start.clear();
-                start.extend_from_slice(key);
-                start.push(0);
-            }
-            _ => break,
-        }
+    if !sessions.is_empty() {
+        sessions.iter().try_for_each(|pair| write_pair(out, pair)).map_err(fatal)?;
+        out.write_all(&END.to_le_bytes()).map_err(fatal)?;
+    }
+    let mut records = 0_u64;
+    for pair in overlay::range(view, Column::Data, &meta.start, &meta.end) {
+        write_pair(out, &pair?).map_err(fatal)?;
+        records += 1;
     }
     let end = [&END.to_le_bytes()[..], &records.to_le_bytes()].concat();
     out.write_all(&end).map_err(fatal)?;
     Ok(Some(GroupState::decode(&state)?.recovered().applied))
+}
+
+fn write_pair(out: &mut dyn Write, (key, value): &Pair) -> io::Result<()> {
+    let parts = [&length(key).to_le_bytes()[..], &length(value).to_le_bytes(), key, value];
+    parts.into_iter().try_for_each(|part| out.write_all(part))
 }
 
 fn length(part: &[u8]) -> u32 {
@@ -81,6 +78,8 @@ pub struct SnapshotReader<'a> {
     pub meta: RegionMeta,
     /// Its state.
     pub state: GroupState,
+    /// The `System` records of its sessions.
+    pub sessions: Vec<Pair>,
 }
 
 impl<'a> SnapshotReader<'a> {
@@ -89,7 +88,8 @@ impl<'a> SnapshotReader<'a> {
         let fatal = |e: io::Error| Fatal::new(format!("read a snapshot of group {group}"), e);
         let mut head = [0; MAGIC.len() + 1];
         from.read_exact(&mut head).map_err(fatal)?;
-        if head[..MAGIC.len()] != MAGIC[..] || head[MAGIC.len()] != FORMAT {
+        let [magic @ .., format] = head;
+        if magic != *MAGIC || ![FORMAT, FORMAT_WITH_SESSIONS].contains(&format) {
             return Err(fatal(invalid(format!(
                 "it begins with {head:02x?}: made by a newer version?"
             ))));
@@ -100,7 +100,17 @@ impl<'a> SnapshotReader<'a> {
         };
         let meta = RegionMeta::decode(group, &part().map_err(fatal)?)?;
         let state = GroupState::decode(&part().map_err(fatal)?)?;
-        Ok(SnapshotReader { from, group, meta, state })
+        let mut reader = SnapshotReader { from, group, meta, state, sessions: Vec::new() };
+        let (prefix, _) = keys::sessions(group);
+        while format == FORMAT_WITH_SESSIONS
+            && let Some((key, value)) = reader.record().map_err(fatal)?
+        {
+            if !key.starts_with(&prefix) {
+                return Err(fatal(invalid(format!("{key:?} is not of its sessions"))));
+            }
+            reader.sessions.push((key, value));
+        }
+        Ok(reader)
     }
 
     /// Ingests all records into `engine`, which has none in their range.

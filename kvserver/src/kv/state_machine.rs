@@ -6,6 +6,7 @@
 //! (`install.rs`).
 
 mod install;
+mod leading;
 
 use super::apply::{self, ApplyOutput};
 use super::catalog::{SharedCatalog, SyncPoint};
@@ -15,11 +16,12 @@ use super::record::GroupState;
 use super::region::{Epoch, MergeState, RegionMeta};
 use super::region_map::{Group, RegionMap};
 use super::reshape::{Region, Reshaped};
+use super::session::{Leases, Uses};
 use super::stats::LoadSampler;
 use super::{hash, keys, snapshot};
 use flotilla_raftstore::reshape::Reshape;
 use flotilla_raftstore::{
-    AppliedState, Fatal, GroupApply, GroupId, LogPosition, StateMachine, planted,
+    AppliedState, Fatal, GroupApply, GroupId, LeaderStop, LogPosition, StateMachine, planted,
 };
 use parking_lot::Mutex;
 use std::io::{Read, Write};
@@ -38,12 +40,15 @@ pub struct KvStateMachine {
     /// Deletes whose disk space was not reclaimed yet.
     garbage: Mutex<GarbageTracker>,
     load: LoadSampler,
+    leases: Leases,
 }
 
 /// What has been applied and is not written yet.
 struct ApplyBatch {
     changes: Vec<GroupChanges>,
     states: Vec<(Arc<Group>, Option<Arc<RegionMeta>>, GroupState)>,
+    /// Each with its group and the version of its region.
+    uses: Vec<(GroupId, u64, Uses)>,
 }
 
 impl KvStateMachine {
@@ -62,9 +67,17 @@ impl KvStateMachine {
             catalog.read().regions.check_overlap(&meta)?;
             catalog.change(|catalog| catalog.insert_durable(Arc::new(meta), state));
         }
-        let (create_lock, apply_lock, load) = Default::default();
+        let (create_lock, apply_lock, load, leases) = Default::default();
         let garbage = Mutex::new(GarbageTracker::new(Instant::now()));
-        Ok(Arc::new(KvStateMachine { engine, catalog, create_lock, apply_lock, garbage, load }))
+        Ok(Arc::new(KvStateMachine {
+            engine,
+            catalog,
+            create_lock,
+            apply_lock,
+            garbage,
+            load,
+            leases,
+        }))
     }
 
     /// Says whether the store's folder has a trace of every replica that it ever had. Until then it is
@@ -285,6 +298,9 @@ impl KvStateMachine {
             let (local, meta) = (|group| self.region_with_state(group), Arc::clone(&group.meta));
             let mut done = apply::apply(&*self.engine, &local, meta, before, task, skip)?;
             let Some(reshaped) = done.reshaped.take() else {
+                if !done.uses.is_empty() {
+                    batch.uses.push((task.group, done.state.epoch.version, done.uses));
+                }
                 batch.changes.push(done.changes);
                 batch.states.push((group, done.meta, done.state));
                 break;
@@ -292,6 +308,9 @@ impl KvStateMachine {
             skip += (done.state.applied - before.applied) as usize;
             self.write(batch)?;
             self.write_reshaped(done, reshaped, task.answer)?;
+            if let Some(term) = self.leases.term(task.group) {
+                self.grant_leases(task.group, term);
+            }
         }
         if let Some(failure) = &task.failure {
             self.catalog.change(|catalog| catalog.report_damage(task.group, failure.to_string()));
@@ -316,6 +335,9 @@ impl KvStateMachine {
                 Some(meta) => self.catalog.change(|catalog| catalog.regions.insert(meta, state)),
                 None => *group.state.lock() = state,
             }
+        }
+        for (group, version, uses) in batch.uses.drain(..) {
+            self.leases.applied(group, version, &uses);
         }
         let mut deletes = changes.iter().filter(|changes| garbage::has_deletes(changes)).peekable();
         if deletes.peek().is_some() {
@@ -347,6 +369,9 @@ impl KvStateMachine {
                 if meta.is_merged() { (meta.group, group) } else { (group, meta.group) };
             batch.push(region_changes(meta, state));
             moves.push(RangeMove { from, to, range: meta.range() });
+        }
+        for (child, sessions) in batch[1..].iter_mut().zip(done.children) {
+            child.changes.extend(sessions.changes);
         }
         self.engine.write_and_move(&batch, &moves)?;
         let (epoch, merge) = (own.epoch, own.lineage.merge);
@@ -391,7 +416,7 @@ impl StateMachine for KvStateMachine {
     fn apply(&self, tasks: &mut [GroupApply]) -> Result<(), Fatal> {
         let _applying = self.apply_lock.lock();
         let (changes, states) = (Vec::with_capacity(tasks.len()), Vec::with_capacity(tasks.len()));
-        let mut batch = ApplyBatch { changes, states };
+        let mut batch = ApplyBatch { changes, states, uses: Vec::new() };
         tasks.iter_mut().try_for_each(|task| self.apply_group(task, &mut batch))?;
         self.write(&mut batch)
     }
@@ -420,6 +445,14 @@ impl StateMachine for KvStateMachine {
 
     fn reshape(&self) -> Option<&dyn Reshape> {
         Some(&self.catalog)
+    }
+
+    fn on_leader_start(&self, group: GroupId, term: u64) {
+        self.grant_leases(group, term);
+    }
+
+    fn on_leader_stop(&self, group: GroupId, _reason: LeaderStop) {
+        self.leases.stop(group);
     }
 
     fn on_error(&self, group: GroupId, _error: &flotilla_raftstore::Error) {

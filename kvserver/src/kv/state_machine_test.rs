@@ -188,7 +188,7 @@ fn apply_updates(machine: &KvStateMachine, index: u64, commands: Vec<Bytes>) -> 
     let told = |record: pb::Record| (record.found.then(|| value(&record)), record.mod_revision);
     let answered = |answer: Bytes| {
         let result = ApplyResult::decode(&answer).unwrap();
-        (result, answer::records(answer).unwrap().into_iter().map(told).collect())
+        (result, answer::response(answer).unwrap().records.into_iter().map(told).collect())
     };
     std::mem::take(&mut batch[0].answers).into_iter().map(answered).collect()
 }

@@ -6,6 +6,7 @@ use super::{FINISH_TIMEOUT, NodeError};
 use crate::folder::Folder;
 use crate::placement_agent::{AgentContext, PlacementAgent, StatsReporter};
 use crate::process::{self, Stop};
+use crate::service::expire_sessions;
 use flotilla_placement::client::PlacementClient;
 use flotilla_placement::server::connections::Connections;
 use flotilla_placement::server::describe;
@@ -66,6 +67,7 @@ impl RunningStore {
         );
         let result = tokio::select! {
             never = evict_while_rejecting(&self.store, &server.connections) => match never {},
+            never = expire_sessions(&self.store, &self.machine) => match never {},
             error = agent.run(&mut folder) => Err(error.into()),
             reason = &mut server.task => Err(server.server_error(reason)),
             reason = stop.requested() => {

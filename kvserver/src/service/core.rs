@@ -7,9 +7,9 @@
 use super::refuse::{error, refused};
 use super::routes::epoch_of;
 use crate::directory::Directory;
-use crate::kv::answer::{ApplyResult, records};
+use crate::kv::answer::{ApplyResult, response};
 use crate::kv::command::{
-    BATCH_BYTES_MAX, BatchNeeds, Command, KEY_BYTES_MAX, check_batch, check_key, keys, writes,
+    BATCH_BYTES_MAX, BatchNeeds, Command, KEY_BYTES_MAX, check_batch, check_key, keys,
 };
 use crate::kv::reader::{Gets, ReadError, Reader, RegionView, ScanPage, ScanRange};
 use crate::kv::stats::Access;
@@ -52,10 +52,14 @@ pub struct InflightRequest {
 }
 
 #[derive(Debug)]
-enum Operation {
+pub(super) enum Operation {
     Write,
     Gets(Vec<Bytes>),
     Scan(ScanRange),
+    /// They only read.
+    Txns(Vec<pb::Txn>),
+    /// With the sessions that were expiring when it came.
+    Renew(Box<pb::Renew>, Vec<u64>),
 }
 
 /// A checked request: what to submit for it.
@@ -69,7 +73,7 @@ pub struct PreparedRequest {
 
 /// What is submitted to the Raft group.
 #[derive(Debug)]
-enum RaftRequest {
+pub(super) enum RaftRequest {
     Propose { command: Bytes, frees_space: bool },
     ReadBarrier(ReadMode),
 }
@@ -99,8 +103,15 @@ pub enum NextStep {
 impl InflightRequest {
     /// Whether the read is so long that it must not run on a network thread.
     pub fn may_block(&self) -> bool {
-        matches!(&self.operation, Operation::Scan(range)
-            if range.limit == 0 || range.limit > SCAN_RECORDS_INLINE)
+        match &self.operation {
+            Operation::Scan(range) => range.limit == 0 || range.limit > SCAN_RECORDS_INLINE,
+            Operation::Txns(txns) => txns.iter().any(|txn| {
+                txn.conditions.iter().any(|condition| condition.end.is_some())
+                    || txn.ops().any(|op| op.end.is_some())
+            }),
+            Operation::Renew(renew, _) => renew.sessions.len() > SCAN_RECORDS_INLINE,
+            Operation::Write | Operation::Gets(_) => false,
+        }
     }
 
     /// The region asked for.
@@ -155,35 +166,41 @@ impl Core {
         let epoch = epoch_of(request.epoch);
         let invalid = |message: String| Box::new(error(Kind::Invalid, message));
         let Some(meta) = self.machine.region(region) else {
-            return Err(Box::new(self.region_gone(region, epoch, first_key(&request))));
+            return Err(Box::new(self.region_gone(region, epoch, &first_key(&request))));
         };
         if meta.epoch.version != epoch.version || meta.is_frozen() {
             return Err(Box::new(self.epoch_not_match(region, epoch)));
         }
         let mode = read_mode(request.consistency, request.staleness_ms_max).map_err(invalid)?;
-        let (operation, raft_request, bytes) = match (request.gets, request.scan) {
-            (None, None) if mode != ReadMode::Linearizable => {
+        let pb::Request { writes, gets, scan, txns, renew, .. } = request;
+        let set =
+            [!writes.is_empty(), gets.is_some(), scan.is_some(), !txns.is_empty(), renew.is_some()];
+        if set.into_iter().filter(|set| *set).count() > 1 {
+            return Err(invalid(
+                "more than one of writes, gets, scan, txns, renew is set".to_owned(),
+            ));
+        }
+        let (operation, raft_request, bytes) = match (gets, scan, renew) {
+            _ if !txns.is_empty() => self.prepare_txns(txns, epoch, mode)?,
+            (None, None, _) if mode != ReadMode::Linearizable => {
                 return Err(invalid("consistency is set, and neither gets nor scan".to_owned()));
             }
-            (None, None) => {
-                let BatchNeeds { count, puts, level } =
-                    check_batch(&request.writes).map_err(invalid)?;
+            (_, _, Some(renew)) => self.prepare_renew(renew, meta.group)?,
+            (None, None, _) => {
+                let BatchNeeds { count, puts, level } = check_batch(&writes).map_err(invalid)?;
                 self.check_level(level)?;
-                self.machine.load().note(Access::Write, count, keys(&request.writes));
+                self.machine.load().note(Access::Write, count, keys(&writes));
                 let frees_space = puts == 0;
-                let command = Command { region, epoch, batch: request.writes }.encode();
+                let command = Command { region, epoch, batch: writes }.encode();
                 let bytes = command.len();
                 (Operation::Write, RaftRequest::Propose { command, frees_space }, bytes)
             }
-            (gets, scan) if !request.writes.is_empty() || (gets.is_some() && scan.is_some()) => {
-                return Err(invalid("more than one of writes, gets, scan is set".to_owned()));
-            }
-            (Some(gets), _) => {
+            (Some(gets), ..) => {
                 let bytes = check_keys(&gets.keys).map_err(invalid)?;
                 self.machine.load().note(Access::Read, gets.keys.len(), gets.keys.iter());
                 (Operation::Gets(gets.keys), RaftRequest::ReadBarrier(mode), bytes)
             }
-            (None, Some(scan)) => {
+            (None, Some(scan), _) => {
                 let bytes = scan.start.len() + scan.end.len();
                 let range = range(scan).map_err(invalid)?;
                 self.machine.load().note(Access::Read, 1, [(&range.start).max(&meta.start)].iter());
@@ -200,14 +217,11 @@ impl Core {
         let error = match outcome {
             Ok(Answer::ReadReady) => return NextStep::Read(inflight),
             Ok(Answer::Applied(bytes)) => match ApplyResult::decode(&bytes) {
-                Some(ApplyResult::Written(revision)) => match records(bytes) {
-                    Some(records) => {
-                        return NextStep::Respond(pb::Response {
-                            id,
-                            revision,
-                            records,
-                            ..pb::Response::default()
-                        });
+                Some(ApplyResult::Written(revision)) => match response(bytes) {
+                    Some(mut response) => {
+                        (response.id, response.revision) = (id, revision);
+                        self.explain(inflight.region, &mut response.results);
+                        return NextStep::Respond(response);
                     }
                     None => error(Kind::Unknown, UNREADABLE),
                 },
@@ -237,7 +251,10 @@ impl Core {
                     Err(error) => Err(error.clone()),
                 };
                 done(match response {
-                    Ok(response) => pb::Response { id: inflight.id, ..response },
+                    Ok(mut response) => {
+                        self.explain(region, &mut response.results);
+                        pb::Response { id: inflight.id, ..response }
+                    }
                     Err(cause) => {
                         refused(inflight.id, self.read_error(region, inflight.epoch, cause))
                     }
@@ -248,17 +265,30 @@ impl Core {
 }
 
 /// A key that the request is about; empty if it shows none.
-fn first_key(request: &pb::Request) -> &[u8] {
-    let write = writes(&request.writes).flatten().next().map(|write| &request.writes[write.key]);
+fn first_key(request: &pb::Request) -> Bytes {
+    let write =
+        keys(&request.writes).next().or_else(|| request.txns.first().map(pb::Txn::first_key));
     let get = request.gets.as_ref().and_then(|gets| gets.keys.first());
-    let read = get.or(request.scan.as_ref().map(|scan| &scan.start));
-    write.or(read.map(|key| &key[..])).unwrap_or_default()
+    let start = request
+        .scan
+        .as_ref()
+        .map(|scan| &scan.start)
+        .or(request.renew.as_ref().map(|renew| &renew.start));
+    write.or(get.or(start).cloned()).unwrap_or_default()
 }
 
 fn read_one(view: &RegionView<'_>, inflight: &InflightRequest) -> Result<pb::Response, ReadError> {
     match &inflight.operation {
         Operation::Gets(keys) => view.gets(inflight.epoch, keys).map(|gets| gets_to_pb(keys, gets)),
         Operation::Scan(range) => view.scan(inflight.epoch, range).map(page_to_pb),
+        Operation::Txns(txns) => {
+            let results = view.txns(inflight.epoch, txns)?;
+            Ok(pb::Response { revision: view.revision(), results, ..pb::Response::default() })
+        }
+        Operation::Renew(renew, expiring) => {
+            let renewed = Some(Box::new(view.renewed(inflight.epoch, renew, expiring)?));
+            Ok(pb::Response { revision: view.revision(), renewed, ..pb::Response::default() })
+        }
         Operation::Write => unreachable!("a write is answered by its apply, not by a barrier"),
     }
 }
@@ -269,12 +299,7 @@ fn gets_to_pb(keys: &[Bytes], gets: Gets) -> pb::Response {
         .iter()
         .zip(gets.records)
         .map(|(key, record)| match record {
-            Some(record) => pb::Record {
-                key: key.clone(),
-                found: true,
-                value: record.value,
-                mod_revision: record.revision,
-            },
+            Some(record) => record.into_pb(key.clone()),
             None => pb::Record { key: key.clone(), ..pb::Record::default() },
         })
         .collect();
@@ -282,16 +307,7 @@ fn gets_to_pb(keys: &[Bytes], gets: Gets) -> pb::Response {
 }
 
 fn page_to_pb(page: ScanPage) -> pb::Response {
-    let records = page
-        .records
-        .into_iter()
-        .map(|(key, record)| pb::Record {
-            key,
-            found: true,
-            value: record.value,
-            mod_revision: record.revision,
-        })
-        .collect();
+    let records = page.records.into_iter().map(|(key, record)| record.into_pb(key)).collect();
     let (revision, more) = (page.revision, page.more);
     pb::Response { revision, records, more, ..pb::Response::default() }
 }

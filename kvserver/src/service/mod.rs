@@ -17,6 +17,7 @@ mod not_serving;
 mod refuse;
 mod routes;
 mod stream;
+mod txn;
 
 pub use admin::AdminService;
 pub use flotilla_client::pb::admin_server::SERVICE_NAME as ADMIN_SERVICE;
@@ -24,6 +25,7 @@ pub use flotilla_client::pb::kv_server::SERVICE_NAME as KV_SERVICE;
 pub use kv::KvService;
 pub use not_serving::NotServingKv;
 pub use stream::ClientStreams;
+pub use txn::expire_sessions;
 
 use crate::config::{Limits, MESSAGE_BYTES_MAX};
 use crate::directory::Directory;

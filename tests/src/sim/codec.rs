@@ -3,7 +3,7 @@
 use crate::history::{Action, Outcome};
 use bytes::Bytes;
 use flotilla_client::pb;
-use flotilla_kvserver::kv::answer::{ApplyResult, Refusal, records};
+use flotilla_kvserver::kv::answer::{ApplyResult, Refusal, response};
 use flotilla_kvserver::kv::command::Command;
 use flotilla_kvserver::kv::reader::{ReadError, ScanRange};
 use flotilla_kvserver::kv::record::Record;
@@ -96,7 +96,7 @@ pub fn answer(bytes: Bytes) -> Result<Outcome, Refusal> {
         ApplyResult::Written(revision) => revision,
         ApplyResult::Refused(refusal) => return Err(refusal),
     };
-    let records = records(bytes).expect("the records of an answer can be read");
+    let records = response(bytes).expect("an answer can be read").records;
     Ok(match records.first() {
         Some(record) if record.found => {
             let value = Some(number_in(&record.value));

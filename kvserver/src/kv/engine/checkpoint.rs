@@ -46,6 +46,8 @@ const WAL_BYTES_MAX: usize = 256 << 10;
 const DELETED: u32 = u32::MAX;
 /// More files than this in level 0 slow down reads: a checkpoint waits for compactions.
 const LEVEL_0_FILES_MAX: u64 = 24;
+/// Packed `System` records beyond this go to their own column family, and not into every later file.
+const PACKED_BYTES_MAX: usize = 1 << 20;
 /// Bytes read from the file between two calls of the throttle: about a third of a millisecond.
 const READ_BYTES: usize = 128 << 10;
 /// Records between two calls of the throttle.
@@ -158,6 +160,15 @@ impl RocksBase {
         data: Vec<Merged<'_>>,
         throttle: &Throttle<'_>,
     ) -> Result<(), Fatal> {
+        let packed: usize = self
+            .changed
+            .lock()
+            .iter()
+            .map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len))
+            .sum();
+        if packed > PACKED_BYTES_MAX {
+            self.write_to_wal(&[], Vec::new())?;
+        }
         let mut changed = self.changed.lock();
         for group in groups {
             let copy = Bytes::copy_from_slice;
@@ -237,8 +248,10 @@ impl Base for RocksBase {
     fn pin(&self, group: GroupId) -> Result<Box<dyn View + '_>, Fatal> {
         let of_group = |(key, _): &(&Bytes, &Bytes)| keys::group_of(key) == Some(group);
         let system = self.system.read();
-        let system =
-            system.iter().filter(of_group).map(|(key, value)| (key.clone(), value.clone()));
+        let system = system
+            .range(Bytes::copy_from_slice(&group.0.to_be_bytes())..)
+            .take_while(of_group)
+            .map(|(key, value)| (key.clone(), value.clone()));
         Ok(Box::new(PinnedView { system: system.collect(), data: self.engine.pinned() }))
     }
 

@@ -38,7 +38,7 @@ pub struct GroupImage {
     bytes: Vec<u8>,
     /// Offsets of the records of `Column::Data`, ascending by key.
     data: Vec<usize>,
-    /// The same of `Column::System`: a few.
+    /// The same of `Column::System`.
     system: Vec<usize>,
     /// The offsets in `data`, by key.
     index: HashTable<usize>,
@@ -125,7 +125,10 @@ impl GroupImage {
         let same = |offset: &&usize| self.key(**offset) == key;
         let offset = match column {
             Column::Data => self.index.find(hash_of(key), |offset| same(&offset)),
-            Column::System => self.system.iter().find(same),
+            Column::System => self
+                .system
+                .get(self.system.partition_point(|offset| self.key(*offset) < key))
+                .filter(same),
         };
         offset.map(|offset| &self.bytes[self.value_range(*offset)])
     }

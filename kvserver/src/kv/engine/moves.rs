@@ -53,24 +53,24 @@ pub fn origins(moves: &[RangeMove], group: GroupId, range: KeyRange) -> Vec<(Gro
     parts
 }
 
-pub(super) fn contains((start, end): &KeyRange, key: &[u8]) -> bool {
+pub(crate) fn contains((start, end): &KeyRange, key: &[u8]) -> bool {
     (start.is_empty() || &start[..] <= key) && is_before(key, end)
 }
 
 /// Whether `key` is before the end of a range.
-pub(super) fn is_before(key: &[u8], end: &[u8]) -> bool {
+pub(crate) fn is_before(key: &[u8], end: &[u8]) -> bool {
     end.is_empty() || key < end
 }
 
 /// The keys that are in both, if there are any.
-pub(super) fn intersection(a: &KeyRange, b: &KeyRange) -> Option<KeyRange> {
+pub(crate) fn intersection(a: &KeyRange, b: &KeyRange) -> Option<KeyRange> {
     let start = (&a.0).max(&b.0);
     let end = if !a.1.is_empty() && is_before(&a.1, &b.1) { &a.1 } else { &b.1 };
     is_before(start, end).then(|| (start.clone(), end.clone()))
 }
 
 /// The parts of `range` before and behind `hole`.
-pub(super) fn difference(range: &KeyRange, hole: &KeyRange) -> impl Iterator<Item = KeyRange> {
+pub(crate) fn difference(range: &KeyRange, hole: &KeyRange) -> impl Iterator<Item = KeyRange> {
     let before = (!hole.0.is_empty()).then(|| (range.0.clone(), hole.0.clone()));
     let behind = (!hole.1.is_empty()).then(|| (hole.1.clone(), range.1.clone()));
     before.into_iter().chain(behind).filter_map(|side| intersection(range, &side))

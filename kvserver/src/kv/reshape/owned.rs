@@ -4,7 +4,8 @@
 //! | what | in a split | in a merge |
 //! |---|---|---|
 //! | records | go with their keys | go with their keys |
-//! | revision | every part goes on from it | goes on from the larger |
+//! | sessions, with their keys and remembered results | go with their keys | united |
+//! | revision, last ticket | every part goes on from it | goes on from the larger |
 //! | version | the next | the next after the larger |
 //! | members, priorities, ids of operations | copied | the left's: requests name their group |
 //! | applied index | every part goes on from it | the left's |
@@ -18,7 +19,7 @@ use flotilla_raftstore::{GroupId, LogPosition, Membership, planted};
 const _: fn(Column) = |column| match column {
     // Belongs to keys: `Engine::write_and_move` hands it over.
     Column::Data => {}
-    // Belongs to groups: `RegionMeta` and `GroupState`, below.
+    // Belongs to groups: `RegionMeta` and `GroupState`, below; sessions in `session/reshape.rs`.
     Column::System => {}
 };
 

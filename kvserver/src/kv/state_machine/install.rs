@@ -6,6 +6,7 @@ use crate::kv::engine::{Change, Column, GroupChanges, RangeMove};
 use crate::kv::keys;
 use crate::kv::record::GroupState;
 use crate::kv::region::RegionMeta;
+use crate::kv::session::table;
 use crate::kv::snapshot::SnapshotReader;
 use flotilla_raftstore::{Fatal, GroupId, LogPosition, planted};
 use std::io::Read;
@@ -32,17 +33,19 @@ impl KvStateMachine {
                 self.delete_records(&meta)?;
             }
             let delete = |key| Change { column: Column::System, key, value: None };
-            let changes = [keys::state(group), keys::meta(group)].map(delete).into();
+            let mut changes = table::deletes(&*self.engine.view(group), group)?;
+            changes.extend([keys::state(group), keys::meta(group)].map(delete));
             self.engine.write(&[GroupChanges { group, changes }])?;
             self.sync_now()?;
         }
         self.garbage.lock().forget_group(group);
+        self.leases.stop(group);
         self.catalog.change(|catalog| catalog.forget(group));
         Ok(())
     }
 
     /// First the old records are deleted. Then the new region is written with applied index 0, so
-    /// that its key range is known after a crash; then the records, and the applied state last.
+    /// that its key range is known after a crash; then the records, and sessions and applied state last.
     pub(super) fn install(
         &self,
         group: GroupId,
@@ -64,10 +67,15 @@ impl KvStateMachine {
         }
         let empty = GroupState::empty(meta.epoch);
         planted!("install_state_first", let empty = state);
-        self.engine.write(&[region_changes(&meta, &empty)])?;
+        let mut first = region_changes(&meta, &empty);
+        first.changes.extend(table::deletes(&*self.engine.view(group), group)?);
+        self.engine.write(&[first])?;
         self.delete_records(&meta)?;
         reader.copy_records(&*self.engine)?;
-        self.engine.write(&[region_changes(&meta, &state)])?;
+        let mut last = region_changes(&meta, &state);
+        planted!("snapshot_drops_sessions", reader.sessions.clear());
+        last.changes.extend(table::writes(reader.sessions));
+        self.engine.write(&[last])?;
         self.sync_now()?;
         self.catalog.change(|catalog| catalog.insert_durable(meta, state));
         Ok(())

@@ -1,0 +1,168 @@
+//! The limits of the protocol, and the checks that client and store both make before anything is
+//! sent or proposed. An error names the field, its value and what is allowed.
+
+use crate::pb::condition::{Comparison, Target};
+use crate::pb::op::Kind;
+use crate::pb::{self, SEQUENTIAL_DIGITS};
+use prost::Message;
+use std::ops::RangeInclusive;
+
+/// Longest key in bytes; the shortest has one.
+pub const KEY_BYTES_MAX: usize = 4 << 10;
+/// Longest value in bytes.
+pub const VALUE_BYTES_MAX: usize = 1 << 20;
+/// Most bytes of the encoded writes or transactions of a request.
+pub const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Most transactions of a request.
+pub const TXNS_MAX: usize = 256;
+/// Most conditions and operations of a transaction, together.
+pub const TXN_OPS_MAX: usize = 1_024;
+/// Most sessions of one renewal.
+pub const RENEW_SESSIONS_MAX: usize = 10_000;
+/// The time to live of a session.
+pub const TTL_MS: RangeInclusive<u64> = 1_000..=365 * 24 * 3_600_000;
+/// What a revision can be raised to.
+pub const REVISIONS: RangeInclusive<i64> = 0..=(1 << 62) - 1;
+
+/// The error is for people.
+pub type Checked = Result<(), String>;
+
+/// Checks the transactions of a request.
+pub fn check_txns(txns: &[pb::Txn]) -> Checked {
+    at_most("txns", txns.len(), "transactions", TXNS_MAX)?;
+    each("txns", txns, check_parts)?;
+    at_most("txns", txns.iter().map(Message::encoded_len).sum(), "bytes", BATCH_BYTES_MAX)
+}
+
+/// Checks one transaction.
+pub fn check_txn(txn: &pb::Txn) -> Checked {
+    check_parts(txn)?;
+    at_most("transaction", txn.encoded_len(), "bytes", BATCH_BYTES_MAX)
+}
+
+/// Checks a renewal of sessions.
+pub fn check_renew(renew: &pb::Renew) -> Checked {
+    let (sessions, tickets) = (renew.sessions.len(), renew.tickets.len());
+    at_most("renew.sessions", sessions, "sessions", RENEW_SESSIONS_MAX)?;
+    if tickets != 0 && tickets != sessions {
+        return Err(format!(
+            "renew.tickets: {tickets} for {sessions} sessions; give one each, or none"
+        ));
+    }
+    check_range(&renew.start, &renew.end).map_err(|error| format!("renew.{error}"))
+}
+
+/// Checks the length of a key.
+#[inline]
+pub fn check_key(field: &str, key: &[u8]) -> Checked {
+    match key.len() {
+        0 => Err(format!("{field}: empty, at least 1 byte")),
+        bytes => at_most(field, bytes, "bytes", KEY_BYTES_MAX),
+    }
+}
+
+/// Checks that `[start, end)` can hold a key. An empty `end` is the end of all keys, and a bound may be
+/// one byte longer than a key: the key after the longest.
+pub fn check_range(start: &[u8], end: &[u8]) -> Checked {
+    at_most("start", start.len(), "bytes", KEY_BYTES_MAX + 1)?;
+    at_most("end", end.len(), "bytes", KEY_BYTES_MAX + 1)?;
+    if end.is_empty() || start < end {
+        return Ok(());
+    }
+    let (start, end) = (start.escape_ascii(), end.escape_ascii());
+    Err(format!(
+        "end: '{end}' is not behind the start '{start}'; the range ends before its end key"
+    ))
+}
+
+fn check_parts(txn: &pb::Txn) -> Checked {
+    let count = txn.conditions.len() + txn.ops().count();
+    at_most("conditions and operations", count, "in a transaction", TXN_OPS_MAX)?;
+    if count == 0 && txn.session.is_none() {
+        return Err("then: empty; a transaction needs a condition or an operation".to_owned());
+    }
+    each("conditions", &txn.conditions, check_condition)?;
+    each("then", &txn.then, check_op)?;
+    each("otherwise", &txn.otherwise, check_op)?;
+    let ends = txn.ops().any(|op| op.kind() == Kind::EndSession);
+    match &txn.session {
+        Some(session) if ends && (count > 1 || session.ttl_ms != 0 || txn.once.is_some()) => {
+            Err("session: its end is a transaction of its own, without ttl_ms and once".to_owned())
+        }
+        Some(session) => check_session(session).map_err(|error| format!("session.{error}")),
+        None if ends || txn.ops().any(|op| op.ephemeral) => {
+            Err("session: none, and an operation needs one".to_owned())
+        }
+        None => Ok(()),
+    }?;
+    txn.once.as_ref().map_or(Ok(()), check_once)
+}
+
+fn check_condition(condition: &pb::Condition) -> Checked {
+    if condition.target() == Target::Unspecified {
+        return Err(format!("target: {} is none that this program knows", condition.target));
+    }
+    if Comparison::try_from(condition.comparison).is_err() {
+        return Err(format!(
+            "comparison: {} is none of 0 (equal) to 3 (greater)",
+            condition.comparison
+        ));
+    }
+    at_most("value", condition.value.len(), "bytes", VALUE_BYTES_MAX)?;
+    match &condition.end {
+        Some(end) => check_range(&condition.key, end),
+        None => check_key("key", &condition.key),
+    }
+}
+
+fn check_op(op: &pb::Op) -> Checked {
+    at_most("value", op.value.len(), "bytes", VALUE_BYTES_MAX)?;
+    at_most("separator", op.separator.len(), "bytes", VALUE_BYTES_MAX)?;
+    match (op.kind(), &op.end) {
+        (Kind::Unspecified, _) => Err(format!("kind: {} is none that this program knows", op.kind)),
+        (Kind::Get | Kind::Delete, Some(end)) => check_range(&op.key, end),
+        (kind, Some(_)) => Err(format!("end: set, and {} takes one key", kind.as_str_name())),
+        (Kind::PutSequential, None) => {
+            at_most("key", op.key.len(), "bytes", KEY_BYTES_MAX - SEQUENTIAL_DIGITS)
+        }
+        (Kind::RaiseRevision, None) if !REVISIONS.contains(&op.number) => {
+            Err(format!("number: {}, a revision is 0 to {}", op.number, REVISIONS.end()))
+        }
+        (Kind::EndSession | Kind::RaiseRevision, None) => check_range(&op.key, b""),
+        (_, None) => check_key("key", &op.key),
+    }
+}
+
+fn check_session(session: &pb::Session) -> Checked {
+    if session.id == 0 {
+        return Err("id: 0; choose a random number".to_owned());
+    }
+    if session.ttl_ms != 0 && !TTL_MS.contains(&session.ttl_ms) {
+        return Err(format!("ttl_ms: {}, a time to live is 1 s to 365 days", session.ttl_ms));
+    }
+    check_range(&session.start, &session.end)
+}
+
+fn check_once(&pb::Once { session, ticket, sequence, lowest }: &pb::Once) -> Checked {
+    if session == 0 || ticket == 0 {
+        return Err(format!(
+            "once: session {session}, ticket {ticket}; join the region with a session first"
+        ));
+    }
+    if sequence < lowest.max(1) {
+        return Err(format!(
+            "once.sequence: {sequence}, at least 1 and at least lowest ({lowest})"
+        ));
+    }
+    Ok(())
+}
+
+fn each<T>(field: &str, items: &[T], check: fn(&T) -> Checked) -> Checked {
+    let numbered = |(at, item)| check(item).map_err(|error| format!("{field}[{at}].{error}"));
+    items.iter().enumerate().try_for_each(numbered)
+}
+
+#[inline]
+fn at_most(field: &str, found: usize, unit: &str, max: usize) -> Checked {
+    if found <= max { Ok(()) } else { Err(format!("{field}: {found} {unit}, at most {max}")) }
+}

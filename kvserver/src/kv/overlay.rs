@@ -1,0 +1,176 @@
+//! The changes of an apply, and reads that see them on top of the engine.
+//!
+//! Where one apply ends and the next begins differs between replicas, so nothing that is read here
+//! shows whether a record was written to the engine yet.
+
+use super::engine::moves::is_before;
+use super::engine::{Change, Column, Pair, View};
+use super::record::Record;
+use bytes::{Bytes, BytesMut};
+use flotilla_raftstore::{Fatal, planted};
+use rustc_hash::FxHashMap;
+use std::collections::BTreeMap;
+use std::iter;
+
+/// Most ranges are short, or left early: pages begin small and grow.
+const PAGE_RECORDS_FIRST: usize = 4;
+const PAGE_RECORDS_MAX: usize = 1_024;
+const PAGE_BYTES: usize = 1 << 20;
+
+/// What a group has changed since the engine's view.
+#[derive(Default)]
+pub(crate) struct Overlay {
+    changes: Vec<Change>,
+    /// All records share this allocation.
+    records: BytesMut,
+    /// Reads fill the indexes, so that blind writes pay nothing for them.
+    points: Index<FxHashMap<Bytes, usize>>,
+    ranges: Index<BTreeMap<Bytes, usize>>,
+}
+
+/// For each column the last one of each key, among the first `covered` changes.
+#[derive(Default)]
+struct Index<M> {
+    columns: [M; 2],
+    covered: usize,
+}
+
+impl<M: Default + Extend<(Bytes, usize)>> Index<M> {
+    fn of(&mut self, column: Column, changes: &[Change]) -> &M {
+        for (at, change) in changes.iter().enumerate().skip(self.covered) {
+            self.columns[change.column as usize].extend([(change.key.clone(), at)]);
+        }
+        self.covered = changes.len();
+        &self.columns[column as usize]
+    }
+
+    fn truncate(&mut self, changes: usize) {
+        if self.covered > changes {
+            *self = Index::default();
+        }
+    }
+}
+
+impl Overlay {
+    pub(super) fn with_capacity(changes: usize, bytes: usize) -> Overlay {
+        let (changes, records) = (Vec::with_capacity(changes), BytesMut::with_capacity(bytes));
+        Overlay { changes, records, points: Index::default(), ranges: Index::default() }
+    }
+
+    pub(super) fn into_changes(self) -> Vec<Change> {
+        self.changes
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.changes.len()
+    }
+
+    /// Takes back all but the first `changes`.
+    pub(super) fn truncate(&mut self, changes: usize) {
+        self.changes.truncate(changes);
+        self.points.truncate(changes);
+        self.ranges.truncate(changes);
+    }
+
+    /// Begins a new record.
+    #[inline(always)]
+    pub(super) fn put_new(&mut self, key: Bytes, revision: u64, value: &[u8]) {
+        Record::put(&mut self.records, revision, value);
+        let value = Some(self.records.split().freeze());
+        self.changes.push(Change { column: Column::Data, key, value });
+    }
+
+    pub(super) fn put(&mut self, key: Bytes, record: &Record) {
+        record.encode(&mut self.records);
+        let value = Some(self.records.split().freeze());
+        self.changes.push(Change { column: Column::Data, key, value });
+    }
+
+    pub(super) fn delete(&mut self, key: Bytes, _revision: u64) {
+        self.changes.push(Change { column: Column::Data, key, value: None });
+    }
+
+    pub(super) fn set_system(&mut self, key: Bytes, value: Option<Bytes>) {
+        self.changes.push(Change { column: Column::System, key, value });
+    }
+}
+
+/// A group's state in the middle of an apply.
+pub(crate) struct Current<'a> {
+    pub(super) view: &'a dyn View,
+    pub(super) overlay: &'a mut Overlay,
+}
+
+impl Current<'_> {
+    pub(super) fn get(&mut self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
+        let Overlay { changes, points, .. } = &mut *self.overlay;
+        let changed = points.of(column, changes).get(key);
+        planted!("txn_misses_its_batch", let changed = changed.filter(|_| column == Column::System));
+        match changed {
+            Some(at) => Ok(changes[*at].value.clone()),
+            None => self.view.get(column, key),
+        }
+    }
+
+    pub(super) fn record(&mut self, key: &[u8]) -> Result<Option<Record>, Fatal> {
+        self.get(Column::Data, key)?.map(Record::decode).transpose()
+    }
+
+    /// All of `[start, end)`, ascending.
+    pub(super) fn range<'r>(
+        &'r mut self,
+        column: Column,
+        start: &Bytes,
+        end: &'r [u8],
+    ) -> impl Iterator<Item = Result<Pair, Fatal>> + use<'r> {
+        let Overlay { changes, ranges, .. } = &mut *self.overlay;
+        let changed = ranges.of(column, changes).range(start.clone()..);
+        let changed = changed.take_while(|(key, _)| is_before(key, end));
+        let changed = changed.map(|(key, at)| (key.clone(), changes[*at].value.clone()));
+        merge(changed, range(self.view, column, start, end))
+    }
+}
+
+/// All of `[start, end)` in `view`, ascending.
+pub(super) fn range<'a>(
+    view: &'a dyn View,
+    column: Column,
+    start: &[u8],
+    end: &'a [u8],
+) -> impl Iterator<Item = Result<Pair, Fatal>> + use<'a> {
+    let (mut next, mut limit) = (Some(start.to_vec()), PAGE_RECORDS_FIRST);
+    let mut page = Vec::new().into_iter();
+    iter::from_fn(move || {
+        if page.len() == 0 {
+            let start = next.take().filter(|start| is_before(start, end))?;
+            let (pairs, more) = match view.scan(column, &start, end, limit, PAGE_BYTES) {
+                Ok(found) => found,
+                Err(fatal) => return Some(Err(fatal)),
+            };
+            next = pairs.last().filter(|_| more).map(|(key, _)| [&key[..], &[0]].concat());
+            limit = PAGE_RECORDS_MAX.min(4 * limit);
+            page = pairs.into_iter();
+        }
+        page.next().map(Ok)
+    })
+}
+
+/// `below` after the `changes`, where `None` deletes. All three are ascending.
+pub(super) fn merge<V>(
+    changes: impl Iterator<Item = (Bytes, Option<V>)>,
+    below: impl Iterator<Item = Result<(Bytes, V), Fatal>>,
+) -> impl Iterator<Item = Result<(Bytes, V), Fatal>> {
+    let (mut changes, mut below) = (changes.peekable(), below.peekable());
+    iter::from_fn(move || {
+        loop {
+            let comes_first = |(changed, _): &(Bytes, _)| {
+                below.peek().is_none_or(|next| next.as_ref().is_ok_and(|(key, _)| changed <= key))
+            };
+            let Some((changed, value)) = changes.next_if(comes_first) else { return below.next() };
+            below.next_if(|next| next.as_ref().is_ok_and(|(key, _)| *key == changed));
+            if let Some(value) = value {
+                return Some(Ok((changed, value)));
+            }
+        }
+    })
+}

@@ -1,0 +1,67 @@
+//! Sessions in a split and in a merge.
+
+use super::REGION_BYTES_MAX;
+use super::table::{self, AllSessions};
+use crate::kv::engine::moves::is_before;
+use crate::kv::engine::{Column, GroupChanges, Pair};
+use crate::kv::keys;
+use crate::kv::overlay::Current;
+use crate::kv::region::RegionMeta;
+use flotilla_raftstore::{Fatal, GroupId, planted};
+
+/// Every child may get every session: a split that would write more than this is refused.
+const SPLIT_BYTES_MAX: u64 = 4 * REGION_BYTES_MAX;
+
+/// Whether sessions of so many bytes may be divided among a parent and so many children.
+pub(crate) fn may_divide(bytes: u64, children: usize) -> bool {
+    children == 1 || bytes.saturating_mul(children as u64) <= SPLIT_BYTES_MAX
+}
+
+/// Leaves `parent`, which has shrunk, its part. Returns the part of each child.
+pub(crate) fn divide<'a>(
+    current: &mut Current<'_>,
+    parent: &RegionMeta,
+    children: impl Iterator<Item = &'a RegionMeta>,
+) -> Result<Vec<GroupChanges>, Fatal> {
+    let all = take(current, parent.group)?;
+    store(current, part(&all, parent));
+    let changes = |child| table::writes(part(&all, child)).collect();
+    Ok(children.map(|child| GroupChanges { group: child.group, changes: changes(child) }).collect())
+}
+
+/// Gives the group `left` what its right neighbour has stored.
+pub(crate) fn join(current: &mut Current<'_>, left: GroupId, right: &[Pair]) -> Result<(), Fatal> {
+    let (mut all, right) = (take(current, left)?, AllSessions::decode(right)?);
+    all.totals.ticket = all.totals.ticket.max(right.totals.ticket);
+    for (id, (state, keys)) in right.sessions {
+        let (united, noted) = all.sessions.entry(id).or_default();
+        united.unite(state);
+        noted.extend(keys);
+    }
+    store(current, all.encode(left));
+    Ok(())
+}
+
+fn part(all: &AllSessions, region: &RegionMeta) -> Vec<Pair> {
+    let range = region.range();
+    let sessions = all.sessions.iter().filter_map(|(id, (state, noted))| {
+        let noted = &noted[noted.partition_point(|key| *key < region.start)..];
+        let noted = &noted[..noted.partition_point(|key| is_before(key, &region.end))];
+        planted!("split_drops_ephemeral_keys", let noted = &noted[..0]);
+        Some((*id, (state.part(&range)?, noted.to_vec())))
+    });
+    AllSessions { totals: all.totals, sessions: sessions.collect() }.encode(region.group)
+}
+
+fn take(current: &mut Current<'_>, group: GroupId) -> Result<AllSessions, Fatal> {
+    let (start, end) = keys::sessions(group);
+    let stored: Vec<Pair> =
+        current.range(Column::System, &start, &end).collect::<Result<_, _>>()?;
+    let all = AllSessions::decode(&stored)?;
+    stored.into_iter().for_each(|(key, _)| current.overlay.set_system(key, None));
+    Ok(all)
+}
+
+fn store(current: &mut Current<'_>, stored: Vec<Pair>) {
+    stored.into_iter().for_each(|(key, value)| current.overlay.set_system(key, Some(value)));
+}

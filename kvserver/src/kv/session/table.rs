@@ -1,0 +1,268 @@
+//! The sessions of a region in the `System` column.
+//!
+//! ```text
+//! group | 'x'                    Totals
+//! group | 'x' | session          SessionState
+//! group | 'x' | session | key    nothing: the record of `key` was written as an ephemeral one
+//! ```
+//!
+//! Blind writes do not know whose record they replace. So the record says which session it belongs to,
+//! and a noted key is only the place to look.
+
+use super::{KEYS_MAX, SessionState, Use, Uses};
+use crate::kv::engine::{Change, Column, KeyRange, Pair, View};
+use crate::kv::keys;
+use crate::kv::overlay::{self, Current, Overlay};
+use bytes::Bytes;
+use flotilla_raftstore::{Fatal, GroupId, planted};
+use prost::Message;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+const PREFIX_BYTES: usize = keys::GROUP_BYTES + 1;
+const SESSION_KEY_BYTES: usize = PREFIX_BYTES + 8;
+/// Noted keys are compared with the records whenever they have doubled, from this many on.
+const CHECK_KEYS_MIN: u64 = 64;
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Totals {
+    /// The last ticket. For every key it only grows, as the revision does.
+    #[prost(fixed64, tag = "1")]
+    pub(super) ticket: u64,
+    /// Of all sessions.
+    #[prost(fixed64, tag = "2")]
+    pub(crate) bytes: u64,
+}
+
+/// The sessions that one log entry works with: each is decoded and written once for all its commands.
+pub(crate) struct SessionTable {
+    group: GroupId,
+    /// That of the entry.
+    index: u64,
+    totals: Totals,
+    /// Each with whether it has changed.
+    open: BTreeMap<u64, (Option<SessionState>, bool)>,
+}
+
+impl SessionTable {
+    pub(crate) fn open(
+        current: &mut Current<'_>,
+        group: GroupId,
+        index: u64,
+    ) -> Result<Self, Fatal> {
+        let totals = current.get(Column::System, &keys::sessions(group).0)?;
+        Ok(SessionTable {
+            group,
+            index,
+            totals: decode(totals.unwrap_or_default())?,
+            open: BTreeMap::new(),
+        })
+    }
+
+    /// Writes what has changed, and notes it for the leases.
+    pub(crate) fn close(self, overlay: &mut Overlay, uses: &mut Uses) {
+        let before = overlay.len();
+        for (id, (state, _)) in self.open.into_iter().filter(|(_, (_, changed))| *changed) {
+            uses.push((id, state.as_ref().map(Use::of)));
+            overlay.set_system(key(self.group, id, b""), state.as_ref().map(encode));
+        }
+        if overlay.len() > before {
+            overlay.set_system(keys::sessions(self.group).0, Some(encode(&self.totals)));
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.totals.bytes
+    }
+
+    pub(crate) fn get(
+        &mut self,
+        current: &mut Current<'_>,
+        id: u64,
+    ) -> Result<Option<&SessionState>, Fatal> {
+        let (state, _) = match self.open.entry(id) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let stored = current.get(Column::System, &key(self.group, id, b""))?;
+                new.insert((stored.map(decode).transpose()?, false))
+            }
+        };
+        Ok(state.as_ref())
+    }
+
+    /// Changes a session that [`Self::get`] was asked for, or creates it. That counts as a use.
+    pub(crate) fn edit<T>(&mut self, id: u64, edit: impl FnOnce(&mut SessionState) -> T) -> T {
+        let (state, changed) = self.open.get_mut(&id).expect("it was looked up");
+        self.totals.bytes -= state.as_ref().map_or(0, SessionState::bytes);
+        let state = state.get_or_insert_default();
+        (state.used_at, *changed) = (self.index, true);
+        let result = edit(state);
+        self.totals.bytes += state.bytes();
+        result
+    }
+
+    /// Returns the ticket.
+    pub(crate) fn join(&mut self, id: u64, ttl_ms: u64, range: &KeyRange) -> u64 {
+        self.totals.ticket += 1;
+        let ticket = self.totals.ticket;
+        self.edit(id, |state| {
+            state.ttl_ms = state.ttl_ms.max(ttl_ms);
+            state.cover(range, ticket);
+        });
+        ticket
+    }
+
+    /// Whether the session may get `count` more records. Returns how many it has read, too.
+    pub(crate) fn has_room(
+        &mut self,
+        current: &mut Current<'_>,
+        id: u64,
+        count: u64,
+    ) -> Result<(bool, usize), Fatal> {
+        let (noted, checked) =
+            self.get(current, id)?.map_or((0, 0), |state| (state.keys, state.keys_checked));
+        if noted == 0 || noted + count <= checked.saturating_mul(2).clamp(CHECK_KEYS_MIN, KEYS_MAX)
+        {
+            return Ok((count <= KEYS_MAX, 0));
+        }
+        let own = self.own_keys(current, id)?;
+        self.edit(id, |state| state.recount_keys(&own));
+        Ok((own.len() as u64 + count <= KEYS_MAX, noted as usize))
+    }
+
+    pub(crate) fn note_key(
+        &mut self,
+        current: &mut Current<'_>,
+        id: u64,
+        record: &[u8],
+    ) -> Result<(), Fatal> {
+        let noted = key(self.group, id, record);
+        if current.get(Column::System, &noted)?.is_none() {
+            current.overlay.set_system(noted, Some(Bytes::new()));
+            self.edit(id, |state| state.count_key(record));
+        }
+        Ok(())
+    }
+
+    /// Ends the session, and deletes its records under the next `revision`. Returns their number.
+    pub(crate) fn end(
+        &mut self,
+        current: &mut Current<'_>,
+        id: u64,
+        revision: &mut u64,
+    ) -> Result<usize, Fatal> {
+        let Some(state) = self.get(current, id)? else { return Ok(0) };
+        let (bytes, has_keys) = (state.bytes(), state.keys > 0);
+        let own = if has_keys { self.own_keys(current, id)? } else { Vec::new() };
+        *revision += u64::from(!own.is_empty());
+        for record in &own {
+            current.overlay.set_system(key(self.group, id, record), None);
+            current.overlay.delete(record.clone(), *revision);
+        }
+        self.totals.bytes -= bytes;
+        self.open.insert(id, (None, true));
+        Ok(own.len())
+    }
+
+    /// The keys of the session's records. Drops the other noted ones.
+    fn own_keys(&self, current: &mut Current<'_>, id: u64) -> Result<Vec<Bytes>, Fatal> {
+        let next = id.checked_add(1).map(|next| key(self.group, next, b""));
+        let end = next.unwrap_or_else(|| keys::sessions(self.group).1);
+        let noted: Vec<Pair> = current
+            .range(Column::System, &key(self.group, id, &[0]), &end)
+            .collect::<Result<_, _>>()?;
+        let mut own = Vec::new();
+        for (noted, _) in noted {
+            let record = noted.slice(SESSION_KEY_BYTES..);
+            let is_own = current.record(&record)?.is_some_and(|record| record.session == id);
+            planted!("session_deletes_foreign_record", let is_own = true);
+            match is_own {
+                true => own.push(record),
+                false => current.overlay.set_system(noted, None),
+            }
+        }
+        Ok(own)
+    }
+}
+
+/// All sessions of a region, each with its noted keys in their order.
+#[derive(Default)]
+pub(crate) struct AllSessions {
+    pub(crate) totals: Totals,
+    pub(crate) sessions: BTreeMap<u64, (SessionState, Vec<Bytes>)>,
+}
+
+impl AllSessions {
+    pub(crate) fn decode(stored: &[Pair]) -> Result<Self, Fatal> {
+        let mut all = AllSessions::default();
+        for (key, value) in stored {
+            let Some((id, record)) = key[PREFIX_BYTES..].split_first_chunk() else {
+                all.totals = decode(value.clone())?;
+                continue;
+            };
+            let (state, noted) = all.sessions.entry(u64::from_be_bytes(*id)).or_default();
+            match record {
+                [] => *state = decode(value.clone())?,
+                _ => noted.push(key.slice(SESSION_KEY_BYTES..)),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Counts keys and bytes anew.
+    pub(super) fn encode(self, group: GroupId) -> Vec<Pair> {
+        let (mut stored, mut totals) = (Vec::new(), Totals { bytes: 0, ..self.totals });
+        for (id, (mut state, noted)) in self.sessions {
+            state.recount_keys(&noted);
+            totals.bytes += state.bytes();
+            stored.push((key(group, id, b""), encode(&state)));
+            stored.extend(noted.iter().map(|record| (key(group, id, record), Bytes::new())));
+        }
+        stored.extend((totals.ticket > 0).then(|| (keys::sessions(group).0, encode(&totals))));
+        stored
+    }
+}
+
+/// One session in `view`.
+pub(crate) fn read(
+    view: &dyn View,
+    group: GroupId,
+    id: u64,
+) -> Result<Option<SessionState>, Fatal> {
+    view.get(Column::System, &key(group, id, b""))?.map(decode).transpose()
+}
+
+/// Everything that `view` has of the group's sessions, ascending; nothing if it never had one.
+pub(crate) fn stored(view: &dyn View, group: GroupId) -> Result<Vec<Pair>, Fatal> {
+    let (start, end) = keys::sessions(group);
+    match view.get(Column::System, &start)? {
+        Some(_) => overlay::range(view, Column::System, &start, &end).collect(),
+        None => Ok(Vec::new()),
+    }
+}
+
+/// The changes that store these.
+pub(crate) fn writes(stored: Vec<Pair>) -> impl Iterator<Item = Change> {
+    stored.into_iter().map(|(key, value)| Change {
+        column: Column::System,
+        key,
+        value: Some(value),
+    })
+}
+
+/// The changes that delete all that is [`stored`].
+pub(crate) fn deletes(view: &dyn View, group: GroupId) -> Result<Vec<Change>, Fatal> {
+    Ok(writes(stored(view, group)?).map(|change| Change { value: None, ..change }).collect())
+}
+
+fn key(group: GroupId, id: u64, record: &[u8]) -> Bytes {
+    [&group.0.to_be_bytes()[..], &[keys::SESSIONS], &id.to_be_bytes(), record].concat().into()
+}
+
+fn encode(message: &impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
+fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Fatal> {
+    M::decode(bytes).map_err(|error| Fatal::damage("read a session", error))
+}

@@ -1,0 +1,220 @@
+//! Applies a [`TxnCommand`] to a region and its sessions.
+
+use super::buffer::{Cost, Slot};
+use super::refusal::{Limit, Stop};
+use super::{TxnCommand, evaluate};
+use crate::kv::engine::KeyRange;
+use crate::kv::engine::moves::{contains, intersection};
+use crate::kv::overlay::Current;
+use crate::kv::region::RegionMeta;
+use crate::kv::session::{
+    Expiry, REGION_BYTES_MAX, REGION_KEY_BYTES_MAX, Recall, SPANS_MAX, SessionTable,
+};
+use bytes::{Bytes, BytesMut};
+use flotilla_client::pb::error::{Kind, Reason};
+use flotilla_client::pb::{self, op};
+use flotilla_raftstore::{Fatal, planted};
+use prost::Message;
+
+/// The number of the field `results` of a `Response`.
+const RESULTS_FIELD: u32 = 6;
+
+/// A region while one command is applied to it.
+pub(crate) struct Applier<'a> {
+    pub(crate) current: Current<'a>,
+    pub(crate) sessions: &'a mut SessionTable,
+    pub(crate) meta: &'a RegionMeta,
+    pub(crate) revision: &'a mut u64,
+}
+
+impl Applier<'_> {
+    /// Applies the command of an entry of `term`. `answer` gets the encoded `results` of a `Response`.
+    pub(crate) fn apply(
+        mut self,
+        command: &TxnCommand,
+        term: u64,
+        answer: &mut BytesMut,
+    ) -> Result<(), Fatal> {
+        let mut cost = Cost::default();
+        for txn in &command.txns {
+            let result = match self.once(txn, &mut cost) {
+                Ok(result) => result,
+                Err(stop) => stop.into_result()?.encode_to_vec().into(),
+            };
+            prost::encoding::bytes::encode(RESULTS_FIELD, &result, answer);
+            cost.answer_bytes = answer.len();
+        }
+        command.expiry.as_ref().map_or(Ok(()), |expiry| self.expire(expiry, term))
+    }
+
+    /// What does not fit into one command is proposed again.
+    fn expire(&mut self, expiry: &Expiry, term: u64) -> Result<(), Fatal> {
+        let mut cost = Cost::default();
+        for expired in expiry.sessions.iter().filter(|_| expiry.term == term) {
+            let state = self.sessions.get(&mut self.current, expired.id)?;
+            let unused = state.is_some_and(|state| state.used_at == expired.used_at);
+            planted!("expiry_unchecked_at_apply", let unused = true);
+            if unused && !cost.fills_request() {
+                cost.records += self.sessions.end(&mut self.current, expired.id, self.revision)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The encoded result: the remembered one, if there is one.
+    fn once(&mut self, txn: &pb::Txn, cost: &mut Cost) -> Result<Bytes, Stop> {
+        let first = txn.first_key();
+        if !self.meta.contains(&first) {
+            return Err(Stop::invalid(&first));
+        }
+        if cost.fills_request() {
+            return Err(Limit::Request.into());
+        }
+        let Some(once) = txn.once else {
+            return Ok(self.run(txn, &first, cost)?.encode_to_vec().into());
+        };
+        if !self.holds(once.session, &first, once.ticket)? {
+            return Err(Stop::new(Kind::Unknown, Reason::SessionExpired, Vec::new()));
+        }
+        let recall = self.sessions.edit(once.session, |state| {
+            state.forget_below(once.lowest);
+            state.recall(once.sequence)
+        });
+        match recall {
+            Recall::Known(result) => return Ok(result),
+            Recall::Forgotten => {
+                return Err(Stop::new(Kind::Unknown, Reason::SequenceForgotten, Vec::new()));
+            }
+            Recall::Full => return Err(Limit::Results.into()),
+            Recall::New if self.sessions.bytes() >= REGION_BYTES_MAX => {
+                return Err(Limit::Region.into());
+            }
+            Recall::New => {}
+        }
+        // A refusal too: else a late copy could be applied after the client has heard that it was not.
+        let result = self.run(txn, &first, cost).or_else(Stop::into_result)?;
+        let encoded = Bytes::from(result.encode_to_vec());
+        planted!(
+            "failed_txn_not_remembered",
+            if !result.succeeded {
+                return Ok(encoded);
+            }
+        );
+        self.sessions
+            .edit(once.session, |state| state.remember(once.sequence, first, encoded.clone()));
+        Ok(encoded)
+    }
+
+    fn run(
+        &mut self,
+        txn: &pb::Txn,
+        first: &Bytes,
+        cost: &mut Cost,
+    ) -> Result<pb::TxnResult, Stop> {
+        if let Some(session) = &txn.session {
+            if txn.once.is_none() && txn.then.iter().any(|op| op.kind() == op::Kind::EndSession) {
+                return Ok(self.end_session(session.id, cost)?);
+            }
+            let is_new = session.ttl_ms != 0 && session.ticket == 0;
+            if !self.holds(session.id, first, session.ticket)? && !is_new {
+                return Err(Stop::at(Reason::SessionExpired, first));
+            }
+        }
+        let (mut result, writes) =
+            evaluate::run(&mut self.current, self.meta, *self.revision, txn, cost)?;
+        if let Some(session) = &txn.session {
+            result.joined = self.use_session(session, first, &writes, cost)?.map(Box::new);
+        }
+        for Slot { key, record, .. } in writes {
+            match record {
+                Some(record) => self.current.overlay.put(key, &record),
+                None => self.current.overlay.delete(key, *self.revision + 1),
+            }
+        }
+        *self.revision = result.revision;
+        Ok(result)
+    }
+
+    /// Lets the session join, and gives it the ephemeral ones of `writes`: all of that, or nothing.
+    fn use_session(
+        &mut self,
+        session: &pb::Session,
+        first: &Bytes,
+        writes: &[Slot],
+        cost: &mut Cost,
+    ) -> Result<Option<pb::Joined>, Stop> {
+        let id = session.id;
+        let joins = intersection(&(session.start.clone(), session.end.clone()), &self.meta.range());
+        let joins = joins.filter(|_| session.ttl_ms != 0);
+        let is_gained = |slot: &&Slot| {
+            slot.owner_before != Some(id)
+                && slot.record.as_ref().is_some_and(|record| record.session == id)
+        };
+        let gained: Vec<&Bytes> = writes.iter().filter(is_gained).map(|slot| &slot.key).collect();
+        for key in gained.iter().copied().chain([first]) {
+            if !self.holds(id, key, 0)? && !joins.as_ref().is_some_and(|range| contains(range, key))
+            {
+                return Err(Stop::at(Reason::SessionExpired, key));
+            }
+        }
+        self.check_room(id, joins.as_ref(), gained.len(), cost)?;
+        let joined = joins.map(|range| {
+            let ticket = self.sessions.join(id, session.ttl_ms, &range);
+            pb::Joined { start: range.0, end: range.1, ticket }
+        });
+        self.sessions.edit(id, |_| ());
+        for key in gained {
+            self.sessions.note_key(&mut self.current, id, key)?;
+        }
+        Ok(joined)
+    }
+
+    fn check_room(
+        &mut self,
+        id: u64,
+        joins: Option<&KeyRange>,
+        keys: usize,
+        cost: &mut Cost,
+    ) -> Result<(), Stop> {
+        let bytes = self.sessions.bytes();
+        let state = self.sessions.get(&mut self.current, id)?;
+        let new_spans =
+            joins.map_or(0, |range| state.map_or(1, |state| state.gaps(range, 0).len()));
+        if new_spans > 0 && bytes >= REGION_BYTES_MAX {
+            return Err(Limit::Region.into());
+        }
+        if new_spans > 0 && state.is_some_and(|state| state.span_count() + new_spans > SPANS_MAX) {
+            return Err(Limit::Spans.into());
+        }
+        if keys == 0 {
+            return Ok(());
+        }
+        if bytes >= REGION_KEY_BYTES_MAX {
+            return Err(Limit::RegionKeys.into());
+        }
+        let (has_room, read) = self.sessions.has_room(&mut self.current, id, keys as u64)?;
+        cost.records += read;
+        if has_room { Ok(()) } else { Err(Limit::Keys.into()) }
+    }
+
+    fn end_session(&mut self, id: u64, cost: &mut Cost) -> Result<pb::TxnResult, Fatal> {
+        let succeeded = self.sessions.get(&mut self.current, id)?.is_some();
+        let deleted = self.sessions.end(&mut self.current, id, self.revision)?;
+        cost.records += deleted;
+        let ended = pb::OpResult {
+            records: Vec::new(),
+            deleted: deleted as u64,
+            next: self.meta.end.clone(),
+        };
+        Ok(pb::TxnResult {
+            succeeded,
+            revision: *self.revision,
+            results: vec![ended],
+            ..Default::default()
+        })
+    }
+
+    fn holds(&mut self, id: u64, key: &[u8], ticket: u64) -> Result<bool, Fatal> {
+        Ok(self.sessions.get(&mut self.current, id)?.is_some_and(|state| state.holds(key, ticket)))
+    }
+}

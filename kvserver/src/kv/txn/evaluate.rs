@@ -1,0 +1,234 @@
+//! What the conditions and operations of a transaction come to. Changes nothing.
+
+use super::buffer::{Buffer, Cost, Slot};
+use super::refusal::{Limit, Stop};
+use crate::kv::overlay::Current;
+use crate::kv::record::Record;
+use crate::kv::region::RegionMeta;
+use bytes::Bytes;
+use flotilla_client::VALUE_BYTES_MAX;
+use flotilla_client::pb::condition::{Comparison, Target};
+use flotilla_client::pb::error::{self, Reason};
+use flotilla_client::pb::op::Kind;
+use flotilla_client::pb::{self, Condition, Op, OpResult, SEQUENTIAL_DIGITS};
+use flotilla_raftstore::planted;
+
+/// The result of `txn` in a region at `revision`, and what is to be written under the next one.
+pub(super) fn run(
+    current: &mut Current<'_>,
+    meta: &RegionMeta,
+    revision: u64,
+    txn: &pb::Txn,
+    cost: &mut Cost,
+) -> Result<(pb::TxnResult, Vec<Slot>), Stop> {
+    let mut run =
+        Evaluation { buffer: Buffer::new(current), meta, txn, revision: revision + 1, raised: 0 };
+    let result = run.check_region().and_then(|()| run.branch());
+    cost.add(run.buffer.cost);
+    let ((succeeded, results), writes) = (result?, run.buffer.into_writes());
+    let revision = run.raised.max(revision + u64::from(!writes.is_empty()));
+    Ok((pb::TxnResult { succeeded, revision, results, error: None, joined: None }, writes))
+}
+
+struct Evaluation<'a, 'c> {
+    buffer: Buffer<'a, 'c>,
+    meta: &'a RegionMeta,
+    txn: &'a pb::Txn,
+    /// That of its writes.
+    revision: u64,
+    /// What the region's revision is to be at least.
+    raised: u64,
+}
+
+impl Evaluation<'_, '_> {
+    /// Both branches, so that a refusal does not depend on the data.
+    fn check_region(&self) -> Result<(), Stop> {
+        planted!("txn_range_unchecked", return Ok(()));
+        for condition in &self.txn.conditions {
+            self.check_inside(&condition.key, condition.end.as_ref())?;
+        }
+        self.txn.ops().try_for_each(|op| match op.kind() {
+            Kind::PutSequential => self.check_inside(&op.routing_key(), None),
+            _ => self.check_inside(&op.key, op.end.as_ref().filter(|_| op.limit == 0)),
+        })
+    }
+
+    fn check_inside(&self, key: &Bytes, end: Option<&Bytes>) -> Result<(), Stop> {
+        let outside = match end {
+            _ if !self.meta.contains(key) => key,
+            Some(end) if self.ends_before(end) => &self.meta.end,
+            _ => return Ok(()),
+        };
+        let first = self.txn.first_key();
+        Err(match self.meta.contains(&first) {
+            true => {
+                Stop::new(error::Kind::Refused, Reason::CrossRegion, vec![first, outside.clone()])
+            }
+            false => Stop::invalid(&first),
+        })
+    }
+
+    /// Whether the region ends before a range does.
+    fn ends_before(&self, end: &Bytes) -> bool {
+        !self.meta.end.is_empty() && (end.is_empty() || self.meta.end < end)
+    }
+
+    fn branch(&mut self) -> Result<(bool, Vec<OpResult>), Stop> {
+        let mut succeeded = true;
+        for condition in &self.txn.conditions {
+            succeeded = succeeded && self.holds(condition)?;
+        }
+        let ops = if succeeded { &self.txn.then } else { &self.txn.otherwise };
+        let mut results = Vec::with_capacity(ops.len());
+        for op in ops {
+            results.push(self.op(op)?);
+        }
+        Ok((succeeded, results))
+    }
+
+    fn holds(&mut self, condition: &Condition) -> Result<bool, Stop> {
+        let Some(end) = &condition.end else {
+            return Ok(passes(condition, self.buffer.get(&condition.key)?));
+        };
+        let mut holds = passes(condition, None);
+        self.buffer.scan((&condition.key, end), |key, record, cost| {
+            cost.read(1, key.len() + record.value.len())?;
+            holds = passes(condition, Some(&record));
+            Ok(holds && condition.target() != Target::Exists)
+        })?;
+        Ok(holds)
+    }
+
+    fn op(&mut self, op: &Op) -> Result<OpResult, Stop> {
+        let mut result = OpResult::default();
+        let mut answered_key = Bytes::new();
+        let answered = match (op.kind(), &op.end) {
+            (Kind::Get | Kind::Delete, Some(end)) => return self.range(op, end),
+            (Kind::Get, _) => self.buffer.get(&op.key)?.cloned(),
+            (Kind::Put, _) => self.put(op, &op.key, op.value.clone())?.filter(|_| op.previous),
+            (Kind::Delete, _) => {
+                let before = self.buffer.replace(&op.key, None)?;
+                result.deleted = before.is_some().into();
+                before.filter(|_| op.previous)
+            }
+            (Kind::Append, _) => {
+                let value = append(op, self.buffer.get(&op.key)?)?;
+                self.buffer.cost.read(0, value.len())?;
+                self.put(op, &op.key, value)?.filter(|_| op.previous)
+            }
+            (Kind::Add, _) => {
+                let value = add(op, self.buffer.get(&op.key)?)?;
+                self.put(op, &op.key, value)?;
+                self.buffer.get(&op.key)?.cloned()
+            }
+            (Kind::PutSequential, _) => {
+                let number = format!("{:0SEQUENTIAL_DIGITS$}", self.revision);
+                answered_key = [&op.key[..], number.as_bytes()].concat().into();
+                self.check_inside(&answered_key, None)?;
+                self.put(op, &answered_key, op.value.clone())?;
+                self.buffer
+                    .get(&answered_key)?
+                    .map(|record| Record { value: Bytes::new(), ..*record })
+            }
+            (Kind::RaiseRevision, _) => {
+                self.raised = self.raised.max(op.number.try_into().unwrap_or(0));
+                result.next = self.meta.end.clone();
+                None
+            }
+            _ => return Err(Stop::invalid(&op.key)),
+        };
+        if let Some(record) = answered {
+            result.records = vec![answer(op, answered_key, record, &mut self.buffer.cost)?];
+        }
+        Ok(result)
+    }
+
+    /// Returns the record that was there.
+    fn put(&mut self, op: &Op, key: &Bytes, value: Bytes) -> Result<Option<Record>, Stop> {
+        let mut record = Record::new(self.revision, value);
+        if let Some(before) = self.buffer.get(key)? {
+            record.created = before.created;
+            record.version = before.version + u64::from(before.revision != self.revision);
+            if matches!(op.kind(), Kind::Append | Kind::Add) {
+                record.session = before.session;
+            }
+        }
+        if let Some(session) = self.txn.session.as_ref().filter(|_| op.ephemeral) {
+            record.session = session.id;
+        }
+        self.buffer.replace(key, Some(record))
+    }
+
+    /// Gets or deletes a range, or a page of it.
+    fn range(&mut self, op: &Op, end: &Bytes) -> Result<OpResult, Stop> {
+        let (deletes, clipped) = (op.kind() == Kind::Delete, self.ends_before(end));
+        let end = if clipped { &self.meta.end } else { end };
+        let mut next = if clipped { end.clone() } else { Bytes::new() };
+        let (mut records, mut scanned) = (Vec::new(), Vec::new());
+        self.buffer.scan((&op.key, end), |key, record, cost| {
+            let (session, page_full) =
+                (record.session, op.limit != 0 && scanned.len() == op.limit as usize);
+            let take = || {
+                cost.read(1, key.len() + record.value.len())?;
+                (!deletes || op.previous).then(|| answer(op, key.clone(), record, cost)).transpose()
+            };
+            match (!page_full).then(take) {
+                Some(Ok(answered)) => records.extend(answered),
+                Some(Err(limit)) if op.limit == 0 || scanned.is_empty() => return Err(limit),
+                _ => {
+                    next = key;
+                    return Ok(false);
+                }
+            }
+            scanned.push((key, session));
+            Ok(true)
+        })?;
+        let deleted = if deletes { scanned.len() as u64 } else { 0 };
+        if deleted > 0 {
+            self.buffer.delete_scanned(scanned);
+        }
+        self.buffer.cost.answer_bytes += next.len();
+        Ok(OpResult { records, deleted, next })
+    }
+}
+
+fn passes(condition: &Condition, record: Option<&Record>) -> bool {
+    let number = |of: fn(&Record) -> u64| record.map_or(0, of).cmp(&condition.number);
+    let order = match (condition.target(), record) {
+        (Target::Exists, _) => return record.is_some(),
+        (Target::Absent, _) => return record.is_none(),
+        (Target::ModRevision, _) => number(|record| record.revision),
+        (Target::CreateRevision, _) => number(|record| record.created),
+        (Target::Version, _) => number(|record| record.version),
+        (Target::Session, _) => number(|record| record.session),
+        (Target::Value, Some(record)) => record.value.cmp(&condition.value),
+        _ => return false,
+    };
+    match condition.comparison() {
+        Comparison::Equal => order.is_eq(),
+        Comparison::NotEqual => order.is_ne(),
+        Comparison::Less => order.is_lt(),
+        Comparison::Greater => order.is_gt(),
+    }
+}
+
+fn append(op: &Op, before: Option<&Record>) -> Result<Bytes, Limit> {
+    let Some(before) = before else { return Ok(op.value.clone()) };
+    let value = [&before.value[..], &op.separator, &op.value].concat();
+    if value.len() > VALUE_BYTES_MAX { Err(Limit::Value) } else { Ok(value.into()) }
+}
+
+fn add(op: &Op, before: Option<&Record>) -> Result<Bytes, Stop> {
+    let parse = |record: &Record| str::from_utf8(&record.value).ok()?.parse::<i64>().ok();
+    let count =
+        before.map_or(Some(0), parse).ok_or_else(|| Stop::at(Reason::NotANumber, &op.key))?;
+    let sum = count.checked_add(op.number).ok_or_else(|| Stop::at(Reason::Overflow, &op.key))?;
+    Ok(sum.to_string().into())
+}
+
+fn answer(op: &Op, key: Bytes, mut record: Record, cost: &mut Cost) -> Result<pb::Record, Limit> {
+    if op.keys_only {
+        record.value = Bytes::new();
+    }
+    cost.answer(key.len() + record.value.len()).map(|()| record.into_pb(key))
+}

@@ -1,0 +1,100 @@
+//! Transactions (`Txn` in `kv.proto`), and the log command that carries them.
+//!
+//! 1. `apply.rs` answers a repetition from what is remembered, and checks the session.
+//! 2. `evaluate.rs` runs conditions and operations, on a buffer (`buffer.rs`): nothing is changed yet.
+//! 3. `apply.rs` writes the buffer under one revision, and remembers the result.
+//!
+//! A transaction that only reads is step 2 behind a read barrier. `refusal.rs` has what can go wrong.
+//! All limits here decide what replicas store: another value needs another feature level.
+
+mod apply;
+mod buffer;
+mod evaluate;
+mod refusal;
+
+pub(super) use apply::Applier;
+pub use refusal::explain;
+
+use super::overlay::Current;
+use super::region::RegionMeta;
+use super::session::Expiry;
+use buffer::Cost;
+use bytes::Bytes;
+use flotilla_client::pb;
+use flotilla_raftstore::Fatal;
+use prost::Message;
+use refusal::{Limit, Stop};
+
+/// The feature level from which on a cluster takes transactions that write.
+pub const LEVEL: u32 = 3;
+/// Most records that a transaction reads in ranges.
+pub const RECORDS_MAX: usize = 10_000;
+/// Most bytes that it reads.
+pub const READ_BYTES_MAX: usize = 16 << 20;
+/// Most bytes that it answers.
+pub const ANSWER_BYTES_MAX: usize = (4 << 20) - (512 << 10);
+
+/// The first byte of the command, where that of a write has its version.
+const TAG: u8 = 3;
+
+/// A log command with transactions, or with an expiry of sessions.
+#[derive(Clone, PartialEq, Message)]
+pub struct TxnCommand {
+    /// A program of a lower feature level must stop at it.
+    #[prost(uint32, tag = "1")]
+    pub level: u32,
+    /// The version of the region that it is meant for.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// Encoded anew, so that no replica finds a field in them which the leader has skipped.
+    #[prost(message, repeated, tag = "3")]
+    pub txns: Vec<pb::Txn>,
+    /// Only leaders propose it.
+    #[prost(message, optional, tag = "4")]
+    pub expiry: Option<Expiry>,
+}
+
+impl TxnCommand {
+    /// Transactions for this version of a region.
+    #[must_use]
+    pub fn new(version: u64, txns: Vec<pb::Txn>) -> TxnCommand {
+        TxnCommand { level: LEVEL, version, txns, expiry: None }
+    }
+
+    /// The bytes for the log.
+    #[must_use]
+    pub fn to_bytes(&self) -> Bytes {
+        let mut out = Vec::with_capacity(1 + self.encoded_len());
+        out.push(TAG);
+        self.encode_raw(&mut out);
+        out.into()
+    }
+
+    /// `None` for any other command.
+    #[must_use]
+    pub fn from_bytes(bytes: &Bytes) -> Option<TxnCommand> {
+        (bytes.first() == Some(&TAG)).then(|| TxnCommand::decode(bytes.slice(1..)).ok()).flatten()
+    }
+}
+
+/// The results of transactions that only read.
+pub(super) fn read(
+    current: &mut Current<'_>,
+    meta: &RegionMeta,
+    revision: u64,
+    txns: &[pb::Txn],
+) -> Result<Vec<pb::TxnResult>, Fatal> {
+    let mut cost = Cost::default();
+    let read = |txn| {
+        let result = match cost.fills_request() {
+            true => Err(Stop::from(Limit::Request)),
+            false => {
+                evaluate::run(current, meta, revision, txn, &mut cost).map(|(result, _)| result)
+            }
+        };
+        let result = result.or_else(Stop::into_result)?;
+        cost.answer_bytes += result.error.as_ref().map_or(0, Message::encoded_len);
+        Ok(result)
+    };
+    txns.iter().map(read).collect()
+}

@@ -1,0 +1,97 @@
+//! Requests with transactions or renewals, and the task that lets sessions expire.
+
+use super::core::{Core, Operation, RaftRequest};
+use super::refuse::error;
+use crate::kv::session::TICK;
+use crate::kv::stats::Access;
+use crate::kv::txn::{self, TxnCommand};
+use crate::kv::{Epoch, KvStateMachine};
+use flotilla_client::limits::{check_renew, check_txns};
+use flotilla_client::pb::error::{Kind, Reason};
+use flotilla_client::pb::{self, op};
+use flotilla_placement::server::oneshot_reply;
+use flotilla_raftstore::{GroupId, ReadMode, Request, Store};
+use prost::Message;
+use std::convert::Infallible;
+use tokio::time::MissedTickBehavior;
+
+/// What to keep, what to submit, and its bytes.
+type Prepared = Result<(Operation, RaftRequest, usize), Box<pb::Error>>;
+
+impl Core {
+    pub(super) fn prepare_txns(
+        &self,
+        txns: Vec<pb::Txn>,
+        epoch: Epoch,
+        mode: ReadMode,
+    ) -> Prepared {
+        check_txns(&txns).map_err(|message| error(Kind::Invalid, message))?;
+        let keys = txns.iter().map(pb::Txn::first_key);
+        if txns.iter().all(pb::Txn::is_read) {
+            self.machine.load().note(Access::Read, txns.len(), keys);
+            let bytes = txns.iter().map(Message::encoded_len).sum();
+            return Ok((Operation::Txns(txns), RaftRequest::ReadBarrier(mode), bytes));
+        }
+        if mode != ReadMode::Linearizable {
+            return Err(
+                error(Kind::Invalid, "consistency is set, and not all of txns only read").into()
+            );
+        }
+        self.check_level(txn::LEVEL)?;
+        self.machine.load().note(Access::Write, txns.len(), keys);
+        let takes_no_space = |op: &pb::Op| {
+            matches!(op.kind(), op::Kind::Get | op::Kind::Delete | op::Kind::EndSession)
+        };
+        let frees_space = txns.iter().flat_map(pb::Txn::ops).all(takes_no_space);
+        let command = TxnCommand::new(epoch.version, txns).to_bytes();
+        let bytes = command.len();
+        Ok((Operation::Write, RaftRequest::Propose { command, frees_space }, bytes))
+    }
+
+    /// The leases are renewed at once. The barrier shows that no other leader could have ended them.
+    pub(super) fn prepare_renew(&self, renew: Box<pb::Renew>, group: GroupId) -> Prepared {
+        check_renew(&renew).map_err(|message| error(Kind::Invalid, message))?;
+        let (expiring, bytes) =
+            (self.machine.leases().renew(group, &renew.sessions), renew.encoded_len());
+        Ok((
+            Operation::Renew(renew, expiring),
+            RaftRequest::ReadBarrier(ReadMode::Linearizable),
+            bytes,
+        ))
+    }
+
+    /// Gives the refusals of transactions their words and routes.
+    pub(super) fn explain(&self, region: u64, results: &mut [pb::TxnResult]) {
+        for error in results.iter_mut().filter_map(|result| result.error.as_deref_mut()) {
+            if error.reason() == Reason::CrossRegion {
+                let holder = |key: &[u8]| {
+                    self.machine.regions_in(key, b"", 1).pop().filter(|meta| meta.contains(key))
+                };
+                let holders = error.keys.iter().map_while(|key| holder(key));
+                error.regions =
+                    holders.map(|meta| self.directory.route(&meta, &self.store)).collect();
+            }
+            error.message = txn::explain(error, region);
+        }
+    }
+}
+
+/// Proposes the end of sessions whose time is over. It shares its threads with the renewals, so that
+/// the time stands still while those cannot be heard.
+pub async fn expire_sessions(store: &Store, machine: &KvStateMachine) -> Infallible {
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let propose = |(group, command)| Request::Propose {
+            group,
+            command,
+            takes_away: true,
+            reply: oneshot_reply().0,
+        };
+        let requests: Vec<_> = machine.tick_leases().into_iter().map(propose).collect();
+        if !requests.is_empty() {
+            store.submit(requests);
+        }
+    }
+}
