@@ -110,6 +110,10 @@ sweep: build ## simulate fresh seeds for SIM_SECONDS, and half as long with chan
 sim: build ## simulate SEEDS=FIRST..LAST; SCENARIO=list prints courses that have a name
 	$(BIN)/sim --seeds $(SEEDS) $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(LEDGER),--ledger $(LEDGER))
 
+.PHONY: fuzz
+fuzz: deps-build announce ## the unit tests with 100,000 damaged inputs for each decoder, not 2,000
+	FUZZ_CASES=100000 cargo test $(CARGO_FLAGS) --workspace --lib
+
 .PHONY: placement-kills
 placement-kills: build ## kill placement's leader every 5 s under load (2 minutes)
 	PLACEMENT_KILLS=24 cargo test $(CARGO_FLAGS) --workspace --test placement_members no_data_request_fails -- --nocapture

@@ -80,6 +80,31 @@ fn a_damaged_or_newer_dump_is_refused_and_left_alone() {
 }
 
 #[test]
+fn no_dump_with_a_fitting_checksum_panics() {
+    let dir = tempfile::tempdir().unwrap();
+    let machine = MapStateMachine::open(dir.path(), GROUP).unwrap();
+    apply(&machine, 1, "a");
+    execute_and_sync(
+        &machine,
+        Command::CreateRegions { stores: 1, layout: Layout::even(9).unwrap() },
+    );
+    execute_and_sync(&machine, Command::RaiseLevel { level: 2 });
+    let mut dump = Vec::new();
+    machine.snapshot_save(GROUP, &mut dump).unwrap();
+    flotilla_raftstore::fuzz::check(
+        dump.splitn(2, |byte| *byte == b'\n').last().unwrap(),
+        |base| {
+            let head = format!(
+                "flotilla-placement-state 2 crc32c={:08x} bytes={}\n",
+                crc32c::crc32c(&base),
+                base.len()
+            );
+            Snapshot::decode(dir.path(), &[head.as_bytes(), &base].concat()).is_ok()
+        },
+    );
+}
+
+#[test]
 fn a_dump_that_cannot_be_written_is_fatal() {
     let dir = tempfile::tempdir().unwrap();
     let machine = MapStateMachine::open(dir.path(), GROUP).unwrap();

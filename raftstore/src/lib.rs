@@ -170,6 +170,8 @@ pub mod disk;
 pub mod durable;
 pub mod error;
 pub mod feature;
+#[doc(hidden)]
+pub mod fuzz;
 pub mod members;
 pub mod mutant;
 pub mod page_cache;

@@ -46,3 +46,5 @@ pub use state_machine::KvStateMachine;
 
 #[cfg(test)]
 mod reshape_test;
+#[cfg(test)]
+mod txn_test;

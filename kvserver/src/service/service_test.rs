@@ -1,5 +1,8 @@
 //! The service over a real store with one replica a group.
 
+#[path = "txn_test.rs"]
+mod transactions;
+
 use super::core::Core;
 use super::*;
 use crate::kv::RegionMeta;

@@ -197,6 +197,9 @@ mod tests {
         };
         let bytes = encode(&desc);
         assert_eq!(decode(&bytes), Ok(desc.clone()));
+        crate::fuzz::check(&bytes, |bytes| {
+            decode(&bytes).map(|desc| assert_eq!(decode(&encode(&desc)), Ok(desc))).is_ok()
+        });
         for end in 0..bytes.len() {
             assert!(decode(&bytes[..end]).is_err(), "cut at {end}");
         }

@@ -291,6 +291,7 @@ mod tests {
     #[test]
     fn torn_and_foreign_bytes_are_refused() {
         let bytes = encode(&sample(), Some(Stamp { sent: 300, promise_ms: 900 }));
+        crate::fuzz::check(&bytes, |bytes| decode(&bytes).is_ok());
         for end in 0..bytes.len() {
             assert!(decode(&bytes.slice(..end)).is_err(), "cut at {end}");
         }

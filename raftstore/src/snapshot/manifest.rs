@@ -110,6 +110,7 @@ mod tests {
         };
         let bytes = manifest.encode();
         assert_eq!(Manifest::decode(&bytes), Ok(manifest));
+        crate::fuzz::check(&bytes, |bytes| Manifest::decode(&bytes).is_ok());
         for end in 0..bytes.len() {
             assert!(Manifest::decode(&bytes[..end]).is_err(), "cut at {end}");
         }

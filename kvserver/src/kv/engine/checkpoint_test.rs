@@ -157,3 +157,25 @@ fn system_records_survive_encoding_and_a_cut_is_seen() {
     }
     assert_eq!(decode(bytes(&[2])), None);
 }
+
+#[test]
+fn many_system_records_are_not_packed_into_every_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (base, group, value) =
+        (RocksBase::open(dir.path()).unwrap(), GROUPS[0], vec![7; 5 * PACKED_BYTES_MAX]);
+    for key in [keys::meta(group), keys::state(group)] {
+        let mut system = Records::default();
+        system.set(&key, Some(&value));
+        let changes = GroupCheckpoint { group, data: &Layers::default(), system: &system.into() };
+        base.checkpoint(&[changes], &[], &Throttle::off()).unwrap();
+        assert!(base.changed.lock().keys().eq([&key]));
+    }
+    drop(base);
+    assert_eq!(RocksBase::open(dir.path()).unwrap().system.read().len(), 2);
+}
+
+#[test]
+fn no_packed_record_panics() {
+    let changes = [("a".into(), Some("value".into())), ("b".into(), None)].into();
+    flotilla_raftstore::fuzz::check(&encode(&changes), |bytes| decode(bytes).is_some());
+}

@@ -369,6 +369,19 @@ mod tests {
     }
 
     #[test]
+    fn no_dump_with_a_fitting_checksum_panics() {
+        let mut changes = [Records::default(), Records::default()];
+        (0..6).for_each(|key| changes[usize::from(key % 2)].set(&[key], Some(b"value")));
+        let [data, system] = changes.map(Layers::from);
+        let dump = GroupImage::empty(GROUP).merge(&data, &system, &Throttle::off()).bytes;
+        flotilla_raftstore::fuzz::check(&dump[..dump.len() - 4], |body| {
+            parse([&body[..], &crc32c::crc32c(&body).to_le_bytes()].concat())
+                .map(|image| all(&image))
+                .is_ok()
+        });
+    }
+
+    #[test]
     fn merges_behave_like_ordered_maps_and_their_bytes_are_dumps() {
         let mut rng = SmallRng::seed_from_u64(4);
         for round in 0..60 {

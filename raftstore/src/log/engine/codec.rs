@@ -226,6 +226,7 @@ mod tests {
         merged.merge_from_bytes(&bytes).unwrap();
         assert_eq!(merged, entry);
         assert!(Entry::parse_from_bytes(&bytes[..HEAD_BYTES - 1]).is_err());
+        crate::fuzz::check(&bytes, |bytes| Entry::parse_from_bytes(&bytes).is_ok());
 
         let local_state = RaftLocalState {
             hard_state: HardState { term: 1, vote: 2, commit: 3 },
@@ -238,6 +239,7 @@ mod tests {
             let value = encode_local_state(&local_state);
             assert_eq!(decode_local_state(&value), Ok(local_state));
             assert!(decode_local_state(&value[1..]).is_err());
+            crate::fuzz::check(&value, |value| decode_local_state(&value).is_ok());
         }
     }
 }

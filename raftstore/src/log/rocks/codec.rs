@@ -291,6 +291,15 @@ mod tests {
         assert_eq!(decode_record(&key, group, &value), Ok(record));
         // Cut short by a mistake of ours, not by a disk: the checksum fits.
         let body = &value[CRC_BYTES..];
+        crate::fuzz::check(body, |body| {
+            let value = encoder.seal(&key, |out| out.extend_from_slice(&body));
+            let _ = (
+                decode_entry(&key, 1, value),
+                decode_hard_state(&key, value),
+                decode_truncated_state(&key, value),
+            );
+            decode_record(&key, group, value).is_ok()
+        });
         for end in 0..body.len() {
             let cut = encoder.seal(&key, |out| out.extend_from_slice(&body[..end])).to_vec();
             assert!(decode_record(&key, group, &cut).is_err(), "cut at {end}");

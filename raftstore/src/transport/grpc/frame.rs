@@ -412,15 +412,11 @@ mod tests {
     #[test]
     fn random_bodies_with_a_fitting_checksum_never_panic() {
         let mut rng = SmallRng::seed_from_u64(3);
-        for _ in 0..2_000 {
-            let mut frame = encode(link(), &any_envelopes(&mut rng)).to_vec();
-            for _ in 0..rng.random_range(1..4) {
-                let at = rng.random_range(HEADER_BYTES - 4..frame.len());
-                frame[at] = rng.random();
-            }
-            let crc = crc32c::crc32c(&frame[CRC_BYTES..]);
-            frame[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
-            let _ = decode(link(), frame.into());
+        for _ in 0..10 {
+            crate::fuzz::check(&encode(link(), &any_envelopes(&mut rng))[CRC_BYTES..], |body| {
+                decode(link(), [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat().into())
+                    .is_ok()
+            });
         }
     }
 

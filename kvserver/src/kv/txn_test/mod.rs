@@ -1,0 +1,191 @@
+//! Transactions and sessions on one store. The simulator has them on many.
+
+mod decoders;
+mod limits;
+mod model;
+mod sessions;
+
+use super::answer::{self, ApplyResult};
+use super::command::Command;
+use super::engine::{open_memory, open_rocks};
+use super::reader::{Reader, ScanRange};
+use super::reshape::{Child, ReshapeCommand, Step};
+use super::txn::TxnCommand;
+use super::{Epoch, KvStateMachine, RegionMeta};
+use bytes::Bytes;
+use flotilla_client::pb::error::Reason;
+use flotilla_client::pb::op::Kind;
+use flotilla_client::pb::{self, Op, Txn, TxnResult};
+use flotilla_raftstore::{ApplyEntry, Fatal, GroupApply, GroupId, LogPosition, StateMachine};
+use prost::Message;
+use std::sync::Arc;
+
+const FIRST: GroupId = GroupId(1);
+/// The memtable over RocksDB; `None`: storage `memory`.
+type Storage = Option<usize>;
+
+/// It begins with one region. All entries are of term 1.
+struct Store {
+    machine: Arc<KvStateMachine>,
+    storage: Storage,
+    dir: tempfile::TempDir,
+}
+
+impl Store {
+    fn new(storage: Storage) -> Store {
+        let store = Store::open(storage, tempfile::tempdir().unwrap());
+        let (start, end, replicas, lineage) = Default::default();
+        let epoch = Epoch { version: 1, members: 1 };
+        store
+            .machine
+            .create_region(&RegionMeta {
+                region: 1,
+                group: FIRST,
+                start,
+                end,
+                epoch,
+                replicas,
+                lineage,
+            })
+            .unwrap();
+        store
+    }
+
+    fn open(storage: Storage, dir: tempfile::TempDir) -> Store {
+        let engine = match storage {
+            Some(bytes) => open_rocks(dir.path(), bytes),
+            None => open_memory(dir.path(), 256 << 20),
+        };
+        Store { machine: KvStateMachine::new(engine.unwrap()).unwrap(), storage, dir }
+    }
+
+    fn restart(self) -> Store {
+        self.machine.sync().unwrap();
+        drop(self.machine);
+        Store::open(self.storage, self.dir)
+    }
+
+    fn region(&self, key: &[u8]) -> Arc<RegionMeta> {
+        self.machine.regions_in(key, b"", 1).remove(0)
+    }
+
+    /// Applies an entry for each command, in one batch.
+    fn apply(&self, group: GroupId, commands: &[Bytes]) -> Result<Vec<Bytes>, Fatal> {
+        let entry = |(index, command): (u64, &Bytes)| ApplyEntry {
+            position: LogPosition { index, term: 1 },
+            commands: vec![command.clone()],
+            members: None,
+        };
+        let entries: Vec<_> =
+            (self.machine.recovered(group).applied + 1..).zip(commands).map(entry).collect();
+        let commit = entries.last().unwrap().position;
+        let mut batch = [GroupApply { answer: true, ..GroupApply::new(group, entries, commit) }];
+        self.machine.apply(&mut batch).map(|()| std::mem::take(&mut batch[0].answers))
+    }
+
+    fn run_all(&self, txns: Vec<Txn>) -> Vec<TxnResult> {
+        let meta = self.region(&txns[0].first_key());
+        let command = TxnCommand::new(meta.epoch.version, txns).to_bytes();
+        answer::response(self.apply(meta.group, &[command]).unwrap().remove(0)).unwrap().results
+    }
+
+    fn run(&self, txn: Txn) -> TxnResult {
+        self.run_all(vec![txn]).remove(0)
+    }
+
+    /// Why it was refused; `None` if it was not.
+    fn refusal(&self, txn: Txn) -> Option<Reason> {
+        self.run(txn).error.map(|error| error.reason())
+    }
+
+    /// Lets the session join the region of `key` for a second, and returns the ticket.
+    fn join(&self, id: u64, key: &[u8]) -> u64 {
+        let session = pb::Session {
+            id,
+            ttl_ms: 1_000,
+            start: self.region(key).start.clone(),
+            ..Default::default()
+        };
+        self.run(Txn { session: Some(session.into()), ..Txn::default() }).joined.unwrap().ticket
+    }
+
+    fn step(&self, key: &[u8], step: Step) {
+        let meta = self.region(key);
+        let answers =
+            self.apply(meta.group, &[ReshapeCommand { epoch: meta.epoch, step }.encode()]).unwrap();
+        assert!(matches!(ApplyResult::decode(&answers[0]), Some(ApplyResult::Written(_))));
+    }
+
+    fn split(&self, id: u64, key: &'static str) {
+        self.step(
+            b"",
+            Step::Split {
+                children: vec![Child { id, start: key.into() }],
+                membership: Box::default(),
+            },
+        );
+    }
+
+    /// The first region takes the second over.
+    fn merge(&self) {
+        let left = self.region(b"");
+        self.step(&left.end, Step::Freeze { left: FIRST, left_epoch: left.epoch });
+        self.step(&left.end, Step::Seal);
+        let right = self.region(&left.end);
+        self.step(b"", Step::Absorb { right: right.group, version: right.epoch.version });
+        self.machine.destroy(right.group).unwrap();
+    }
+
+    fn snapshot(&self, group: GroupId) -> (LogPosition, Vec<u8>) {
+        let mut bytes = Vec::new();
+        self.machine.sync().unwrap();
+        let index = self.machine.snapshot_save(group, &mut bytes).unwrap().unwrap();
+        (LogPosition { index, term: 1 }, bytes)
+    }
+
+    fn records(&self) -> Vec<pb::Record> {
+        let reader = Reader::new(Arc::clone(&self.machine));
+        let page = |meta: RegionMeta| {
+            reader.scan(meta.region, meta.epoch, &ScanRange::default()).unwrap().records
+        };
+        self.machine
+            .regions()
+            .into_iter()
+            .flat_map(page)
+            .map(|(key, record)| record.into_pb(key))
+            .collect()
+    }
+}
+
+fn op(kind: Kind, key: impl Into<Bytes>) -> Op {
+    Op { kind: kind.into(), key: key.into(), ..Op::default() }
+}
+
+fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Op {
+    Op { value: value.into(), ..op(Kind::Put, key) }
+}
+
+fn ephemeral(key: impl Into<Bytes>) -> Op {
+    Op { ephemeral: true, ..op(Kind::Put, key) }
+}
+
+fn txn(ops: impl IntoIterator<Item = Op>) -> Txn {
+    Txn { then: ops.into_iter().collect(), ..Txn::default() }
+}
+
+fn under(id: u64, ops: impl IntoIterator<Item = Op>) -> Txn {
+    Txn { session: Some(pb::Session { id, ..Default::default() }.into()), ..txn(ops) }
+}
+
+/// Adds 1 to `key`, once in session 7.
+fn increment(key: &'static str, ticket: u64, sequence: u64, lowest: u64) -> Txn {
+    Txn {
+        once: Some(pb::Once { session: 7, ticket, sequence, lowest }),
+        ..txn([Op { number: 1, ..op(Kind::Add, key) }])
+    }
+}
+
+fn blind(meta: &RegionMeta, key: Bytes, value: Option<Bytes>) -> Bytes {
+    let batch = pb::WriteBatch { writes: vec![pb::Write { key, value, update: None }] };
+    Command { region: meta.region, epoch: meta.epoch, batch: batch.encode_to_vec().into() }.encode()
+}
