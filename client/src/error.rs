@@ -28,8 +28,8 @@ pub enum Error {
         /// The server's words.
         message: String,
     },
-    /// A write was sent and no answer came: it may have been applied, or may still be. The client
-    /// never sends such a write again.
+    /// A write was sent and no answer came: it may have been applied, or may still be. Or a call
+    /// of several writes was applied in part.
     #[error("outcome unknown: {message}")]
     Unknown {
         /// What happened to the connection or the answer.

@@ -62,25 +62,35 @@ mod error;
 pub mod escape;
 #[doc(hidden)]
 pub mod json;
+mod key_value;
+mod kv_error;
 pub mod limits;
+mod once;
 mod operation;
 pub mod pb;
 mod queue;
+mod range;
 #[doc(hidden)]
 pub mod rocketmq;
 mod routing;
 #[doc(hidden)]
 pub mod settings;
+mod txn;
 mod warnings;
 
 pub use address::{Address, Addresses};
 pub use api::{Client, ClientBuilder, Got, Written, admin, recover, scheduling};
 pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
+pub use api::{Expected, Renewal, Session, SessionState};
 #[doc(hidden)]
 pub use connection::settled_status;
 pub use connection::{Rpc, dial};
 pub use consistency::Consistency;
 pub use error::{Error, Refusal, Result};
+pub use key_value::{Holder, KeyValue};
+pub use kv_error::{KvError, KvResult};
 pub use limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+pub use range::KeyRange;
+pub use txn::{Condition, Op, OpResult, Txn, TxnResult};
 #[doc(hidden)]
 pub use warnings::warnings;

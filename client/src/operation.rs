@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::consistency::Consistency;
-use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX, check_renew, check_txn};
+use crate::once::OnceSlot;
 use crate::queue::Sender;
+use crate::txn::TxnCall;
 use crate::{Error, Result, pb};
 
 /// The operation that the caller asked for. It has one owner at a time and is handed back when an
@@ -24,6 +27,8 @@ pub(crate) enum Operation {
     },
     /// Every write that depends on what is there. Boxed, as a scan is.
     Update(Box<pb::Update>),
+    Txn(Box<TxnCall>),
+    Renew(Box<pb::Renew>),
     Get {
         key: Bytes,
         consistency: Consistency,
@@ -53,6 +58,8 @@ impl Operation {
                 key
             }
             Operation::Update(update) => &update.key,
+            Operation::Txn(call) => &call.key,
+            Operation::Renew(renew) => &renew.start,
             Operation::Scan(range) => &range.start,
         }
     }
@@ -62,9 +69,8 @@ impl Operation {
         match self {
             Operation::Get { consistency, .. } => *consistency,
             Operation::Scan(range) => range.consistency,
-            Operation::Put { .. } | Operation::Delete { .. } | Operation::Update(_) => {
-                Consistency::default()
-            }
+            Operation::Txn(call) => call.read.unwrap_or_default(),
+            _ => Consistency::default(),
         }
     }
 
@@ -80,7 +86,23 @@ impl Operation {
 
     /// Reads may be retried whatever happened to the attempt before.
     pub(crate) fn is_read(&self) -> bool {
-        matches!(self, Operation::Get { .. } | Operation::Scan(_))
+        match self {
+            Operation::Get { .. } | Operation::Scan(_) | Operation::Renew(_) => true,
+            Operation::Txn(call) => call.read.is_some(),
+            Operation::Put { .. } | Operation::Delete { .. } | Operation::Update(_) => false,
+        }
+    }
+
+    /// Gives an exactly-once write its sequence. Returns `false` if that needs a new session.
+    #[inline]
+    pub(crate) fn number(&mut self, slot: &OnceSlot, now: Instant) -> bool {
+        match self {
+            Operation::Txn(call) if call.lacks_sequence() => {
+                call.sequence = slot.next(&call.key, now);
+                call.sequence.is_some()
+            }
+            _ => true,
+        }
     }
 
     /// Approximate size in a frame.
@@ -89,6 +111,8 @@ impl Operation {
             Operation::Put { key, value } => key.len() + value.len(),
             Operation::Delete { key } | Operation::Get { key, .. } => key.len(),
             Operation::Update(update) => update.key.len() + update.value.len(),
+            Operation::Txn(call) => encoded_len(&call.txn),
+            Operation::Renew(renew) => encoded_len(renew),
             Operation::Scan(range) => range.start.len() + range.end.len(),
         }
     }
@@ -106,6 +130,8 @@ impl Operation {
                 check_key(&update.key).and_then(|()| check_value(&update.value))
             }
             Operation::Delete { key } | Operation::Get { key, .. } => check_key(key),
+            Operation::Txn(call) => check_txn(&call.txn).map_err(Error::invalid),
+            Operation::Renew(renew) => check_renew(renew).map_err(Error::invalid),
             // A start may be empty, and one byte longer than a key: "just after this key".
             Operation::Scan(range) => {
                 for bound in [&range.start, &range.end] {
@@ -120,6 +146,12 @@ impl Operation {
             }
         }
     }
+}
+
+/// Kept out of the path of puts and gets.
+#[inline(never)]
+fn encoded_len(message: &impl Message) -> usize {
+    message.encoded_len()
 }
 
 fn check_key(key: &[u8]) -> Result<()> {
@@ -218,6 +250,10 @@ impl Drop for PipelineReply {
 }
 
 impl Job {
+    pub(crate) fn finish(self, outcome: impl FnOnce(Operation) -> Outcome) {
+        self.reply_to.send(outcome(self.operation));
+    }
+
     pub(crate) fn done(self, answer: OpResponse) {
         self.reply_to.send(Outcome::Done(answer));
     }
@@ -280,6 +316,8 @@ impl OpResponse {
 #[derive(Debug)]
 pub(crate) enum OpResponse {
     Written { region: u64, revision: u64 },
+    Txn { region: u64, result: pb::TxnResult },
+    Renewed(Box<pb::Renewed>),
     Got { region: u64, revision: u64, record: pb::Record },
     Page { region: u64, revision: u64, records: Vec<pb::Record>, more: bool, region_end: Bytes },
 }

@@ -27,6 +27,7 @@ pub struct ClientBuilder {
     batching: bool,
     batch_ops_max: usize,
     rpc: Rpc,
+    exactly_once: bool,
     timeout: Duration,
     in_flight_max: usize,
     cluster: Option<String>,
@@ -38,6 +39,7 @@ impl Default for ClientBuilder {
             batching: true,
             batch_ops_max: 100,
             rpc: Rpc::Stream,
+            exactly_once: true,
             timeout: Duration::from_secs(5),
             in_flight_max: 1 << 16,
             cluster: None,
@@ -64,6 +66,14 @@ impl ClientBuilder {
     /// Stream (default) or unary calls.
     pub fn rpc(mut self, rpc: Rpc) -> Self {
         self.rpc = rpc;
+        self
+    }
+
+    /// Whether a transaction whose answer is lost is sent again, and still applied only once
+    /// (default: yes). It costs one more write when a region is first written to. Otherwise such a
+    /// transaction ends as [`Error::Unknown`], as a plain put or delete does.
+    pub fn exactly_once(mut self, on: bool) -> Self {
+        self.exactly_once = on;
         self
     }
 
@@ -108,6 +118,7 @@ impl ClientBuilder {
         let context = Arc::new(ClientContext {
             ops_max: if self.batching { self.batch_ops_max } else { 1 },
             rpc: self.rpc,
+            exactly_once: self.exactly_once,
             cluster,
         });
         let router = Router::new(seeds, context);

@@ -10,11 +10,13 @@ use tokio::time::Instant;
 use super::builder::ClientBuilder;
 use super::pipeline::{Done, Pipeline};
 use super::scan::{Record, Scanner};
+use super::session::KeepAlive;
 use crate::consistency::Consistency;
 use crate::operation::{OpResponse, Operation};
 use crate::pb::update::Kind;
 use crate::routing::{Router, retry};
-use crate::{Error, Refusal, Result, pb};
+use crate::txn::TxnCall;
+use crate::{Condition, Error, KvError, Op, Refusal, Result, Txn, pb};
 
 /// A handle to a cluster. It is cheap to clone, and all clones share connections and routes.
 /// Dropping the future of a call cancels it: a write may or may not be applied then.
@@ -29,7 +31,8 @@ pub struct Client {
 pub(crate) struct ClientInner {
     pub(crate) router: Router,
     in_flight: AtomicUsize,
-    in_flight_max: usize,
+    pub(super) in_flight_max: usize,
+    pub(super) keep_alive: KeepAlive,
     placement_index: AtomicUsize,
 }
 
@@ -81,6 +84,7 @@ impl Client {
             router,
             in_flight: AtomicUsize::new(0),
             in_flight_max,
+            keep_alive: KeepAlive::start(),
             placement_index: AtomicUsize::new(0),
         };
         Client { inner: Arc::new(inner), timeout, consistency: Consistency::default() }
@@ -116,7 +120,8 @@ impl Client {
     }
 
     /// Sets the key to the value if it does not exist, in one atomic step: [`Done::Written`] if it
-    /// was set, [`Done::Got`] with what is there if not.
+    /// was set, [`Done::Got`] with what is there if not. Applied
+    /// [exactly once](ClientBuilder::exactly_once) in a cluster that knows transactions.
     ///
     /// # Errors
     /// As [`put`](Self::put); [`Refusal::Refused`] while a program of the cluster is too old.
@@ -125,13 +130,21 @@ impl Client {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<Done> {
-        self.update(Kind::PutIfAbsent, key.into(), value.into()).await
-    }
-
-    async fn update(&self, kind: Kind, key: Bytes, value: Bytes) -> Result<Done> {
-        let update = pb::Update { kind: kind.into(), key, value };
-        let operation = Operation::Update(Box::new(update));
-        self.execute(operation, self.timeout).await.and_then(OpResponse::done)
+        let (key, value, deadline): (Bytes, Bytes, _) = (key.into(), value.into(), self.deadline());
+        let txn = Txn::new()
+            .when(Condition::absent(key.clone()))
+            .then(Op::put(key.clone(), value.clone()))
+            .otherwise(Op::get(key.clone()));
+        let update = pb::Update { kind: Kind::PutIfAbsent.into(), key, value };
+        let update = Operation::Update(Box::new(update));
+        update.check()?;
+        if self.inner.router.context.exactly_once {
+            match self.execute(self.inner.txn(txn, self.consistency), self.timeout).await {
+                Err(Error::NotApplied { kind: Refusal::Refused, .. }) => {}
+                ended => return ended.and_then(OpResponse::done),
+            }
+        }
+        self.execute(update, deadline - Instant::now()).await.and_then(OpResponse::done)
     }
 
     /// Reads the key: it sees every write that ended before this call started, unless
@@ -229,6 +242,20 @@ impl Client {
         self.timeout
     }
 
+    /// The deadline of a call that begins now.
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.timeout
+    }
+
+    /// The client for the next step of a call.
+    pub(crate) fn until(&self, deadline: Instant) -> Client {
+        self.with_timeout(deadline - Instant::now())
+    }
+
+    pub(super) fn inner(&self) -> &ClientInner {
+        &self.inner
+    }
+
     /// Not an `async fn`, because each layer of those copies the operation once more.
     pub(crate) fn execute(
         &self,
@@ -268,7 +295,22 @@ impl OpResponse {
         match self {
             OpResponse::Written { .. } => self.written().map(Done::Written),
             OpResponse::Got { .. } => self.got().map(Done::Got),
-            OpResponse::Page { .. } => Err(unexpected_response(&self)),
+            OpResponse::Txn { region, result } => txn_done(region, result),
+            OpResponse::Page { .. } | OpResponse::Renewed(_) => Err(unexpected_response(&self)),
+        }
+    }
+}
+
+/// A transaction as a conditional write: it was applied, or tells what is there.
+#[inline(never)]
+fn txn_done(region: u64, result: pb::TxnResult) -> Result<Done> {
+    let revision = result.revision;
+    match result.error {
+        Some(error) => Err(KvError::refused(*error, |_| 0).into()),
+        None if result.succeeded => Ok(Done::Written(Written { region, revision })),
+        None => {
+            let record = result.results.into_iter().flat_map(|result| result.records).next();
+            OpResponse::Got { region, revision, record: record.unwrap_or_default() }.done()
         }
     }
 }
@@ -279,6 +321,10 @@ pub(crate) fn unexpected_response(answer: &OpResponse) -> Error {
 }
 
 impl ClientInner {
+    pub(super) fn txn(&self, txn: Txn, consistency: Consistency) -> Operation {
+        Operation::Txn(TxnCall::new(txn, consistency, self.router.context.exactly_once))
+    }
+
     /// Counts one more operation in flight. The caller must release it even if this returns an
     /// error.
     pub(crate) fn acquire_in_flight(&self) -> Result<()> {

@@ -5,14 +5,19 @@
 pub mod admin;
 mod builder;
 mod client;
+mod many;
 mod members;
 mod pipeline;
 mod placement;
 pub mod recover;
 mod scan;
 pub mod scheduling;
+mod session;
+mod txn;
 
 pub use builder::ClientBuilder;
 pub use client::{Client, Got, Written};
 pub use pipeline::{Done, Ended, Pipeline};
 pub use scan::{Page, Record, Scanner};
+pub use session::{Renewal, Session, SessionState};
+pub use txn::Expected;

@@ -22,7 +22,7 @@ use crate::consistency::Consistency;
 use crate::operation::{Completion, Job, OpResponse, Operation, Outcome, PipelineReply, ReplyTo};
 use crate::queue::{self, Receiver, Sender};
 use crate::routing::{Target, retry};
-use crate::{Result, Rpc, pb};
+use crate::{Result, Rpc, Txn, pb};
 
 /// Many operations of one caller; made by [`Client::pipeline`](crate::Client::pipeline).
 ///
@@ -124,6 +124,13 @@ impl Pipeline {
         self.submit(tag, Operation::Update(Box::new(update)));
     }
 
+    /// Submits a transaction. It ends as [`Done::Written`] if its conditions hold, else as
+    /// [`Done::Got`] with the first record that it answers. [`Client::txn`](crate::Client::txn)
+    /// returns all results.
+    pub fn txn(&mut self, tag: u64, txn: impl Into<Txn>) {
+        self.submit(tag, self.inner.txn(txn.into(), self.consistency));
+    }
+
     /// Submits a get; see [`Client::get`](crate::Client::get).
     pub fn get(&mut self, tag: u64, key: impl Into<Bytes>) {
         self.submit(tag, Operation::Get { key: key.into(), consistency: self.consistency });
@@ -166,7 +173,7 @@ impl Pipeline {
         Poll::Ready(())
     }
 
-    fn submit(&mut self, tag: u64, operation: Operation) {
+    fn submit(&mut self, tag: u64, mut operation: Operation) {
         self.in_flight += 1;
         // Counted even when it is refused: `wait` releases one for each result that it returns.
         let allowed = self.inner.acquire_in_flight();
@@ -179,14 +186,14 @@ impl Pipeline {
             Rpc::Stream => router.pick(&operation, 0),
             Rpc::Unary => None,
         };
-        let Some(target) = target else {
+        let began = *self.now.get_or_insert_with(Instant::now);
+        let Some(target) = target.filter(|to| operation.number(&to.region.once, began)) else {
             let (inner, timeout) = (self.inner.clone(), self.timeout);
             self.retries.push(Box::pin(async move {
                 (tag, retry::run(&inner.router, operation, timeout).await)
             }));
             return;
         };
-        let began = *self.now.get_or_insert_with(Instant::now);
         let expires = retry::expiry(&operation, began, began + self.timeout);
         let (region, epoch) = (target.region.region, target.region.epoch);
         let connection = target.connection.clone();

@@ -12,7 +12,9 @@ use prost::encoding::{self, WireType};
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
+use super::txn;
 use crate::consistency::Consistency;
+use crate::limits::TXNS_MAX;
 use crate::operation::{Job, OpResponse, Operation, Range};
 use crate::pb;
 
@@ -56,6 +58,10 @@ enum RequestKind {
     Update,
     Gets,
     Scan,
+    Txns,
+    /// Apart from those that write, with which they would go through the log.
+    ReadTxns,
+    Renew,
 }
 
 /// A request that still accepts operations.
@@ -141,6 +147,12 @@ impl InflightRequests {
             scan: builder.scan,
             ..pb::Request::default()
         };
+        if matches!(
+            builder.batch.kind,
+            RequestKind::Txns | RequestKind::ReadTxns | RequestKind::Renew
+        ) {
+            txn::fill(&mut request, &builder.batch.jobs);
+        }
         builder.consistency.set_on(&mut request);
         self.ops += builder.batch.jobs.len();
         self.batches.insert(id, builder.batch);
@@ -202,6 +214,14 @@ impl InflightRequests {
 }
 
 impl InflightBatch {
+    fn has_room(&self) -> bool {
+        match self.kind {
+            RequestKind::Writes | RequestKind::Gets => true,
+            RequestKind::Txns | RequestKind::ReadTxns => self.jobs.len() < TXNS_MAX,
+            RequestKind::Update | RequestKind::Scan | RequestKind::Renew => false,
+        }
+    }
+
     fn mark_lost(self, reason: &Arc<str>) {
         for job in self.jobs.into_iter().flatten() {
             job.lost(reason.clone());
@@ -266,6 +286,12 @@ impl InflightBatch {
                     }
                 }
             }
+            RequestKind::Txns | RequestKind::ReadTxns => txn::answer(self.jobs, region, response),
+            RequestKind::Renew => {
+                if let Some(job) = self.jobs.into_iter().flatten().next() {
+                    job.finish(|operation| txn::renewed(operation, response));
+                }
+            }
             RequestKind::Update => {
                 if let Some(job) = self.jobs.into_iter().flatten().next() {
                     match OpResponse::updated(region, response) {
@@ -289,15 +315,18 @@ fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, known: bool, e
     let kind = match job.operation {
         Operation::Put { .. } | Operation::Delete { .. } => RequestKind::Writes,
         Operation::Update(_) => RequestKind::Update,
+        Operation::Txn(_) if job.operation.is_read() => RequestKind::ReadTxns,
+        Operation::Txn(_) => RequestKind::Txns,
+        Operation::Renew(_) => RequestKind::Renew,
         Operation::Get { .. } => RequestKind::Gets,
         Operation::Scan(_) => RequestKind::Scan,
     };
     let consistency = job.operation.consistency();
     let candidates = if known { &builders[..] } else { &[] };
     let position = candidates.iter().position(|request| {
-        request.batch.kind == kind
-            && matches!(kind, RequestKind::Writes | RequestKind::Gets)
-            && request.batch.region == job.region
+        request.batch.region == job.region
+            && request.batch.kind == kind
+            && request.batch.has_room()
             && request.epoch == job.epoch
             && request.consistency == consistency
     });
@@ -310,7 +339,7 @@ fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, known: bool, e
                     let one = size + WRITE_OVERHEAD;
                     BytesMut::with_capacity((one * expected).min(FRAME_BYTES_MAX.max(one)))
                 }
-                RequestKind::Update | RequestKind::Gets | RequestKind::Scan => BytesMut::new(),
+                _ => BytesMut::new(),
             },
             keys: Vec::new(),
             scan: None,
@@ -323,6 +352,7 @@ fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, known: bool, e
         Operation::Put { key, value } => encode_write(key, Some(value), &mut request.writes),
         Operation::Delete { key } => encode_write(key, None, &mut request.writes),
         Operation::Update(update) => request.writes.extend_from_slice(&encode_update(update)),
+        Operation::Txn(_) | Operation::Renew(_) => {}
         Operation::Get { key, .. } => request.keys.push(key.clone()),
         Operation::Scan(range) => request.scan = Some(scan_request(range)),
     }
@@ -373,6 +403,7 @@ pub(crate) fn single_request(operation: &Operation, region: u64, epoch: pb::Epoc
             request.writes = writes.freeze();
         }
         Operation::Update(update) => request.writes = encode_update(update),
+        Operation::Txn(_) | Operation::Renew(_) => txn::add(&mut request, operation),
         Operation::Get { key, .. } => request.gets = Some(pb::Gets { keys: vec![key.clone()] }),
         Operation::Scan(range) => request.scan = Some(scan_request(range)),
     }

@@ -38,6 +38,7 @@ pub(crate) struct ClientContext {
     /// Largest number of operations in a frame; 1 when batching is off.
     pub(crate) ops_max: usize,
     pub(crate) rpc: Rpc,
+    pub(crate) exactly_once: bool,
     /// The cluster's id, set by the caller or taken from the first routes. It never changes
     /// afterwards.
     pub(crate) cluster: OnceLock<String>,

@@ -3,7 +3,7 @@
 //! 1. [`dial`] opens it, with `hedge` where a name has several addresses, and `channel` makes it a
 //!    gRPC channel.
 //! 2. `stream` sends the operations of all callers in frames, which `batch` packs; `unary` makes a
-//!    call for each.
+//!    call for each. `txn` reads the answers to transactions for both.
 //! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
 //!    done something.
 
@@ -14,6 +14,7 @@ mod health;
 mod hedge;
 mod status;
 mod stream;
+mod txn;
 mod unary;
 
 pub(crate) use batch::InflightRequests;

@@ -6,10 +6,10 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 
-use super::batch;
 use super::channel::{self, ClientContext};
 use super::health::{Health, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
 use super::status::was_not_accepted;
+use super::{batch, txn};
 use crate::operation::{OpResponse, Operation, Outcome};
 use crate::pb;
 use crate::pb::kv_client::KvClient;
@@ -90,6 +90,10 @@ fn outcome(operation: Operation, region: u64, response: pb::Response) -> Outcome
             Ok(answer) => answer,
             Err(reason) => return Outcome::Lost(operation, reason),
         },
+        Operation::Txn(_) => {
+            return txn::outcome(operation, region, response.results.into_iter().next());
+        }
+        Operation::Renew(_) => return txn::renewed(operation, response),
         Operation::Get { .. } => match <[pb::Record; 1]>::try_from(response.records) {
             Ok([record]) => OpResponse::Got { region, revision, record },
             Err(records) => {

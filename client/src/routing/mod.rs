@@ -3,10 +3,12 @@
 //! 1. `router` finds the store of the region's leader in the `region_cache`, which `query` fills.
 //! 2. `retry` follows the servers' hints, or pauses and asks the router again. `attempt_errors`
 //!    keeps what went wrong for the caller.
+//! 3. `join` opens the session that an exactly-once write needs in its region.
 //!
 //! `listing` fetches all regions of a range; it and the cache keep their order by `ranges`.
 
 mod attempt_errors;
+mod join;
 mod listing;
 mod query;
 mod ranges;
@@ -14,5 +16,6 @@ mod region_cache;
 pub(crate) mod retry;
 mod router;
 
+pub(crate) use join::join;
 pub(crate) use region_cache::RegionCache;
 pub(crate) use router::{Router, Target};

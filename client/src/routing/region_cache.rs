@@ -7,7 +7,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::ranges::{self, Span};
-use crate::pb;
+use crate::once::OnceSlot;
+use crate::{KeyRange, pb};
 
 /// Regions in key order, not overlapping. There are gaps where no key was asked for yet.
 #[derive(Default)]
@@ -18,7 +19,7 @@ pub(crate) struct RegionCache {
     prefixes: Vec<u64>,
 }
 
-/// A cached region. Only its leader, and whether it is doubted, change in place.
+/// A cached region. Only its leader, its session, and whether it is doubted, change in place.
 pub(crate) struct Region {
     pub(crate) region: u64,
     pub(crate) start: Bytes,
@@ -31,6 +32,7 @@ pub(crate) struct Region {
     pub(crate) stores: Vec<u64>,
     /// When a store has named it in the place of another; `None` if it was looked up.
     pub(crate) changed_at: Option<Instant>,
+    pub(crate) once: OnceSlot,
     leader: AtomicU64,
     doubted: AtomicBool,
 }
@@ -45,6 +47,7 @@ impl Region {
             epoch: region.epoch.unwrap_or_default(),
             stores: region.replicas.iter().map(|replica| replica.store).collect(),
             changed_at,
+            once: OnceSlot::default(),
             doubted: AtomicBool::new(false),
             leader: AtomicU64::new(region.leader_store),
         }
@@ -111,6 +114,15 @@ impl RegionCache {
         }
         let region = self.regions.get(after.checked_sub(1)?)?;
         (key_prefix < region.end_prefix || region.contains(key)).then_some(region)
+    }
+
+    /// `range`, cut where a region begins.
+    pub(crate) fn parts(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let regions = &self.regions[ranges::overlapping(&self.regions, &range.start, &range.end)];
+        let cuts = regions.iter().map(|region| &region.start).filter(|cut| range.start < cut);
+        let starts = std::iter::once(&range.start).chain(cuts.clone());
+        let parts = starts.zip(cuts.chain([&range.end]));
+        parts.map(|(start, end)| KeyRange::new(start.clone(), end.clone())).collect()
     }
 
     /// Where the region or the gap that holds the key begins.

@@ -1,9 +1,9 @@
 //! Runs an operation until its deadline: attempts, leader hints, backoff.
 //!
 //! Retried is everything that a server refused or that was never sent, and every read. A write that
-//! was sent without a response ends here as [`Error::Unknown`] and is never sent again, idempotent
-//! or not: a put that was delayed in a paused server's socket would otherwise overwrite a newer
-//! one.
+//! was sent without a response is sent again only if the region can tell the copies apart, by their
+//! sequence. Any other ends here as [`Error::Unknown`]: a put that was delayed in a paused server's
+//! socket would otherwise overwrite a newer one.
 
 use std::time::Duration;
 
@@ -12,14 +12,16 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::attempt_errors::AttemptErrors;
+use super::join::open_once;
 use super::router::{Router, Target};
 use crate::connection::SUSPECT_AFTER_BREAK;
 use crate::operation::{Job, OpResponse, Operation, Outcome, ReplyTo};
-use crate::pb::error::Kind;
+use crate::pb::error::{Kind, Reason};
 use crate::{Error, Refusal, Result, Rpc, pb};
 
-/// Timeout of one attempt of a read, which is then retried elsewhere.
-const READ_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of an attempt that can be repeated elsewhere. A transaction gets as much more after each
+/// lost attempt, so that a region which is merely slow gets to answer.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limit of hints followed without a pause, so that two stores that name each other cause no busy
 /// loop.
 const HINTS_FOLLOWED_MAX: usize = 3;
@@ -45,6 +47,8 @@ struct RetryState {
     busy_refusals: u32,
     epoch_refusals: u32,
     looked_up: bool,
+    /// What has happened to the first attempt of a write that may have been applied.
+    in_doubt: Option<String>,
     errors: AttemptErrors,
 }
 
@@ -73,19 +77,23 @@ enum NextAttempt {
 /// hold thousands of them; everything after it is boxed.
 pub(crate) async fn run(
     router: &Router,
-    operation: Operation,
+    mut operation: Operation,
     timeout: Duration,
 ) -> Result<OpResponse> {
     operation.check()?;
-    let deadline = Instant::now() + timeout;
+    let now = Instant::now();
+    let deadline = now + timeout;
     let last = if router.context.rpc == Rpc::Unary {
         Box::pin(attempt(router, operation, 0, deadline)).await?
     } else {
         match router.pick(&operation, 0) {
             None => Attempt::NoRoute(operation),
+            Some(target) if !operation.number(&target.region.once, now) => {
+                Box::pin(attempt(router, operation, 0, deadline)).await?
+            }
             Some(target) => {
                 let is_read = operation.is_read();
-                let answer = submit(&target, operation, deadline);
+                let answer = submit(&target, operation, now, deadline);
                 match answer.await {
                     Ok(outcome) => Attempt::Finished(target, outcome),
                     Err(_) => return Err(runtime_shut_down(is_read)),
@@ -111,12 +119,19 @@ pub(crate) async fn resume(
         .await
 }
 
-/// Retries until the operation has ended.
+/// Retries until the operation has ended. Only the region's own result settles a lost attempt.
 async fn retry_until_done(
     router: &Router,
     mut state: RetryState,
-    mut last: Attempt,
+    last: Attempt,
 ) -> Result<OpResponse> {
+    retry(router, &mut state, last).await.map_err(|error| match &state.in_doubt {
+        Some(lost) => Error::unknown(format!("{lost}; repeated in vain: {}", error.message())),
+        None => error,
+    })
+}
+
+async fn retry(router: &Router, state: &mut RetryState, mut last: Attempt) -> Result<OpResponse> {
     loop {
         let mut left_store = None;
         let (operation, next) = match last {
@@ -124,8 +139,8 @@ async fn retry_until_done(
             Attempt::Finished(target, Outcome::Done(answer)) => {
                 return Ok(with_region_end(&target, answer));
             }
-            Attempt::Finished(target, Outcome::Refused(operation, error)) => {
-                let next = state.on_refused(router, &target, &operation, &error)?;
+            Attempt::Finished(target, Outcome::Refused(mut operation, error)) => {
+                let next = state.on_refused(router, &target, &mut operation, &error)?;
                 left_store = matches!(next, NextAttempt::AfterLookup).then_some(target);
                 (operation, next)
             }
@@ -134,9 +149,9 @@ async fn retry_until_done(
                 state.errors.record(&target, Error::unavailable(&*reason));
                 (operation, NextAttempt::AfterPause { refresh: true })
             }
-            Attempt::Finished(target, Outcome::Lost(operation, reason)) => {
+            Attempt::Finished(target, Outcome::Lost(mut operation, reason)) => {
                 target.region.forget_leader(target.connection.health.store);
-                let next = state.on_lost(&target, &operation, &reason)?;
+                let next = state.on_lost(&target, &mut operation, &reason)?;
                 (operation, next)
             }
         };
@@ -157,13 +172,21 @@ async fn attempt(
     attempts: usize,
     deadline: Instant,
 ) -> Result<Attempt> {
-    let Some(target) = router.pick(&operation, attempts) else {
-        return Ok(Attempt::NoRoute(operation));
+    let target = loop {
+        let Some(target) = router.pick(&operation, attempts) else {
+            return Ok(Attempt::NoRoute(operation));
+        };
+        match (operation.number(&target.region.once, Instant::now()), &mut operation) {
+            (false, Operation::Txn(call)) => {
+                open_once(router, &target.region, call, deadline).await?
+            }
+            _ => break target,
+        }
     };
     let is_read = operation.is_read();
     let outcome = match router.context.rpc {
         Rpc::Stream => {
-            let answer = submit(&target, operation, deadline);
+            let answer = submit(&target, operation, Instant::now(), deadline);
             answer.await.map_err(|_| runtime_shut_down(is_read))?
         }
         Rpc::Unary => {
@@ -182,11 +205,12 @@ async fn attempt(
 fn submit(
     target: &Target,
     mut operation: Operation,
+    now: Instant,
     deadline: Instant,
 ) -> oneshot::Receiver<Outcome> {
     operation.clip_to_region(&target.region.end);
     let (answer, outcome) = oneshot::channel();
-    let expires = expiry(&operation, Instant::now(), deadline);
+    let expires = expiry(&operation, now, deadline);
     let (region, epoch) = (target.region.region, target.region.epoch);
     target.connection.submit(Job {
         operation,
@@ -200,9 +224,12 @@ fn submit(
 
 /// The deadline of an attempt that starts `now`.
 pub(crate) fn expiry(operation: &Operation, now: Instant, deadline: Instant) -> Instant {
-    match operation.is_read() {
-        true => deadline.min(now + READ_ATTEMPT_TIMEOUT),
-        false => deadline,
+    match operation {
+        Operation::Txn(call) if call.may_repeat() => {
+            deadline.min(now + ATTEMPT_TIMEOUT * (1 + call.losses))
+        }
+        _ if operation.is_read() => deadline.min(now + ATTEMPT_TIMEOUT),
+        _ => deadline,
     }
 }
 
@@ -213,9 +240,14 @@ fn with_region_end(target: &Target, mut answer: OpResponse) -> OpResponse {
     answer
 }
 
-/// Programs that know no updates take one for a write without a key, which no client sends.
+/// Programs that know no updates take one for a write without a key, and transactions for
+/// an empty request. No client sends either.
 fn is_too_old(operation: &Operation, error: &pb::Error) -> bool {
-    matches!(operation, Operation::Update(_)) && error.message.contains("key: empty")
+    match operation {
+        Operation::Update(_) => error.message.contains("key: empty"),
+        Operation::Txn(_) => error.message.contains("neither gets nor scan"),
+        _ => false,
+    }
 }
 
 /// The connection task ended without an outcome, which only happens with its runtime.
@@ -237,6 +269,7 @@ impl RetryState {
             busy_refusals: 0,
             epoch_refusals: 0,
             looked_up: false,
+            in_doubt: None,
             errors: AttemptErrors::default(),
         }
     }
@@ -246,7 +279,7 @@ impl RetryState {
         &mut self,
         router: &Router,
         target: &Target,
-        operation: &Operation,
+        operation: &mut Operation,
         error: &pb::Error,
     ) -> Result<NextAttempt> {
         let store = target.connection.health.store;
@@ -258,6 +291,7 @@ impl RetryState {
                     message: format!("store {store}: its program is too old for this operation"),
                 }),
                 Kind::Invalid => Err(Error::invalid(with_store())),
+                _ if error.reason() != Reason::None => self.on_forgotten(operation, with_store()),
                 _ => self.on_lost(target, operation, &with_store()),
             };
         };
@@ -314,20 +348,37 @@ impl RetryState {
         })
     }
 
-    /// Handles an attempt that was sent without a response: a write ends with an unknown outcome, a
-    /// read is retried.
+    /// The region has not applied this attempt, and cannot tell of earlier ones. If none of them was
+    /// lost, the write begins anew in another session.
+    fn on_forgotten(&mut self, operation: &mut Operation, message: String) -> Result<NextAttempt> {
+        if let Operation::Txn(call) = operation
+            && let Some(sequence) = call.sequence.take()
+        {
+            sequence.expire_session();
+            if self.in_doubt.is_none() {
+                return Ok(NextAttempt::After(Duration::from_millis(1)));
+            }
+        }
+        Err(Error::unknown(message))
+    }
+
+    /// Handles an attempt that was sent without a response. `Err` when it must not be repeated.
     fn on_lost(
         &mut self,
         target: &Target,
-        operation: &Operation,
+        operation: &mut Operation,
         reason: &str,
     ) -> Result<NextAttempt> {
         let health = &target.connection.health;
-        if !operation.is_read() {
-            return Err(Error::unknown(format!(
-                "sent to store {} at {}: {reason}",
-                health.store, health.address
-            )));
+        let sent = || format!("sent to store {} at {}: {reason}", health.store, health.address);
+        let is_read = operation.is_read();
+        match operation {
+            Operation::Txn(call) if call.may_repeat() => call.losses += 1,
+            _ if is_read => {}
+            _ => return Err(Error::unknown(sent())),
+        }
+        if !is_read {
+            self.in_doubt.get_or_insert_with(sent);
         }
         self.errors.record(target, Error::unavailable(reason));
         Ok(NextAttempt::AfterPause { refresh: true })

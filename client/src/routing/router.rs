@@ -25,7 +25,7 @@ use super::region_cache::{Region, RegionCache};
 use super::{listing, query};
 use crate::connection::{ClientContext, StoreConnection};
 use crate::operation::Operation;
-use crate::{Error, Result, pb};
+use crate::{Error, KeyRange, Result, pb};
 
 /// Regions that a refresh asks for: that of its key, and those after it.
 const REFRESH_REGIONS: u32 = 1024;
@@ -80,6 +80,16 @@ impl Router {
     /// The addresses that the caller gave.
     pub(crate) fn seeds(&self) -> &[String] {
         &self.seeds
+    }
+
+    /// The cached region of `key`.
+    pub(crate) fn region_of(&self, key: &[u8]) -> Option<Arc<Region>> {
+        self.region_cache.load().find(key).cloned()
+    }
+
+    /// `range`, cut at the borders of the cached regions. A part may lie in several by now.
+    pub(crate) fn parts(&self, range: &KeyRange) -> Vec<KeyRange> {
+        self.region_cache.load().parts(range)
     }
 
     /// Picks the store for an attempt. A read that any replica may serve goes to the followers in

@@ -21,7 +21,8 @@ fn answer(revision: u64, found: Option<&'static str>) -> Fault {
 async fn a_put_if_absent_is_applied_or_tells_what_is_there() {
     let fake = FakeCluster::start().await;
     for rpc in [Rpc::Stream, Rpc::Unary] {
-        let client = Client::builder().rpc(rpc).connect(&fake.addresses).await.unwrap();
+        let client =
+            Client::builder().rpc(rpc).exactly_once(false).connect(&fake.addresses).await.unwrap();
         fake.script(1, [answer(8, None), answer(9, Some("first"))]);
         let written = client.put_if_absent("a", "1").await.unwrap();
         assert_eq!(written, Done::Written(Written { region: 1, revision: 8 }));

@@ -1,0 +1,130 @@
+//! The one task of a client that renews its sessions.
+//!
+//! Sessions that have joined the same range and are renewed equally often form a *cohort*. Each of its
+//! rounds goes to the regions that have the range by then, all at once, and begins on time even if the
+//! last has not ended. So splits and merges need no bookkeeping, and no region waits for another.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::channel::mpsc;
+use futures::future::{BoxFuture, join_all};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
+use rustc_hash::{FxHashMap, FxHashSet};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::Shared;
+use crate::api::Client;
+use crate::{KeyRange, Result};
+
+/// Renewals in a time to live.
+const ROUNDS: u32 = 3;
+/// So that the owner of a long-lived session hears of its end, too.
+const INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// A round has time to give up a silent leader and find the next.
+const ROUND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// Sessions in one request.
+const BATCH: usize = 2_000;
+/// Sessions that are ended at a time.
+const ENDING_MAX: usize = 512;
+
+type Cohorts = Mutex<FxHashMap<(KeyRange, Duration), Vec<Member>>>;
+
+pub(crate) struct KeepAlive {
+    cohorts: Arc<Cohorts>,
+    /// At most one for each cohort and each session.
+    work: mpsc::UnboundedSender<BoxFuture<'static, ()>>,
+    /// Many sessions that are dropped together must not use up the client's operations in flight.
+    pub(super) ending: Semaphore,
+}
+
+#[derive(Clone)]
+struct Member {
+    session: Weak<Shared>,
+    id: u64,
+    ticket: u64,
+}
+
+impl KeepAlive {
+    /// Starts the task, which ends after this handle and its work.
+    pub(crate) fn start() -> Self {
+        let (work, incoming) = mpsc::unbounded();
+        tokio::spawn(incoming.for_each_concurrent(None, std::convert::identity));
+        KeepAlive { cohorts: Arc::default(), work, ending: Semaphore::new(ENDING_MAX) }
+    }
+
+    pub(super) fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
+        // Fails only after the runtime has shut down.
+        let _ = self.work.unbounded_send(work.boxed());
+    }
+
+    /// Renews `session` in `range` from now on.
+    pub(super) fn add(&self, session: &Arc<Shared>, range: KeyRange, ticket: u64) {
+        let key = (range, INTERVAL_MAX.min(session.ttl / ROUNDS));
+        let mut cohorts = self.cohorts.lock();
+        let members = cohorts.entry(key).or_insert_with_key(|key| {
+            self.run(keep(self.cohorts.clone(), key.clone()));
+            Vec::new()
+        });
+        members.push(Member { session: Arc::downgrade(session), id: session.id, ticket });
+    }
+}
+
+/// Renews a cohort until it has no members.
+async fn keep(cohorts: Arc<Cohorts>, key: (KeyRange, Duration)) {
+    let (range, interval) = &key;
+    let mut ticks = tokio::time::interval_at(Instant::now() + *interval, *interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut rounds = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {}
+            Some(()) = rounds.next() => continue,
+        }
+        let mut cohorts = cohorts.lock();
+        let members = cohorts.get_mut(&key).expect("only this loop removes its cohort");
+        members.retain(|member| {
+            member.session.upgrade().is_some_and(|session| session.lease.lock().is_kept_alive())
+        });
+        let Some(any) = members.iter().find_map(|member| member.session.upgrade()) else {
+            cohorts.remove(&key);
+            return;
+        };
+        let client = any.client.with_timeout(ROUND_TIMEOUT_MIN.max(*interval));
+        rounds
+            .extend(members.chunks(BATCH).map(|batch| round(client.clone(), range, batch.into())));
+    }
+}
+
+/// Extends the leases of those members that every region of `range` has renewed.
+async fn round(client: Client, range: &KeyRange, members: Vec<Member>) {
+    let sent = Instant::now();
+    let parts = client.inner().router.parts(range).into_iter();
+    let answers = join_all(parts.map(|part| renew_part(&client, part, &members))).await;
+    let expiring: FxHashSet<u64> = match answers.into_iter().collect::<Result<Vec<_>>>() {
+        Ok(expiring) => expiring.into_iter().flatten().collect(),
+        Err(error) => return tracing::debug!(%error, "sessions were not renewed"),
+    };
+    let renewed = members.iter().filter(|member| !expiring.contains(&member.id));
+    for session in renewed.filter_map(|member| member.session.upgrade()) {
+        session.extend(range, sent);
+    }
+}
+
+/// Ends the members that are missing in `part`, and returns those that are expiring there.
+async fn renew_part(client: &Client, part: KeyRange, members: &[Member]) -> Result<Vec<u64>> {
+    let (mut left, mut expiring) = (Some(part), Vec::new());
+    while let Some(part) = left {
+        let (ids, tickets) = members.iter().map(|member| (member.id, member.ticket)).unzip();
+        let renewed = client.renew_first_region(ids, tickets, &part).await?;
+        let missing: FxHashSet<u64> = renewed.missing.into_iter().collect();
+        let lost = members.iter().filter(|member| missing.contains(&member.id));
+        lost.filter_map(|member| member.session.upgrade()).for_each(|session| session.expire());
+        expiring.extend(renewed.expiring);
+        left = part.behind(&renewed.region_end);
+    }
+    Ok(expiring)
+}

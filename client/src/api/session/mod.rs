@@ -1,0 +1,262 @@
+//! Sessions: leases that ephemeral records and locks hang on.
+//!
+//! 1. A session joins a region before its first transaction there. `lease` notes range and ticket.
+//! 2. `keep_alive` renews it there, together with the client's other sessions.
+//! 3. When one region has lost it, or its last handle is dropped, it is ended in all of them.
+//!
+//! `by_id` has what any client can do with the id of a session.
+
+mod by_id;
+mod keep_alive;
+mod lease;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+pub use by_id::Renewal;
+pub(super) use keep_alive::KeepAlive;
+use lease::Lease;
+pub use lease::SessionState;
+
+use super::client::{Client, Written};
+use crate::limits::{TTL_MS, check_range, check_txn};
+use crate::routing::join;
+use crate::txn::{new_session_id, ttl_ms};
+use crate::{Error, KeyRange, KvError, KvResult, Op, Txn, TxnResult, pb};
+
+/// Regions that a session joins or leaves at a time.
+const REGIONS_AT_A_TIME: usize = 64;
+
+/// A session, made by [`Client::session`]. It is kept alive while a clone of this handle exists, and
+/// ended in the background when the last one is dropped. If its process dies, its records are deleted
+/// after the time to live.
+#[derive(Clone)]
+pub struct Session(Arc<Shared>);
+
+struct Shared {
+    client: Client,
+    id: u64,
+    ttl: Duration,
+    lease: Mutex<Lease>,
+    /// For all changes of the state that are not a matter of time.
+    changed: Notify,
+}
+
+impl Client {
+    /// A new session with a time to live of 1 s to 365 days. Nothing is sent until it is used.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for any other time.
+    pub fn session(&self, ttl: Duration) -> KvResult<Session> {
+        if !TTL_MS.contains(&ttl_ms(ttl)) {
+            let message = format!("ttl: {ttl:?}, a time to live is 1 s to 365 days");
+            return Err(Error::invalid(message).into());
+        }
+        let (client, id, lease) = (self.clone(), new_session_id(), Mutex::default());
+        Ok(Session(Arc::new(Shared { client, id, ttl, lease, changed: Notify::new() })))
+    }
+}
+
+impl Session {
+    /// Its id, by which any client can renew it, end it, and write under it.
+    pub fn id(&self) -> u64 {
+        self.0.id
+    }
+
+    /// Sets a key that is deleted when the session ends.
+    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> KvResult<Written> {
+        self.txn(Op::put(key, value).ephemeral()).await.map(Written::from)
+    }
+
+    /// Runs a transaction if the session still lives in its region. What its
+    /// [ephemeral](Op::ephemeral) operations write ends with the session.
+    ///
+    /// # Errors
+    /// [`KvError::SessionExpired`], and those of [`Client::txn`].
+    pub async fn txn(&self, txn: impl Into<Txn>) -> KvResult<TxnResult> {
+        let deadline = self.0.client.deadline();
+        let mut txn = pb::Txn::from(txn.into().session(self.id()));
+        check_txn(&txn).map_err(Error::invalid)?;
+        let (_, ticket) = self.join_at(&txn.first_key(), deadline).await?;
+        // After a merge one region has keys that it has joined and others.
+        let keys: Vec<_> = txn.ops().filter(|op| op.ephemeral).map(pb::Op::routing_key).collect();
+        for key in keys {
+            self.join_at(&key, deadline).await?;
+        }
+        txn.session.get_or_insert_default().ticket = ticket;
+        self.note_expiry(self.0.client.until(deadline).txn(txn).await)
+    }
+
+    /// Joins the regions of `range` now, each with its own deadline, so that others can write there
+    /// under its id. The owner's own writes need no such call.
+    pub async fn join(&self, range: KeyRange) -> KvResult<()> {
+        check_range(&range.start, &range.end).map_err(Error::invalid)?;
+        let parts = self.0.client.inner().router.parts(&range);
+        let join_part = |part: KeyRange| async move {
+            let mut left = Some(part);
+            while let Some(part) = left {
+                left = part.behind(&self.join_at(&part.start, self.0.client.deadline()).await?.0);
+            }
+            KvResult::Ok(())
+        };
+        let mut joins = stream::iter(parts).map(join_part).buffer_unordered(REGIONS_AT_A_TIME);
+        while joins.next().await.transpose()?.is_some() {}
+        Ok(())
+    }
+
+    /// What is known of it now.
+    pub fn state(&self) -> SessionState {
+        self.0.lease.lock().state(Instant::now())
+    }
+
+    /// Until when no region lets it expire; `None` before its first use and after its end.
+    pub fn valid_until(&self) -> Option<std::time::Instant> {
+        self.0.lease.lock().valid_until().map(Instant::into_std)
+    }
+
+    /// Waits until its state is another than `from`, and returns that.
+    pub async fn changed(&self, from: SessionState) -> SessionState {
+        loop {
+            let notified = self.0.changed.notified();
+            match (self.state(), self.valid_until()) {
+                (state, _) if state != from => return state,
+                (SessionState::Alive, Some(end)) => _ = timeout_at(end.into(), notified).await,
+                _ => notified.await,
+            }
+        }
+    }
+
+    /// Waits until it has expired or was ended.
+    pub async fn expired(&self) {
+        let mut state = self.state();
+        while state != SessionState::Expired {
+            state = self.changed(state).await;
+        }
+    }
+
+    /// Renews it now, in all of its regions.
+    ///
+    /// # Errors
+    /// [`KvError::SessionExpired`].
+    pub async fn renew(&self) -> KvResult<()> {
+        let spans = self.0.lease.lock().spans().ok_or_else(|| self.expiry())?;
+        let renew = |(range, ticket): (KeyRange, u64)| async move {
+            let sent = Instant::now();
+            if self.0.client.renew_one(self.id(), Some(ticket), range.clone()).await?.missing > 0 {
+                return Err(self.expiry());
+            }
+            self.0.extend(&range, sent);
+            Ok(())
+        };
+        self.note_expiry(try_join_all(spans.into_iter().map(renew)).await.map(drop))
+    }
+
+    /// Ends it, and returns how many records that has deleted. Where this fails, it expires.
+    pub async fn end(&self) -> KvResult<u64> {
+        end_in(self.0.client.clone(), self.id(), self.0.close()).await
+    }
+
+    /// This client neither renews nor ends it any more. Returns its id, for whoever does.
+    pub fn detach(&self) -> u64 {
+        self.stop_renewing();
+        self.0.lease.lock().detached = true;
+        self.id()
+    }
+
+    pub(crate) fn stop_renewing(&self) {
+        self.0.lease.lock().manual = true;
+    }
+
+    /// End and ticket of the range that it has joined around `key`.
+    async fn join_at(&self, key: &Bytes, deadline: Instant) -> KvResult<(Bytes, u64)> {
+        let Shared { client, id, ttl, lease, changed } = &*self.0;
+        while !lease.lock().is_closed() {
+            if let Some(found) = lease.lock().find(key) {
+                return Ok(found);
+            }
+            let until = self.0.lease_end(Instant::now());
+            let pb::Joined { start, end, ticket } =
+                join(&client.inner().router, (*id, *ttl), key, deadline).await?;
+            let added = lease.lock().add(KeyRange { start, end }, ticket, until);
+            for range in added {
+                client.inner().keep_alive.add(&self.0, range, ticket);
+            }
+            changed.notify_waiters();
+        }
+        Err(self.expiry())
+    }
+
+    fn note_expiry<T>(&self, result: KvResult<T>) -> KvResult<T> {
+        if let Err(KvError::SessionExpired { .. }) = result {
+            self.0.expire();
+        }
+        result
+    }
+
+    fn expiry(&self) -> KvError {
+        let message = "the session has expired or was ended: open a new one".to_owned();
+        KvError::SessionExpired { message }
+    }
+}
+
+impl Shared {
+    /// A tenth early, as the leases of leaders: by so much the clocks of two machines may differ.
+    fn lease_end(&self, sent: Instant) -> Instant {
+        sent + (self.ttl - self.ttl / 10)
+    }
+
+    /// A renewal of a joined range, `sent` then, has succeeded.
+    fn extend(&self, range: &KeyRange, sent: Instant) {
+        let before = self.lease.lock().extend(range, self.lease_end(sent));
+        if before.is_some_and(|end| end <= Instant::now()) {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Tells the owner that it is over. The first caller gets the ranges to end it in.
+    fn close(&self) -> Vec<KeyRange> {
+        let ranges = self.lease.lock().close();
+        self.changed.notify_waiters();
+        ranges
+    }
+
+    /// Ends it everywhere, in the background.
+    fn expire(&self) {
+        let ranges = self.close();
+        if !ranges.is_empty() {
+            let end = end_in(self.client.clone(), self.id, ranges);
+            self.client.inner().keep_alive.run(async { drop(end.await) });
+        }
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        if !self.lease.get_mut().detached {
+            self.expire();
+        }
+    }
+}
+
+impl std::fmt::Debug for Session {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "Session({:016x}, {:?})", self.id(), self.state())
+    }
+}
+
+/// Goes on with the other ranges when one fails.
+async fn end_in(client: Client, id: u64, ranges: Vec<KeyRange>) -> KvResult<u64> {
+    let _turn = client.inner().keep_alive.ending.acquire().await;
+    let ends = stream::iter(ranges).map(|range| client.end_session(id, range));
+    let ends: Vec<_> = ends.buffer_unordered(REGIONS_AT_A_TIME).collect().await;
+    let done = ends.iter().flatten().count() as u64;
+    let deleted = ends.into_iter().map(|ended| Ok(ended?.unwrap_or(0)));
+    deleted.sum::<KvResult<u64>>().map_err(|error| error.in_part(done, "ranges"))
+}
