@@ -3,7 +3,13 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = protox::compile(
-        ["proto/kv.proto", "proto/admin.proto", "proto/members.proto", "proto/scheduling.proto"],
+        [
+            "proto/kv.proto",
+            "proto/admin.proto",
+            "proto/members.proto",
+            "proto/scheduling.proto",
+            "proto/watch.proto",
+        ],
         ["proto"],
     )?;
     tonic_prost_build::configure()

@@ -79,6 +79,7 @@ mod txn;
 mod warnings;
 
 pub use address::{Address, Addresses};
+pub use api::watch;
 pub use api::{Client, ClientBuilder, Got, Written, admin, recover, scheduling};
 pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
 pub use api::{Expected, Renewal, Session, SessionState};

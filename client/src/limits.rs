@@ -19,6 +19,10 @@ pub const TXNS_MAX: usize = 256;
 pub const TXN_OPS_MAX: usize = 1_024;
 /// Most sessions of one renewal.
 pub const RENEW_SESSIONS_MAX: usize = 10_000;
+/// Most subscriptions that one message begins.
+pub const SUBSCRIBES_MAX: usize = 1_024;
+/// Most parts with revisions of their own in one subscription.
+pub const WATCH_SPANS_MAX: usize = 1_024;
 /// The time to live of a session.
 pub const TTL_MS: RangeInclusive<u64> = 1_000..=365 * 24 * 3_600_000;
 /// What a revision can be raised to.
@@ -50,6 +54,25 @@ pub fn check_renew(renew: &pb::Renew) -> Checked {
         ));
     }
     check_range(&renew.start, &renew.end).map_err(|error| format!("renew.{error}"))
+}
+
+/// Checks a subscription to changes.
+pub fn check_subscribe(subscribe: &pb::Subscribe) -> Checked {
+    let pb::Subscribe { start, end, after, .. } = subscribe;
+    check_range(start, end)?;
+    at_most("after", after.len(), "spans", WATCH_SPANS_MAX)?;
+    if after.first().is_some_and(|first| first.start != start) {
+        return Err("after[0].start: not the start of the range".to_owned());
+    }
+    check_spans(after, end).map_err(|error| format!("after: {error}"))
+}
+
+/// Checks that `spans` divide a range that goes up to `end`.
+pub(crate) fn check_spans(spans: &[pb::WatchSpan], end: &[u8]) -> Checked {
+    if !spans.is_sorted_by(|a, b| a.start < b.start) {
+        return Err("the spans do not ascend".to_owned());
+    }
+    spans.iter().try_for_each(|span| check_range(&span.start, end))
 }
 
 /// Checks the length of a key.

@@ -47,6 +47,9 @@ pub(crate) struct Range {
     pub(crate) end_in_region: Bytes,
     /// Records at most; 0 = the server's limit.
     pub(crate) limit: u32,
+    /// Set in a reverse scan: the last key that the range can have.
+    pub(crate) reverse_from: Option<Bytes>,
+    pub(crate) keys_only: bool,
     pub(crate) consistency: Consistency,
 }
 
@@ -60,7 +63,7 @@ impl Operation {
             Operation::Update(update) => &update.key,
             Operation::Txn(call) => &call.key,
             Operation::Renew(renew) => &renew.start,
-            Operation::Scan(range) => &range.start,
+            Operation::Scan(range) => range.reverse_from.as_ref().unwrap_or(&range.start),
         }
     }
 
@@ -300,13 +303,14 @@ impl OpResponse {
         }
     }
 
-    /// The caller sets the region's end.
+    /// The caller sets `region_end`: where the region ends in the page's direction.
     pub(crate) fn page(region: u64, response: pb::Response) -> Self {
         OpResponse::Page {
             region,
             revision: response.revision,
             records: response.records,
             more: response.more,
+            reverse: response.reverse,
             region_end: Bytes::new(),
         }
     }
@@ -315,9 +319,26 @@ impl OpResponse {
 /// A server's response to one operation.
 #[derive(Debug)]
 pub(crate) enum OpResponse {
-    Written { region: u64, revision: u64 },
-    Txn { region: u64, result: pb::TxnResult },
+    Written {
+        region: u64,
+        revision: u64,
+    },
+    Txn {
+        region: u64,
+        result: pb::TxnResult,
+    },
     Renewed(Box<pb::Renewed>),
-    Got { region: u64, revision: u64, record: pb::Record },
-    Page { region: u64, revision: u64, records: Vec<pb::Record>, more: bool, region_end: Bytes },
+    Got {
+        region: u64,
+        revision: u64,
+        record: pb::Record,
+    },
+    Page {
+        region: u64,
+        revision: u64,
+        records: Vec<pb::Record>,
+        more: bool,
+        reverse: bool,
+        region_end: Bytes,
+    },
 }

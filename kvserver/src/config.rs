@@ -4,6 +4,7 @@
 //! [`RunArgs`] is what clap takes from the command line and the environment, [`File`] what the
 //! TOML file may hold, [`Settings`] the checked result. Nothing here touches the data folder.
 
+use crate::kv::watch::WatchLimits;
 use crate::process;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
@@ -122,7 +123,7 @@ pub struct RunArgs {
           value_parser = clap::value_parser!(u32).range(..=TABLE_MIB_MAX))]
     pub kv_table_mib: Option<u32>,
     /// TOML file with any of these settings and the tables raft, log, kv,
-    /// transport, limits, server
+    /// transport, limits, watch, server
     #[arg(long, env = "FLOTILLA_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// error, warn, info, debug, trace, or filters such as info,flotilla_raftstore=debug
@@ -171,6 +172,8 @@ pub struct File {
     pub transport: GrpcConfig,
     /// The limits of one client stream.
     pub limits: Limits,
+    /// The limits of watches.
+    pub watch: WatchLimits,
     /// The port and its threads.
     pub server: ServerSettings,
 }
@@ -288,6 +291,8 @@ pub struct Settings {
     pub transport: GrpcConfig,
     /// The limits of one client stream.
     pub limits: Limits,
+    /// The limits of watches.
+    pub watch: WatchLimits,
     /// The port and its threads.
     pub server: ServerSettings,
 }
@@ -341,6 +346,7 @@ impl Settings {
             kv,
             transport: file.transport,
             limits: file.limits,
+            watch: file.watch,
             server: file.server,
         };
         settings.validate().map_err(SettingsError::OutOfRange)?;
@@ -358,6 +364,9 @@ impl Settings {
             ("server.streams_max", self.server.streams_max as usize, 1, 1 << 20),
             ("limits.requests_max", self.limits.requests_max, 1, 1 << 20),
             ("limits.bytes_max", self.limits.bytes_max, MESSAGE_BYTES_MAX, 1 << 40),
+            ("watch.history_bytes_max", self.watch.history_bytes_max, 64 << 10, 1 << 40),
+            ("watch.stream_bytes_max", self.watch.stream_bytes_max, 1 << 10, 16 << 20),
+            ("watch.watchers_max", self.watch.watchers_max, 1, 1 << 24),
         ];
         if self.server.connections_max == Some(0) {
             return Err("server.connections_max = 0: must be at least 1".to_owned());
@@ -395,10 +404,11 @@ pub fn tables_help() -> String {
         kv: KvSettings,
         transport: GrpcConfig,
         limits: Limits,
+        watch: WatchLimits,
         server: ServerSettings,
     }
-    let File { raft, log, kv, transport, limits, server, .. } = File::default();
-    let text = toml::to_string(&Tables { raft, log, kv, transport, limits, server })
+    let File { raft, log, kv, transport, limits, watch, server, .. } = File::default();
+    let text = toml::to_string(&Tables { raft, log, kv, transport, limits, watch, server })
         .expect("plain structs of numbers are TOML");
     format!("Tables of the --config file, with their defaults:\n\n{text}")
 }

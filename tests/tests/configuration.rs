@@ -10,6 +10,7 @@ use std::fmt::Write as _;
 
 const PAGE: &str = "../docs/configuration.md";
 const STORE: &str = include_str!("../../kvserver/src/config.rs");
+const WATCH: &str = include_str!("../../kvserver/src/kv/watch/hub.rs");
 const ENGINE: &str = include_str!("../../raftstore/src/config.rs");
 const TRANSPORT: &str = include_str!("../../raftstore/src/transport/grpc/mod.rs");
 
@@ -124,13 +125,14 @@ fn table(source: &str, name: &str, defaults: &impl Serialize) -> String {
 }
 
 fn page() -> String {
-    let File { raft, log, kv, transport, limits, server, .. } = File::default();
+    let File { raft, log, kv, transport, limits, watch, server, .. } = File::default();
     let tables = [
         ("raft", table(ENGINE, "Config", &raft)),
         ("log", table(STORE, "LogSettings", &log)),
         ("kv", table(STORE, "KvSettings", &kv)),
         ("transport", table(TRANSPORT, "GrpcConfig", &transport)),
         ("limits", table(STORE, "Limits", &limits)),
+        ("watch", table(WATCH, "WatchLimits", &watch)),
         ("server", table(STORE, "ServerSettings", &server)),
     ];
     let mut text = format!(

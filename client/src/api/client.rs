@@ -220,6 +220,10 @@ impl Client {
         self.inner.router.fetch(&Default::default(), deadline).await
     }
 
+    pub(crate) fn router(&self) -> &Router {
+        &self.inner.router
+    }
+
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.inner.router.seeds().to_vec()
     }

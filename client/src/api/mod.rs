@@ -14,6 +14,7 @@ mod scan;
 pub mod scheduling;
 mod session;
 mod txn;
+pub mod watch;
 
 pub use builder::ClientBuilder;
 pub use client::{Client, Got, Written};

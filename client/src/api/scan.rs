@@ -6,7 +6,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::client::{Client, unexpected_response};
 use crate::operation::{OpResponse, Operation, Range};
-use crate::{Result, pb};
+use crate::routing::is_before;
+use crate::{Error, KEY_BYTES_MAX, KeyRange, Refusal, Result, pb};
 
 /// A record of a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,7 +25,7 @@ pub struct Record {
 /// Some consecutive records of one region, read at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// In key order; may be empty.
+    /// In the order of the scan; may be empty.
     pub records: Vec<Record>,
     /// The region that they lie in.
     pub region: u64,
@@ -36,16 +37,36 @@ pub struct Page {
 /// misses records that are written behind its position and sees those that are written before it.
 pub struct Scanner {
     client: Client,
-    /// Start of the next page; `None` at the end of the range.
-    position: Option<Bytes>,
-    end: Bytes,
+    /// The keys that are left; `None` at the end.
+    range: Option<(Bytes, Bytes)>,
     left: Option<usize>,
+    reverse: bool,
+    keys_only: bool,
+}
+
+impl Client {
+    /// A [`scanner`](Self::scanner) of the keys that begin with `prefix`.
+    pub fn prefix_scanner(&self, prefix: impl Into<Bytes>) -> Scanner {
+        let keys = KeyRange::prefix(prefix);
+        self.scanner(keys.start, keys.end)
+    }
 }
 
 impl Scanner {
     pub(crate) fn new(client: Client, start: Bytes, end: Bytes) -> Self {
-        let empty = !end.is_empty() && start >= end;
-        Scanner { client, position: (!empty).then_some(start), end, left: None }
+        let range = is_before(&start, &end).then_some((start, end));
+        Scanner { client, range, left: None, reverse: false, keys_only: false }
+    }
+
+    /// Reads in descending order, from the end of the range. A store whose program is too old for that
+    /// gives [`Refusal::Refused`].
+    pub fn reverse(self) -> Self {
+        Scanner { reverse: true, ..self }
+    }
+
+    /// Leaves the values out: records come with empty ones.
+    pub fn keys_only(self) -> Self {
+        Scanner { keys_only: true, ..self }
     }
 
     /// Limits the total number of records; 0 = no limit.
@@ -57,62 +78,71 @@ impl Scanner {
     /// The next page, `None` after the last. After an error the same page may be asked for again.
     ///
     /// # Errors
-    /// Every variant of [`Error`](crate::Error) but `Unknown`.
+    /// Every variant of [`Error`] but `Unknown`.
     pub async fn page(&mut self) -> Result<Option<Page>> {
         self.page_within(self.client.timeout()).await
     }
 
     pub(crate) async fn page_within(&mut self, timeout: Duration) -> Result<Option<Page>> {
-        let Some(start) = self.position.clone() else { return Ok(None) };
+        let Some((start, end)) = self.range.clone() else { return Ok(None) };
         let limit = u32::try_from(self.left.unwrap_or(0)).unwrap_or(u32::MAX);
         let range = Range {
             start: start.clone(),
-            end: self.end.clone(),
-            end_in_region: self.end.clone(),
+            end: end.clone(),
+            end_in_region: end.clone(),
+            reverse_from: self.reverse.then(|| predecessor(&end)),
+            keys_only: self.keys_only,
             limit,
             consistency: self.client.consistency(),
         };
         let operation = Operation::Scan(Box::new(range));
         let answer = self.client.execute(operation, timeout).await?;
-        let OpResponse::Page { region, revision, records, more, region_end } = answer else {
+        let OpResponse::Page { region, revision, records, more, reverse, region_end } = answer
+        else {
             return Err(unexpected_response(&answer));
         };
-        self.advance(start, &records, more, region_end);
+        if reverse != self.reverse {
+            let message = format!(
+                "the store of region {region} runs a program that is too old for reverse scans"
+            );
+            return Err(Error::NotApplied { kind: Refusal::Refused, message });
+        }
+        self.left = self.left.map(|left| left.saturating_sub(records.len()));
+        // Within the region while it has more records, otherwise on to the next one.
+        let rest = match records.last() {
+            Some(last) if more && reverse => Some((start, last.key.clone())),
+            Some(last) if more => Some((successor(&last.key), end)),
+            // A page without records does not say where it stopped, so the same one is read again.
+            None if more => Some((start, end)),
+            _ if region_end.is_empty() => None,
+            _ if reverse => Some((start, region_end)),
+            _ => Some((region_end, end)),
+        };
+        self.range = rest.filter(|(start, end)| is_before(start, end) && self.left != Some(0));
         let records = records
             .into_iter()
             .map(|pb::Record { key, value, mod_revision, .. }| Record {
                 key,
-                value,
+                // An older store sends it all the same.
+                value: if self.keys_only { Bytes::new() } else { value },
                 mod_revision,
                 region,
             })
             .collect();
         Ok(Some(Page { records, region, revision }))
     }
+}
 
-    /// Advances behind the page: within the region while it has more records, otherwise to the next
-    /// region.
-    fn advance(&mut self, start: Bytes, records: &[pb::Record], more: bool, region_end: Bytes) {
-        if let Some(left) = &mut self.left {
-            *left = left.saturating_sub(records.len());
-            if *left == 0 {
-                self.position = None;
-                return;
-            }
-        }
-        self.position = match records.last() {
-            Some(last) if more => Some(successor(&last.key)),
-            // A page without records does not say where it stopped, so that the same one is read
-            // again.
-            None if more => Some(start),
-            _ if region_end.is_empty() => None,
-            _ if !self.end.is_empty() && region_end >= self.end => None,
-            _ => Some(region_end),
-        };
-        if self.position.as_ref().is_some_and(|next| !self.end.is_empty() && *next >= self.end) {
-            self.position = None;
-        }
+/// The largest key before the `end` of a range.
+fn predecessor(end: &Bytes) -> Bytes {
+    let mut key = end.to_vec();
+    match key.pop() {
+        Some(0) => return key.into(),
+        Some(last) => key.push(last - 1),
+        None => {}
     }
+    key.resize(KEY_BYTES_MAX, u8::MAX);
+    key.into()
 }
 
 /// The smallest key after `key`.

@@ -365,7 +365,8 @@ fn scan_request(range: &Range) -> pb::Scan {
         end: range.end_in_region.clone(),
         limit: range.limit,
         bytes_max: 0,
-        ..Default::default()
+        reverse: range.reverse_from.is_some(),
+        keys_only: range.keys_only,
     }
 }
 

@@ -6,6 +6,7 @@
 //!    call for each. `txn` reads the answers to transactions for both.
 //! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
 //!    done something.
+//! 4. `watch` has the stream of changes, on a connection of its own.
 
 mod batch;
 mod channel;
@@ -16,6 +17,7 @@ mod status;
 mod stream;
 mod txn;
 mod unary;
+pub(crate) mod watch;
 
 pub(crate) use batch::InflightRequests;
 pub use channel::Rpc;

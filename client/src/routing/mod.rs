@@ -17,5 +17,6 @@ pub(crate) mod retry;
 mod router;
 
 pub(crate) use join::join;
+pub(crate) use ranges::is_before;
 pub(crate) use region_cache::RegionCache;
 pub(crate) use router::{Router, Target};

@@ -35,7 +35,7 @@ impl Span for pb::Region {
 }
 
 /// Whether `key` lies before the end of a range.
-pub(super) fn is_before(key: &[u8], end: &[u8]) -> bool {
+pub(crate) fn is_before(key: &[u8], end: &[u8]) -> bool {
     end.is_empty() || key < end
 }
 

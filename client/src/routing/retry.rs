@@ -234,8 +234,8 @@ pub(crate) fn expiry(operation: &Operation, now: Instant, deadline: Instant) -> 
 }
 
 fn with_region_end(target: &Target, mut answer: OpResponse) -> OpResponse {
-    if let OpResponse::Page { region_end, .. } = &mut answer {
-        *region_end = target.region.end.clone();
+    if let OpResponse::Page { region_end, reverse, .. } = &mut answer {
+        *region_end = if *reverse { &target.region.start } else { &target.region.end }.clone();
     }
     answer
 }

@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use super::ranges::Span;
 use super::region_cache::{Region, RegionCache};
 use super::{listing, query};
+use crate::connection::watch::WatchStreams;
 use crate::connection::{ClientContext, StoreConnection};
 use crate::operation::Operation;
 use crate::{Error, KeyRange, Result, pb};
@@ -41,6 +42,7 @@ pub(crate) struct Router {
     /// The addresses that the caller gave.
     seeds: Vec<String>,
     pub(crate) context: Arc<ClientContext>,
+    pub(crate) watch_streams: WatchStreams,
     region_cache: ArcSwap<RegionCache>,
     connections: ArcSwap<FxHashMap<u64, Arc<StoreConnection>>>,
     /// Serializes changes of `region_cache` and `connections`; readers never take it.
@@ -67,6 +69,7 @@ impl Router {
         Router {
             seeds,
             context,
+            watch_streams: WatchStreams::default(),
             region_cache: ArcSwap::default(),
             connections: ArcSwap::default(),
             update_lock: parking_lot::Mutex::new(()),
@@ -125,6 +128,10 @@ impl Router {
         let fallback = || connections.get(region.stores.get(attempt % count.max(1))?);
         let connection = others.or_else(fallback).or(leader)?.clone();
         Some(Target { region: region.clone(), connection })
+    }
+
+    pub(crate) fn connection(&self, store: u64) -> Option<Arc<StoreConnection>> {
+        self.connections.load().get(&store).cloned()
     }
 
     /// Uses a server's hint about the leader. Returns whether to follow it at once.

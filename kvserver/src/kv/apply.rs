@@ -3,8 +3,9 @@
 use super::answer::{ApplyResult, RESULT_BYTES, Refusal};
 use super::command::{self, Command, Malformed};
 use super::engine::{Engine, GroupChanges};
+use super::journal::Journal;
 use super::keys;
-use super::overlay::{Current, Overlay};
+use super::overlay::{Current, Overlay, Savepoint};
 use super::reader::PAGE_BYTES_MAX;
 use super::record::{GroupState, RECORD_OVERHEAD};
 use super::region::RegionMeta;
@@ -22,6 +23,8 @@ use std::sync::Arc;
 pub struct ApplyOutput {
     /// Everything that is to be written, state and region too.
     pub changes: GroupChanges,
+    /// What watchers see of it.
+    pub journal: Journal,
     /// Its new state.
     pub state: GroupState,
     /// Its region, if that has changed.
@@ -53,7 +56,7 @@ pub fn apply(
         reshaped: None,
         meta,
         state,
-        overlay: Overlay::with_capacity(2 * commands + 1, records_capacity(task)),
+        overlay: Overlay::with_capacity(commands, records_capacity(task)),
         sessions: None,
         uses: Vec::new(),
         children: Vec::new(),
@@ -111,8 +114,10 @@ pub fn apply(
         context.overlay.set_system(keys::meta(group), Some(meta.encode()));
     }
     context.overlay.set_system(keys::state(group), Some(context.state.encode()));
+    let (changes, journal) = context.overlay.into_changes();
     Ok(ApplyOutput {
-        changes: GroupChanges { group, changes: context.overlay.into_changes() },
+        changes: GroupChanges { group, changes },
+        journal,
         state: context.state,
         meta,
         reshaped: context.reshaped,
@@ -297,13 +302,13 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// The number of changes, and the revision.
-    fn position(&self) -> (usize, u64) {
-        (self.overlay.len(), self.state.revision)
+    /// The changes so far, and the revision.
+    fn position(&self) -> (Savepoint, u64) {
+        (self.overlay.savepoint(), self.state.revision)
     }
 
-    fn roll_back(&mut self, (changes, revision): (usize, u64)) {
-        self.overlay.truncate(changes);
+    fn roll_back(&mut self, (changes, revision): (Savepoint, u64)) {
+        self.overlay.roll_back(changes);
         self.state.revision = revision;
     }
 
@@ -313,6 +318,7 @@ impl ApplyContext<'_> {
         if region != self.meta.region || !self.serves(epoch.version) {
             return Err(Refusal::EpochNotMatch.into());
         }
+        let before = self.state.revision;
         for (number, write) in command::writes(&batch).enumerate() {
             let write = write.map_err(malformed)?;
             if write.key.is_empty()
@@ -325,6 +331,9 @@ impl ApplyContext<'_> {
             self.check_key(number, &key)?;
             self.set(key, write.value.map(|value| &batch[value]));
         }
+        // Every update answers something.
+        let plain = self.found.is_empty().then_some(&batch[..]);
+        self.overlay.end_batch(before, self.state.revision, plain);
         Ok(())
     }
 
@@ -341,10 +350,7 @@ impl ApplyContext<'_> {
     #[inline(always)]
     fn set(&mut self, key: Bytes, value: Option<&[u8]>) {
         self.state.revision += 1;
-        match value {
-            Some(value) => self.overlay.put_new(key, self.state.revision, value),
-            None => self.overlay.delete(key, self.state.revision),
-        }
+        self.overlay.write(key, self.state.revision, value);
     }
 
     fn update(&mut self, number: usize, bytes: Bytes) -> Result<(), Failure> {

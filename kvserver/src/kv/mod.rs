@@ -12,6 +12,7 @@
 //!    groups (`salvage.rs`).
 //! 6. The space of deleted records is reclaimed while the disk is nearly full (`garbage.rs`).
 //! 7. Regions split and merge (`reshape`); `catalog.rs` keeps those of a store from overlapping.
+//! 8. What apply has changed (`journal.rs`) goes to those who `watch`.
 //!
 //! Layouts of keys and records are in `keys.rs` and `record.rs`; `hash.rs` compares replicas.
 //! `stats` measures regions for placement.
@@ -23,6 +24,7 @@ pub mod command;
 pub mod engine;
 mod garbage;
 mod hash;
+mod journal;
 pub mod keys;
 mod overlay;
 pub mod reader;
@@ -37,6 +39,7 @@ mod state_machine;
 pub mod stats;
 pub mod txn;
 mod update;
+pub mod watch;
 
 pub use catalog::SyncPoint;
 pub use reader::Reader;

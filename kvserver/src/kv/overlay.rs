@@ -5,6 +5,7 @@
 
 use super::engine::moves::is_before;
 use super::engine::{Change, Column, Pair, View};
+use super::journal::Journal;
 use super::record::Record;
 use bytes::{Bytes, BytesMut};
 use flotilla_raftstore::{Fatal, planted};
@@ -23,9 +24,18 @@ pub(crate) struct Overlay {
     changes: Vec<Change>,
     /// All records share this allocation.
     records: BytesMut,
+    /// The same changes of records, for watchers.
+    journal: Journal,
     /// Reads fill the indexes, so that blind writes pay nothing for them.
     points: Index<FxHashMap<Bytes, usize>>,
     ranges: Index<BTreeMap<Bytes, usize>>,
+}
+
+/// How much an overlay has had at some moment.
+#[derive(Clone, Copy)]
+pub(super) struct Savepoint {
+    changes: usize,
+    journal: usize,
 }
 
 /// For each column the last one of each key, among the first `covered` changes.
@@ -52,41 +62,69 @@ impl<M: Default + Extend<(Bytes, usize)>> Index<M> {
 }
 
 impl Overlay {
-    pub(super) fn with_capacity(changes: usize, bytes: usize) -> Overlay {
-        let (changes, records) = (Vec::with_capacity(changes), BytesMut::with_capacity(bytes));
-        Overlay { changes, records, points: Index::default(), ranges: Index::default() }
+    pub(super) fn with_capacity(commands: usize, bytes: usize) -> Overlay {
+        Overlay {
+            changes: Vec::with_capacity(2 * commands + 1),
+            records: BytesMut::with_capacity(bytes),
+            journal: Journal::with_capacity(commands, bytes),
+            points: Index::default(),
+            ranges: Index::default(),
+        }
     }
 
-    pub(super) fn into_changes(self) -> Vec<Change> {
-        self.changes
+    pub(super) fn into_changes(self) -> (Vec<Change>, Journal) {
+        (self.changes, self.journal)
     }
 
     pub(super) fn len(&self) -> usize {
         self.changes.len()
     }
 
-    /// Takes back all but the first `changes`.
-    pub(super) fn truncate(&mut self, changes: usize) {
+    pub(super) fn savepoint(&self) -> Savepoint {
+        Savepoint { changes: self.changes.len(), journal: self.journal.bytes().len() }
+    }
+
+    /// Takes back all that came later.
+    pub(super) fn roll_back(&mut self, Savepoint { changes, journal }: Savepoint) {
         self.changes.truncate(changes);
+        self.journal.truncate(journal);
         self.points.truncate(changes);
         self.ranges.truncate(changes);
     }
 
-    /// Begins a new record.
+    /// A write of a batch: it begins a new record, or deletes. [`Self::end_batch`] must follow the last.
     #[inline(always)]
-    pub(super) fn put_new(&mut self, key: Bytes, revision: u64, value: &[u8]) {
+    pub(super) fn write(&mut self, key: Bytes, revision: u64, value: Option<&[u8]>) {
+        let Some(value) = value else {
+            return self.changes.push(Change { column: Column::Data, key, value: None });
+        };
         Record::put(&mut self.records, revision, value);
         let value = Some(self.records.split().freeze());
         self.changes.push(Change { column: Column::Data, key, value });
     }
 
+    /// Notes the writes that have led from revision `before` to `after`. A `plain` batch has no updates, and
+    /// so says by itself what they were.
+    #[inline]
+    pub(super) fn end_batch(&mut self, before: u64, after: u64, plain: Option<&[u8]>) {
+        if let Some(batch) = plain.filter(|_| before < after) {
+            return self.journal.push_batch(before + 1..=after, batch);
+        }
+        let written = &self.changes[self.changes.len() - (after - before) as usize..];
+        for (Change { key, value, .. }, revision) in written.iter().zip(before + 1..) {
+            self.journal.push_change(revision, key, value.as_deref());
+        }
+    }
+
     pub(super) fn put(&mut self, key: Bytes, record: &Record) {
         record.encode(&mut self.records);
+        self.journal.push_change(record.revision, &key, Some(&self.records));
         let value = Some(self.records.split().freeze());
         self.changes.push(Change { column: Column::Data, key, value });
     }
 
-    pub(super) fn delete(&mut self, key: Bytes, _revision: u64) {
+    pub(super) fn delete(&mut self, key: Bytes, revision: u64) {
+        self.journal.push_change(revision, &key, None);
         self.changes.push(Change { column: Column::Data, key, value: None });
     }
 

@@ -4,9 +4,8 @@
 //! split may have moved a key after the barrier, and the revision must be the records' own.
 
 use super::answer::Refusal;
-use super::command::KEY_BYTES_MAX;
 use super::engine::moves::intersection;
-use super::engine::{Column, View};
+use super::engine::{Column, Order, View};
 use super::overlay::{Current, Overlay};
 use super::record::{GroupState, Record};
 use super::region::{Epoch, RegionMeta};
@@ -21,6 +20,9 @@ use std::sync::Arc;
 pub const PAGE_RECORDS_MAX: usize = 10_000;
 /// Most bytes of keys and records in an answer: with what the encoding adds it stays below 4 MiB.
 pub const PAGE_BYTES_MAX: usize = (4 << 20) - (512 << 10);
+
+/// A page without values ends when it has passed over so many bytes of them: its view holds writes up.
+const SKIPPED_BYTES_MAX: usize = 32 << 20;
 
 /// Why a read gave nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +56,7 @@ pub struct Gets {
 pub struct ScanPage {
     /// The region's revision at the moment of the read.
     pub revision: u64,
-    /// Ascending by key.
+    /// In the order that was asked for.
     pub records: Vec<(Bytes, Record)>,
     /// The page ended before the range did.
     pub more: bool,
@@ -71,6 +73,10 @@ pub struct ScanRange {
     pub limit: usize,
     /// Most bytes of keys and values (at least one record is given); 0 = [`PAGE_BYTES_MAX`].
     pub bytes_max: usize,
+    /// Descending, from the end.
+    pub reverse: bool,
+    /// Records come without their values.
+    pub keys_only: bool,
 }
 
 /// Reads regions of one store.
@@ -98,6 +104,19 @@ impl Reader {
                 return RegionView::new(view, meta);
             }
             meta = now;
+        }
+    }
+
+    /// The region at this moment or a later one, which may be held for long. Waits for a checkpoint.
+    pub fn pin(&self, region: u64) -> Result<RegionView<'_>, ReadError> {
+        let meta = self.state_machine.region(region).ok_or(ReadError::NoRegion)?;
+        let engine = self.state_machine.engine();
+        engine.sync()?;
+        let view = engine.pin(meta.group)?;
+        // As in `open`.
+        match self.state_machine.region(region) {
+            Some(now) if Arc::ptr_eq(&now, &meta) => RegionView::new(view, meta),
+            _ => Err(ReadError::Refused(Refusal::EpochNotMatch)),
         }
     }
 
@@ -179,12 +198,26 @@ impl<'a> RegionView<'a> {
         }
         let limit = or_max(range.limit, PAGE_RECORDS_MAX);
         let bytes_max = or_max(range.bytes_max, PAGE_BYTES_MAX);
-        let (pairs, more) = self.view.scan(Column::Data, start, end, limit, bytes_max)?;
-        debug_assert!(pairs.iter().all(|(key, _)| key.len() <= KEY_BYTES_MAX));
-        let records = pairs
-            .into_iter()
-            .map(|(key, bytes)| Record::decode(bytes).map(|record| (key, record)))
-            .collect::<Result<Vec<_>, Fatal>>()?;
+        let order = if range.reverse { Order::Descending } else { Order::Ascending };
+        // All records of the page share one allocation.
+        let (mut bytes, mut lengths, mut skipped, mut more) = (Vec::new(), Vec::new(), 0, false);
+        self.view.visit(start, end, order, &mut |key, whole| {
+            let record = if range.keys_only { Record::header(whole) } else { whole };
+            skipped += whole.len() - record.len();
+            let full =
+                bytes.len() + key.len() + record.len() > bytes_max || skipped > SKIPPED_BYTES_MAX;
+            more = lengths.len() == limit || (full && !lengths.is_empty());
+            if !more {
+                bytes.extend_from_slice(key);
+                bytes.extend_from_slice(record);
+                lengths.push((key.len(), record.len()));
+            }
+            !more
+        })?;
+        let (mut bytes, mut records) = (Bytes::from(bytes), Vec::with_capacity(lengths.len()));
+        for (key, record) in lengths {
+            records.push((bytes.split_to(key), Record::decode(bytes.split_to(record))?));
+        }
         assert!(
             records.iter().all(|(_, record)| record.revision <= self.state.revision),
             "a record of a later revision than its region's in the same view"

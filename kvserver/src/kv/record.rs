@@ -70,6 +70,13 @@ impl Record {
         out.extend_from_slice(value);
     }
 
+    /// An encoded record without its value.
+    #[must_use]
+    pub fn header(bytes: &[u8]) -> &[u8] {
+        let length = if bytes.first() == Some(&FULL) { FULL_OVERHEAD } else { RECORD_OVERHEAD };
+        bytes.get(..length).unwrap_or(bytes)
+    }
+
     /// Reads a record back; an unknown layout is damage or a newer version, never skipped.
     pub fn decode(mut bytes: Bytes) -> Result<Record, Fatal> {
         match bytes.first() {

@@ -12,12 +12,14 @@ use super::apply::{self, ApplyOutput};
 use super::catalog::{SharedCatalog, SyncPoint};
 use super::engine::{Change, Column, Engine, GroupChanges, KeyRange, RangeMove};
 use super::garbage::{self, GarbageTracker};
+use super::journal::Journal;
 use super::record::GroupState;
 use super::region::{Epoch, MergeState, RegionMeta};
 use super::region_map::{Group, RegionMap};
 use super::reshape::{Region, Reshaped};
 use super::session::{Leases, Uses};
 use super::stats::LoadSampler;
+use super::watch::Watches;
 use super::{hash, keys, snapshot};
 use flotilla_raftstore::reshape::Reshape;
 use flotilla_raftstore::{
@@ -41,12 +43,13 @@ pub struct KvStateMachine {
     garbage: Mutex<GarbageTracker>,
     load: LoadSampler,
     leases: Leases,
+    watches: Watches,
 }
 
 /// What has been applied and is not written yet.
 struct ApplyBatch {
     changes: Vec<GroupChanges>,
-    states: Vec<(Arc<Group>, Option<Arc<RegionMeta>>, GroupState)>,
+    states: Vec<(Arc<Group>, Option<Arc<RegionMeta>>, GroupState, Journal)>,
     /// Each with its group and the version of its region.
     uses: Vec<(GroupId, u64, Uses)>,
 }
@@ -54,7 +57,7 @@ struct ApplyBatch {
 impl KvStateMachine {
     /// Loads regions and applied states from the engine's `System` column.
     pub fn new(engine: Arc<dyn Engine>) -> Result<Arc<Self>, Fatal> {
-        let catalog = SharedCatalog::default();
+        let (catalog, watches) = (SharedCatalog::default(), Watches::default());
         for group in engine.groups()? {
             let view = engine.view(group);
             let meta = view.get(Column::System, &keys::meta(group))?;
@@ -65,7 +68,9 @@ impl KvStateMachine {
             };
             let (meta, state) = (RegionMeta::decode(group, &meta)?, GroupState::decode(&state)?);
             catalog.read().regions.check_overlap(&meta)?;
-            catalog.change(|catalog| catalog.insert_durable(Arc::new(meta), state));
+            let meta = Arc::new(meta);
+            watches.lock().reset(&meta, state.revision);
+            catalog.change(|catalog| catalog.insert_durable(meta, state));
         }
         let (create_lock, apply_lock, load, leases) = Default::default();
         let garbage = Mutex::new(GarbageTracker::new(Instant::now()));
@@ -77,6 +82,7 @@ impl KvStateMachine {
             garbage,
             load,
             leases,
+            watches,
         }))
     }
 
@@ -131,6 +137,7 @@ impl KvStateMachine {
         let batch: Vec<_> = new.iter().map(|(meta, state)| region_changes(meta, state)).collect();
         self.engine.write(&batch)?;
         self.engine.sync()?;
+        new.iter().for_each(|(meta, state)| self.watches.lock().reset(meta, state.revision));
         self.catalog.change(|catalog| {
             new.into_iter().for_each(|(meta, state)| catalog.regions.insert(meta, state));
         });
@@ -259,6 +266,12 @@ impl KvStateMachine {
         &self.load
     }
 
+    /// The recent changes of all regions, and who watches them.
+    #[must_use]
+    pub fn watches(&self) -> &Watches {
+        &self.watches
+    }
+
     /// The engine's metrics.
     #[must_use]
     pub fn metrics(&self) -> prometheus::Registry {
@@ -302,7 +315,7 @@ impl KvStateMachine {
                     batch.uses.push((task.group, done.state.epoch.version, done.uses));
                 }
                 batch.changes.push(done.changes);
-                batch.states.push((group, done.meta, done.state));
+                batch.states.push((group, done.meta, done.state, done.journal));
                 break;
             };
             skip += (done.state.applied - before.applied) as usize;
@@ -330,7 +343,12 @@ impl KvStateMachine {
             changes = states;
         });
         self.engine.write(&changes)?;
-        for (group, meta, state) in batch.states.drain(..) {
+        let mut watches = self.watches.lock();
+        for (group, _, state, journal) in &batch.states {
+            watches.applied(group.meta.group, journal, state.revision);
+        }
+        drop(watches);
+        for (group, meta, state, _) in batch.states.drain(..) {
             match meta {
                 Some(meta) => self.catalog.change(|catalog| catalog.regions.insert(meta, state)),
                 None => *group.state.lock() = state,
@@ -380,10 +398,16 @@ impl KvStateMachine {
         }
         let with: Vec<u64> = others.iter().map(|(meta, _)| meta.region).collect();
         tracing::info!(region = own.region, %epoch, ?with, ?merge, "region reshaped");
+        let (others, states): (Vec<_>, Vec<_>) =
+            others.into_iter().map(|(meta, state)| (Arc::new(meta), state)).unzip();
+        let mut watches = self.watches.lock();
+        watches.applied(group, &done.journal, done.state.revision);
+        watches.reshape(&own, &others, done.state.revision);
+        drop(watches);
         self.catalog.change(|catalog| {
             catalog.insert_reshaped(own, done.state, group, proposed_here);
-            for (meta, state) in others {
-                catalog.insert_reshaped(Arc::new(meta), state, group, proposed_here);
+            for (meta, state) in others.into_iter().zip(states) {
+                catalog.insert_reshaped(meta, state, group, proposed_here);
             }
         });
         Ok(())
@@ -453,6 +477,7 @@ impl StateMachine for KvStateMachine {
 
     fn on_leader_stop(&self, group: GroupId, _reason: LeaderStop) {
         self.leases.stop(group);
+        self.watches.on_leader_stop(group);
     }
 
     fn on_error(&self, group: GroupId, _error: &flotilla_raftstore::Error) {

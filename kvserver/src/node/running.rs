@@ -11,7 +11,7 @@ use crate::folder::{Folder, Identity, Member};
 use crate::kv::KvStateMachine;
 use crate::metrics::Metrics;
 use crate::placement_agent::StartStatus;
-use crate::service::{self, ClientStreams};
+use crate::service::{self, ClientStreams, WatchService};
 use crate::status::StatusSource;
 use flotilla_placement::server::http_pages;
 use flotilla_raftstore::transport::grpc::GrpcTransport;
@@ -31,6 +31,7 @@ pub(super) struct RunningStore {
     pub(super) directory: Arc<Directory>,
     pub(super) store: Store,
     pub(super) streams: Arc<ClientStreams>,
+    pub(super) watch: WatchService,
     snapshots: Arc<SnapshotDir>,
     _disk: DiskMonitor,
 }
@@ -56,6 +57,7 @@ impl RunningStore {
         {
             transport.set_start(start.number);
         }
+        machine.watches().set_limits(settings.watch);
         machine.set_complete(folder.starts().is_complete());
         machine.set_older_copy(folder.starts().outdated().is_some());
         let builder = StoreBuilder {
@@ -88,6 +90,7 @@ impl RunningStore {
         let features = transport.features();
         let directory = Arc::new(Directory::new(cluster, member.store, address, features));
         let identity = folder.identity().clone();
+        let watch = WatchService::new(store.clone(), Arc::clone(&machine), Arc::clone(&directory));
         let running = RunningStore {
             settings,
             member,
@@ -98,6 +101,7 @@ impl RunningStore {
             directory,
             store,
             streams: Arc::default(),
+            watch,
             snapshots,
             _disk: disk,
         };
@@ -122,8 +126,13 @@ impl RunningStore {
     pub(super) fn routes(&self, server: &StoreServer) -> Routes {
         let own = Registry::new();
         own.register(Box::new(self.snapshots.failures())).expect("it is alone there");
-        let registries =
-            vec![self.store.metrics(), self.machine.metrics(), server.connections.metrics(), own];
+        let registries = vec![
+            self.store.metrics(),
+            self.machine.metrics(),
+            self.machine.watches().metrics(),
+            server.connections.metrics(),
+            own,
+        ];
         let metrics = Arc::new(Metrics::new(registries).expect("names of metrics are valid"));
         let status = self.status(server);
         let pages = http_pages(&server.health, move || status.json(), move || metrics.text());
@@ -148,6 +157,7 @@ impl RunningStore {
         routes
             .add_service(server.identity_service.service())
             .add_service(recovery)
+            .add_service(self.watch.server())
             .add_service(admin)
             .add_service(self.transport.service())
     }

@@ -68,6 +68,7 @@ impl RunningStore {
         let result = tokio::select! {
             never = evict_while_rejecting(&self.store, &server.connections) => match never {},
             never = expire_sessions(&self.store, &self.machine) => match never {},
+            never = self.watch.run() => match never {},
             error = agent.run(&mut folder) => Err(error.into()),
             reason = &mut server.task => Err(server.server_error(reason)),
             reason = stop.requested() => {
@@ -90,6 +91,7 @@ impl RunningStore {
         // Every request that was accepted is answered: first no new calls are accepted, then the
         // accepted ones are answered, and only then the groups stop.
         server.close();
+        self.watch.close();
         let _ = tokio::time::timeout(FINISH_TIMEOUT, self.streams.close()).await;
         let store = self.store.clone();
         let answered =

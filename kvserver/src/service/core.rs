@@ -280,7 +280,9 @@ fn first_key(request: &pb::Request) -> Bytes {
 fn read_one(view: &RegionView<'_>, inflight: &InflightRequest) -> Result<pb::Response, ReadError> {
     match &inflight.operation {
         Operation::Gets(keys) => view.gets(inflight.epoch, keys).map(|gets| gets_to_pb(keys, gets)),
-        Operation::Scan(range) => view.scan(inflight.epoch, range).map(page_to_pb),
+        Operation::Scan(range) => {
+            view.scan(inflight.epoch, range).map(|page| page_to_pb(page, range.reverse))
+        }
         Operation::Txns(txns) => {
             let results = view.txns(inflight.epoch, txns)?;
             Ok(pb::Response { revision: view.revision(), results, ..pb::Response::default() })
@@ -306,10 +308,10 @@ fn gets_to_pb(keys: &[Bytes], gets: Gets) -> pb::Response {
     pb::Response { revision: gets.revision, records, more, ..pb::Response::default() }
 }
 
-fn page_to_pb(page: ScanPage) -> pb::Response {
+fn page_to_pb(page: ScanPage, reverse: bool) -> pb::Response {
     let records = page.records.into_iter().map(|(key, record)| record.into_pb(key)).collect();
     let (revision, more) = (page.revision, page.more);
-    pb::Response { revision, records, more, ..pb::Response::default() }
+    pb::Response { revision, records, more, reverse, ..pb::Response::default() }
 }
 
 fn read_mode(consistency: i32, staleness_ms_max: u64) -> Result<ReadMode, String> {
@@ -359,5 +361,7 @@ fn range(scan: pb::Scan) -> Result<ScanRange, String> {
         end: scan.end,
         limit: scan.limit as usize,
         bytes_max: scan.bytes_max as usize,
+        reverse: scan.reverse,
+        keys_only: scan.keys_only,
     })
 }

@@ -6,7 +6,7 @@
 //! 4. `refuse.rs` converts errors to those of the API, with hints from the directory.
 //!
 //! `admin.rs` serves operators in the same way; `not_serving.rs` refuses all calls until the store
-//! serves.
+//! serves. `watch` streams changes and snapshots.
 //!
 //! All of it runs on network threads, except long scans, which may block.
 
@@ -18,6 +18,7 @@ mod refuse;
 mod routes;
 mod stream;
 mod txn;
+mod watch;
 
 pub use admin::AdminService;
 pub use flotilla_client::pb::admin_server::SERVICE_NAME as ADMIN_SERVICE;
@@ -26,6 +27,7 @@ pub use kv::KvService;
 pub use not_serving::NotServingKv;
 pub use stream::ClientStreams;
 pub use txn::expire_sessions;
+pub use watch::WatchService;
 
 use crate::config::{Limits, MESSAGE_BYTES_MAX};
 use crate::directory::Directory;

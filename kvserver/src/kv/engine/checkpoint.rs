@@ -20,8 +20,8 @@
 use super::rocks::RocksView;
 use super::table::{Base, GroupCheckpoint, Merged, Throttle};
 use super::{
-    Column, Histogram, KeyRange, OpenError, PageBuilder, Pair, RangeMove, RangeStats, RecordIter,
-    RocksEngine, View,
+    Column, Histogram, KeyRange, OpenError, Order, PageBuilder, Pair, RangeMove, RangeStats,
+    RecordIter, RocksEngine, View, Visitor,
 };
 use crate::kv::keys;
 use bytes::{Buf, Bytes};
@@ -245,6 +245,16 @@ impl Base for RocksBase {
         Ok(())
     }
 
+    fn scan_reverse(
+        &self,
+        _group: GroupId,
+        start: &[u8],
+        end: &[u8],
+        take: Visitor<'_>,
+    ) -> Result<(), Fatal> {
+        self.engine.pinned().visit(start, end, Order::Descending, take)
+    }
+
     fn pin(&self, group: GroupId) -> Result<Box<dyn View + '_>, Fatal> {
         let of_group = |(key, _): &(&Bytes, &Bytes)| keys::group_of(key) == Some(group);
         let system = self.system.read();
@@ -331,6 +341,16 @@ impl View for PinnedView<'_> {
         let mut records = self.system.range(Bytes::copy_from_slice(start)..).take_while(within);
         let more = !records.all(|(key, value)| page.push(key, value));
         Ok((page.pairs, more))
+    }
+
+    fn visit(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        order: Order,
+        take: Visitor<'_>,
+    ) -> Result<(), Fatal> {
+        self.data.visit(start, end, order, take)
     }
 }
 

@@ -142,6 +142,12 @@ impl GroupImage {
             .map(|offset| (self.key(*offset), &self.bytes[self.value_range(*offset)]))
     }
 
+    /// The records of `Column::Data` in the range, ascending.
+    pub fn range(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&[u8], &[u8])> {
+        let offsets = self.data[self.positions(range)].iter();
+        offsets.map(|offset| (self.key(*offset), &self.bytes[self.value_range(*offset)]))
+    }
+
     /// Checks the content of the dump file at `path` and makes an image of it.
     pub fn parse(path: &Path, bytes: Vec<u8>) -> Result<GroupImage, OpenError> {
         let damaged = |reason: &str| OpenError::damaged(path, reason);

@@ -16,7 +16,9 @@
 use super::content::GroupImage;
 use super::moves::{RangeMove, is_before, origin, origins};
 use super::table::{Base, GroupCheckpoint, Throttle};
-use super::{Column, Histogram, KeyRange, OpenError, PageBuilder, Pair, View, dump};
+use super::{
+    Column, Histogram, KeyRange, OpenError, Order, PageBuilder, Pair, View, Visitor, dump,
+};
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId, durable};
 use parking_lot::RwLock;
@@ -160,6 +162,21 @@ impl Base for MemoryBase {
         Ok(())
     }
 
+    fn scan_reverse(
+        &self,
+        group: GroupId,
+        start: &[u8],
+        end: &[u8],
+        take: Visitor<'_>,
+    ) -> Result<(), Fatal> {
+        let range = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+        let images = self.images.read();
+        let parts = images.parts(&images.moves, group, range);
+        drop(images);
+        Order::Descending.visit(parts.iter().flat_map(|(image, range)| image.range(range)), take);
+        Ok(())
+    }
+
     fn estimate(&self, group: GroupId, range: &KeyRange, out: &mut Histogram) -> Result<(), Fatal> {
         let images = self.images.read();
         let parts = images.parts(&images.moves, group, range.clone());
@@ -200,5 +217,17 @@ impl View for ImageView {
         let mut records = self.0.scan(column, start).take_while(within);
         let more = !records.all(|(key, value)| page.push(key, value));
         Ok((page.pairs, more))
+    }
+
+    fn visit(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        order: Order,
+        take: Visitor<'_>,
+    ) -> Result<(), Fatal> {
+        let range = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+        order.visit(self.0.range(&range), take);
+        Ok(())
     }
 }

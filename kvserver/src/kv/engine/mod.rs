@@ -151,6 +151,33 @@ pub struct GroupChanges {
 /// A record seen by a scan.
 pub type Pair = (Bytes, Bytes);
 
+/// The direction of a scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Order {
+    /// From the start of its range.
+    Ascending,
+    /// From the end.
+    Descending,
+}
+
+/// Gets key and value of one record after the other, until it returns `false`.
+pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> bool;
+
+impl Order {
+    /// Passes ascending `records` to `take` in this order.
+    fn visit<K: AsRef<[u8]>>(
+        self,
+        mut records: impl DoubleEndedIterator<Item = (K, K)>,
+        take: Visitor<'_>,
+    ) {
+        let take = |(key, value): (K, K)| take(key.as_ref(), value.as_ref());
+        match self {
+            Order::Ascending => records.all(take),
+            Order::Descending => records.rev().all(take),
+        };
+    }
+}
+
 /// `[start, end)`; an empty end is the end of all keys.
 pub type KeyRange = (Bytes, Bytes);
 
@@ -367,6 +394,20 @@ pub trait View {
         limit: usize,
         bytes_max: usize,
     ) -> Result<(Vec<Pair>, bool), Fatal>;
+
+    /// Passes the `Data` records of `[start, end)`, which is not reversed, to `take`. Default: reads them
+    /// all first.
+    fn visit(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        order: Order,
+        take: Visitor<'_>,
+    ) -> Result<(), Fatal> {
+        let (all, _) = self.scan(Column::Data, start, end, usize::MAX, usize::MAX)?;
+        order.visit(all.into_iter(), take);
+        Ok(())
+    }
 }
 
 /// Collects a scan's records up to its limits.

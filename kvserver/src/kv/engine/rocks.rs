@@ -14,8 +14,9 @@
 
 use super::table::{IdleDetector, Throttle};
 use super::{
-    Column, Engine, GroupChanges, Histogram, KeyRange, OpenError, PageBuilder, Pair, RangeStats,
-    RecordIter, View, checkpoint, delete_range_by_scan, ingest, ingest_by_writing,
+    Column, Engine, GroupChanges, Histogram, KeyRange, OpenError, Order, PageBuilder, Pair,
+    RangeStats, RecordIter, View, Visitor, checkpoint, delete_range_by_scan, ingest,
+    ingest_by_writing,
 };
 use crate::kv::command::KEY_BYTES_MAX;
 use crate::kv::keys;
@@ -611,6 +612,27 @@ impl View for RocksView<'_> {
             !more
         })?;
         Ok((page.pairs, more))
+    }
+
+    fn visit(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        order: Order,
+        take: Visitor<'_>,
+    ) -> Result<(), Fatal> {
+        let (engine, mut options) = (self.engine, up_to(end));
+        options.set_snapshot(&self.snapshot);
+        if order == Order::Ascending {
+            return engine.scan(Column::Data, options, start, take);
+        }
+        options.set_iterate_lower_bound(start.max(checkpoint::LOWEST_KEY));
+        let mut records = engine.db.raw_iterator_cf_opt(engine.family(Column::Data), options);
+        records.seek_to_last();
+        while records.item().is_some_and(|(key, value)| take(key, value)) {
+            records.prev();
+        }
+        records.status().map_err(|e| engine.read_error("scan the KV database", &e))
     }
 }
 

@@ -5,6 +5,8 @@
 //! |---|---|---|
 //! | records | go with their keys | go with their keys |
 //! | sessions, with their keys and remembered results | go with their keys | united |
+//! | history of changes (in memory; a snapshot begins it anew) | goes with its keys | both, side by side |
+//! | subscriptions | end; clients subscribe again | the same |
 //! | revision, last ticket | every part goes on from it | goes on from the larger |
 //! | version | the next | the next after the larger |
 //! | members, priorities, ids of operations | copied | the left's: requests name their group |

@@ -21,6 +21,7 @@ impl KvStateMachine {
             let _no_apply = self.apply_lock.lock();
             // A region that a snapshot was to replace may be stored with another range.
             let stored = self.stored(group)?.map(Arc::new);
+            self.watches.lock().remove(group);
             self.catalog.change(|catalog| {
                 // Readers find no region from here on.
                 catalog.regions.remove(group);
@@ -77,6 +78,7 @@ impl KvStateMachine {
         last.changes.extend(table::writes(reader.sessions));
         self.engine.write(&[last])?;
         self.sync_now()?;
+        self.watches.lock().reset(&meta, state.revision);
         self.catalog.change(|catalog| catalog.insert_durable(meta, state));
         Ok(())
     }
@@ -123,6 +125,9 @@ impl KvStateMachine {
             let mut batch = vec![region_changes(&whole, &GroupState::empty(whole.epoch))];
             batch.extend(ended.iter().map(|(meta, state)| region_changes(meta, state)));
             self.engine.write_and_move(&batch, &moves)?;
+        }
+        for replaced in moves.iter().map(|step| step.from).chain([group]) {
+            self.watches.lock().remove(replaced);
         }
         self.catalog.change(|catalog| {
             for (meta, state) in ended {

@@ -4,6 +4,7 @@ mod decoders;
 mod limits;
 mod model;
 mod sessions;
+mod watch;
 
 use super::answer::{self, ApplyResult};
 use super::command::Command;

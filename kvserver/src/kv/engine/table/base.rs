@@ -3,7 +3,7 @@
 use super::layers::Layers;
 use super::throttle::Throttle;
 use crate::kv::engine::{
-    Amount, Column, Histogram, KeyRange, RangeMove, RangeStats, RecordIter, View,
+    Amount, Column, Histogram, KeyRange, Order, RangeMove, RangeStats, RecordIter, View, Visitor,
 };
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId};
@@ -43,6 +43,23 @@ pub trait Base: Send + Sync {
         end: &[u8],
         take: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), Fatal>;
+
+    /// The same for `Column::Data`, descending. Default: reads them all first.
+    fn scan_reverse(
+        &self,
+        group: GroupId,
+        start: &[u8],
+        end: &[u8],
+        take: Visitor<'_>,
+    ) -> Result<(), Fatal> {
+        let mut all = Vec::new();
+        self.scan(group, Column::Data, start, end, &mut |key, value| {
+            all.push((key.to_vec(), value.to_vec()));
+            true
+        })?;
+        Order::Descending.visit(all.into_iter(), take);
+        Ok(())
+    }
 
     /// The group as the last checkpoint left it, for as long as it is held. Not called while a
     /// checkpoint is made.

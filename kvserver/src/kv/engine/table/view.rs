@@ -8,10 +8,11 @@ use super::Stripe;
 use super::base::Base;
 use super::records::{Offset, Records};
 use crate::kv::engine::moves::{contains, is_before};
-use crate::kv::engine::{Column, KeyRange, PageBuilder, Pair, View};
+use crate::kv::engine::{Column, KeyRange, Order, PageBuilder, Pair, View, Visitor};
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId, planted};
 use parking_lot::RwLockReadGuard;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// A consistent view of one group.
@@ -57,91 +58,114 @@ impl View for MemtableView<'_> {
         limit: usize,
         bytes_max: usize,
     ) -> Result<(Vec<Pair>, bool), Fatal> {
-        let mut above = Merge::new(self.layers(column).collect(), start, end);
         let mut page = PageBuilder::new(limit, bytes_max);
-        let mut more = false;
-        self.base.scan(self.group, column, start, end, &mut |key, value| {
-            more = !above.push_below(Some(key), &mut page)
-                || !above.hides(key) && !page.push(key, value);
-            !more
-        })?;
-        more = more || !above.push_below(None, &mut page);
+        let more = Merge::new(self.layers(column).collect(), start, end, Order::Ascending).over(
+            |below| self.base.scan(self.group, column, start, end, below),
+            &mut |key, value| page.push(key, value),
+        )?;
         Ok((page.pairs, more))
+    }
+
+    fn visit(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        order: Order,
+        take: Visitor<'_>,
+    ) -> Result<(), Fatal> {
+        let base = |below: Visitor<'_>| match order {
+            Order::Ascending => self.base.scan(self.group, Column::Data, start, end, below),
+            Order::Descending => self.base.scan_reverse(self.group, start, end, below),
+        };
+        Merge::new(self.layers(Column::Data).collect(), start, end, order)
+            .over(base, take)
+            .map(drop)
     }
 }
 
-/// The records of all layers of a range, ascending.
+/// The records of all layers of a range, in order.
 struct Merge<'a> {
     layers: Vec<Layer<'a>>,
     cursors: Vec<Cursor<'a>>,
-    end: &'a [u8],
-    /// The smallest key that is left.
+    order: Order,
+    /// The next key.
     head: Option<&'a [u8]>,
 }
 
 struct Cursor<'a> {
     records: &'a Records,
     run: Arc<[Offset]>,
-    next: usize,
-    /// Where the layer ends.
-    end: &'a [u8],
+    /// The positions in `run` that come after `key`.
+    left: Range<usize>,
+    key: Option<&'a [u8]>,
 }
 
-impl<'a> Cursor<'a> {
-    fn key(&self) -> Option<&'a [u8]> {
-        let key = self.records.key(*self.run.get(self.next)?);
-        is_before(key, self.end).then_some(key)
+impl Cursor<'_> {
+    fn advance(&mut self, order: Order) {
+        let next = match order {
+            Order::Ascending => self.left.next(),
+            Order::Descending => self.left.next_back(),
+        };
+        self.key = next.map(|at| self.records.key(self.run[at]));
     }
 }
 
 impl<'a> Merge<'a> {
-    fn new(layers: Vec<Layer<'a>>, start: &[u8], end: &'a [u8]) -> Self {
+    fn new(layers: Vec<Layer<'a>>, start: &[u8], end: &[u8], order: Order) -> Self {
         let cursors = layers.iter().flat_map(|&(records, range)| {
             let start = start.max(&range.0);
+            let is_inside = move |key| is_before(key, end) && is_before(key, &range.1);
             records.runs().into_iter().map(move |run| {
-                let next = run.partition_point(|offset| records.key(*offset) < start);
-                Cursor { records, run, next, end: &range.1 }
+                let from = run.partition_point(|offset| records.key(*offset) < start);
+                let to = run.partition_point(|offset| is_inside(records.key(*offset)));
+                Cursor { records, run, left: from..to, key: None }
             })
         });
-        let mut merge = Merge { cursors: cursors.collect(), layers, end, head: None };
-        merge.find_head();
+        let mut merge = Merge { cursors: cursors.collect(), layers, order, head: None };
+        merge.advance();
         merge
     }
 
-    fn find_head(&mut self) {
-        let smallest = self.cursors.iter().filter_map(Cursor::key).min();
-        self.head = smallest.filter(|key| is_before(key, self.end));
-    }
-
     fn advance(&mut self) {
-        for cursor in &mut self.cursors {
-            if cursor.key() == self.head {
-                cursor.next += 1;
-            }
+        for cursor in self.cursors.iter_mut().filter(|cursor| cursor.key == self.head) {
+            cursor.advance(self.order);
         }
-        self.find_head();
+        let keys = self.cursors.iter().filter_map(|cursor| cursor.key);
+        self.head = if self.order == Order::Ascending { keys.min() } else { keys.max() };
     }
 
-    /// Pushes the records below `key` (`None` = all that are left) and the one of `key` itself;
-    /// `false` when the page is full.
-    fn push_below(&mut self, key: Option<&[u8]>, page: &mut PageBuilder) -> bool {
+    /// Passes its records to `take`, and between them those of `base` that they do not hide. Returns
+    /// whether `take` has refused one.
+    fn over(
+        mut self,
+        base: impl FnOnce(Visitor<'_>) -> Result<(), Fatal>,
+        take: Visitor<'_>,
+    ) -> Result<bool, Fatal> {
+        let mut more = false;
+        base(&mut |key, value| {
+            more =
+                !self.pass_before(Some(key), take) || self.head != Some(key) && !take(key, value);
+            !more
+        })?;
+        Ok(more || !self.pass_before(None, take))
+    }
+
+    /// Passes the records that come before `key` (`None` = all that are left); `false` when `take` refuses.
+    fn pass_before(&mut self, key: Option<&[u8]>, take: Visitor<'_>) -> bool {
         while let Some(head) = self.head
-            && key.is_none_or(|key| head <= key)
+            && key.is_none_or(
+                |key| if self.order == Order::Ascending { head < key } else { head > key },
+            )
         {
             let value = newest(self.layers.iter().copied(), head);
-            let value = value.expect("what is in a run is in its table");
-            if let Some(value) = value
-                && !page.push(head, value)
+            if value
+                .expect("what is in a run is in its table")
+                .is_some_and(|value| !take(head, value))
             {
                 return false;
             }
             self.advance();
         }
         true
-    }
-
-    /// Whether a layer has `key`, deleted or not.
-    fn hides(&self, key: &[u8]) -> bool {
-        newest(self.layers.iter().copied(), key).is_some()
     }
 }

@@ -1,0 +1,151 @@
+//! Finds a replica that serves a subscription or a snapshot: the leader first, then the others.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use rand::Rng;
+use tokio::time::Instant;
+
+use super::event::WatchError;
+use crate::api::client::Client;
+use crate::connection::SUSPECT_AFTER_BREAK;
+use crate::connection::watch::End;
+use crate::operation::Operation;
+use crate::pb::error::Kind;
+use crate::routing::Target;
+use crate::{Error, Refusal};
+
+/// Attempts that follow hints without a pause. No search gives up before it has made them.
+const QUICK_ATTEMPTS: usize = 4;
+/// Pauses double up to this: thousands of watchers may wait for the same election.
+const PAUSE_MS_MAX: u64 = 400;
+/// After so many attempts an earlier epoch is believed: a forced recovery may have undone a split.
+const DOUBT_ATTEMPTS: usize = 10;
+
+/// The attempts since some keys were last served.
+#[derive(Default)]
+pub(super) struct Search {
+    since: Option<Instant>,
+    attempts: usize,
+    /// The stores that are not asked again, and why the first of them is not.
+    excluded: Option<(Vec<u64>, WatchError)>,
+    pub(super) last_error: Option<Error>,
+}
+
+/// What comes before the next attempt.
+#[derive(Default)]
+pub(super) struct Retry {
+    pub(super) pause: Duration,
+    /// The route is to be looked up.
+    pub(super) refresh: bool,
+}
+
+impl Retry {
+    pub(super) const AFTER_ERROR: Retry =
+        Retry { pause: Duration::from_millis(PAUSE_MS_MAX), refresh: true };
+}
+
+impl Search {
+    /// Whom to ask about `key`, and whether it may be a follower. `None` without a route.
+    pub(super) fn pick(
+        &mut self,
+        client: &Client,
+        key: &Bytes,
+    ) -> Result<Option<(Target, bool)>, WatchError> {
+        let (router, consistency) = (client.router(), client.consistency());
+        let read = Operation::Get { key: key.clone(), consistency };
+        let Some(target) = router.pick(&read, self.attempts) else { return Ok(None) };
+        let Some((excluded, why)) = &self.excluded else {
+            return Ok(Some((target, consistency.allows_any_replica())));
+        };
+        let others = target.region.stores.iter().filter(|store| !excluded.contains(store));
+        let others = others.filter_map(|store| router.connection(*store));
+        match others.cycle().nth(self.attempts) {
+            Some(connection) => Ok(Some((Target { connection, ..target }, true))),
+            None => Err(why.clone()).inspect_err(|_| *self = Search::default()),
+        }
+    }
+
+    pub(super) fn on_no_route(&mut self, client: &Client, key: &[u8]) -> Result<Retry, WatchError> {
+        let error =
+            Error::unavailable(format!("no server knows the region of '{}'", key.escape_ascii()));
+        Ok(Retry { refresh: true, ..self.retry(client, error, false)? })
+    }
+
+    /// Learns from the `end` of an attempt. After an error the search begins anew.
+    pub(super) fn on_end(
+        &mut self,
+        client: &Client,
+        target: &Target,
+        key: &[u8],
+        end: End,
+    ) -> Result<Retry, WatchError> {
+        let (router, region, health) = (client.router(), &target.region, &target.connection.health);
+        let store = health.store;
+        let named = |message: &str| format!("store {store} at {}: {message}", health.address);
+        let error = match end {
+            End::Refused(error) => error,
+            End::InboxFull => return Ok(Retry::default()),
+            End::Compacted(message) => {
+                return Ok(self.exclude(store, WatchError::Compacted { message }));
+            }
+            End::Unsupported => {
+                let message = named(&end.to_string());
+                return Ok(self
+                    .exclude(store, Error::NotApplied { kind: Refusal::Refused, message }.into()));
+            }
+            End::Unreachable(reason) => {
+                region.forget_leader(store);
+                if !health.is_suspect() {
+                    health.mark_suspect(SUSPECT_AFTER_BREAK);
+                }
+                self.excluded.iter_mut().for_each(|(stores, _)| stores.push(store));
+                return self.retry(client, Error::unavailable(named(&reason)), false);
+            }
+        };
+        let hinted = match error.kind() {
+            Kind::Invalid => return Err(Error::invalid(named(&error.message)).into()),
+            Kind::Busy => false,
+            Kind::EpochNotMatch if router.follow_regions(region, key, &error.regions) => true,
+            // The end of a subscription has no hints; the refusal of the next one will.
+            _ if self.attempts == 0 && error.leader.is_none() => true,
+            kind => {
+                region.forget_leader(store);
+                if kind == Kind::EpochNotMatch && self.attempts >= DOUBT_ATTEMPTS {
+                    region.doubt();
+                }
+                error.leader.as_ref().is_some_and(|leader| router.follow_hint(region, leader))
+            }
+        };
+        let kind = Refusal::from_pb(error.kind()).unwrap_or(Refusal::NotLeader);
+        self.retry(client, Error::NotApplied { kind, message: named(&error.message) }, hinted)
+    }
+
+    fn exclude(&mut self, store: u64, why: WatchError) -> Retry {
+        let (stores, first) = self.excluded.get_or_insert_with(|| (Vec::new(), why.clone()));
+        stores.push(store);
+        // While one store is new enough, a snapshot helps.
+        if matches!(first, WatchError::Failed(_)) {
+            *first = why;
+        }
+        Retry::default()
+    }
+
+    fn retry(&mut self, client: &Client, error: Error, hinted: bool) -> Result<Retry, WatchError> {
+        self.attempts += 1;
+        let is_late = self.since.get_or_insert_with(Instant::now).elapsed() >= client.timeout();
+        if is_late && self.attempts > QUICK_ATTEMPTS {
+            return Err(match std::mem::take(self).excluded {
+                Some((_, compacted @ WatchError::Compacted { .. })) => compacted,
+                _ => error.into(),
+            });
+        }
+        self.last_error = Some(error);
+        if hinted && self.attempts <= QUICK_ATTEMPTS {
+            return Ok(Retry::default());
+        }
+        let most = PAUSE_MS_MAX.min(4 << self.attempts.min(16));
+        let pause = Duration::from_millis(rand::rng().random_range(most / 2..=most));
+        Ok(Retry { pause, refresh: self.attempts.is_multiple_of(3) })
+    }
+}

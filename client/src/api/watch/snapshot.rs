@@ -1,0 +1,167 @@
+//! Reads a range region by region, each at one revision.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use rustc_hash::FxHashMap;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use super::event::Event;
+use super::search::Search;
+use super::token::{Keys, Token};
+use super::watcher::Watcher;
+use crate::api::client::Client;
+use crate::connection::watch::{End, connect, within};
+use crate::pb::watch_client::WatchClient;
+use crate::routing::Target;
+use crate::{Error, Result, pb};
+
+/// Consecutive records of one region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SnapshotPage {
+    /// The region.
+    pub region: u64,
+    /// The first key of what is read from it. The same in all its pages, as `end` and `revision` are.
+    pub start: Bytes,
+    /// The key after the last; empty = to the end of all keys.
+    pub end: Bytes,
+    /// The region's, with every write that had ended before its first page was asked for.
+    pub revision: u64,
+    /// Ascending; may be empty. All have a value.
+    pub records: Vec<Event>,
+    /// The region begins. Records from `start` on that came before an error do not count.
+    pub first: bool,
+    /// The region is complete.
+    pub last: bool,
+}
+
+/// All records of some keys, of any size. Regions are read one after the other, not at one moment.
+pub struct Snapshot {
+    client: Client,
+    /// Has the revisions of the regions that are complete.
+    token: Token,
+    /// Where the others begin; `None` at the end.
+    position: Option<Bytes>,
+    /// The region that is being read.
+    current: Option<(Target, Streaming<pb::RangeSnapshotPage>)>,
+    /// Its own, by address, so that its pages delay no watcher.
+    connections: FxHashMap<String, WatchClient<Channel>>,
+}
+
+impl Snapshot {
+    pub(super) fn new(client: Client, keys: Keys) -> Snapshot {
+        let (position, connections) = (Some(keys.start.clone()), FxHashMap::default());
+        Snapshot { client, token: Token::new(keys, 0), position, current: None, connections }
+    }
+
+    /// The next page, `None` after the last. Within a region it must be asked for in 60 s. After an error
+    /// the next call begins that region anew, at a later revision.
+    ///
+    /// # Errors
+    /// As [`Client::watch`].
+    pub async fn page(&mut self) -> Result<Option<SnapshotPage>> {
+        let Some(start) = self.position.clone() else { return Ok(None) };
+        let first = self.current.is_none();
+        let page = match &mut self.current {
+            None => self.begin(&start).await?,
+            Some((target, pages)) => match next(pages, self.client.timeout()).await {
+                Ok(page) => page,
+                Err(end) => {
+                    let message =
+                        format!("the snapshot of region {} broke off: {end}", target.region.region);
+                    self.current = None;
+                    return Err(Error::unavailable(message));
+                }
+            },
+        };
+        let (keys, region) =
+            (self.token.keys(), &self.current.as_ref().expect("it gave the page").0.region);
+        let (region, end, revision) = (region.region, keys.end_within(&region.end), page.revision);
+        if !page.more {
+            self.token.advance(&start, &end, revision);
+            (self.position, self.current) = ((end != keys.end).then(|| end.clone()), None);
+        }
+        let records = page.records.into_iter().map(Event::from).collect();
+        Ok(Some(SnapshotPage { region, start, end, revision, records, first, last: !page.more }))
+    }
+
+    /// Where the changes after it begin; `None` before its last page.
+    pub fn token(&self) -> Option<Token> {
+        self.position.is_none().then(|| self.token.clone())
+    }
+
+    /// Watches the changes after it.
+    ///
+    /// # Errors
+    /// As [`Client::watch_from`]; [`Error::Invalid`] before its last page.
+    pub fn watch(&self) -> impl Future<Output = Result<Watcher>> + use<> {
+        let (client, token) = (self.client.clone(), self.token());
+        let unread = || Error::invalid("the snapshot has pages left: read them before watching");
+        async move { client.watch_from(token.ok_or_else(unread)?).await }
+    }
+
+    /// The first page of the region of `start`.
+    async fn begin(&mut self, start: &Bytes) -> Result<pb::RangeSnapshotPage> {
+        let (client, mut search) = (self.client.clone(), Search::default());
+        self.token.keys().check()?;
+        self.token.bind(client.router().context.cluster.get())?;
+        let deadline = Instant::now() + client.timeout();
+        let attempts = async {
+            loop {
+                let retry = match search.pick(&client, start)? {
+                    None => search.on_no_route(&client, start)?,
+                    Some((target, _)) => match self.ask(&target, start).await {
+                        Ok((page, pages)) => {
+                            self.current = Some((target, pages));
+                            return Ok(page);
+                        }
+                        Err(end) => search.on_end(&client, &target, start, end)?,
+                    },
+                };
+                sleep(retry.pause).await;
+                if retry.refresh {
+                    // If it fails, the cached route may still be right; the next attempt will show.
+                    let _ = client.router().refresh(start, deadline).await;
+                }
+            }
+        };
+        let page = timeout_at(deadline, attempts).await;
+        page.map_err(|_| {
+            let error =
+                search.last_error.unwrap_or_else(|| Error::unavailable("a store does not answer"));
+            error.with_context(&format!("no snapshot within {:?}", client.timeout()))
+        })?
+    }
+
+    async fn ask(
+        &mut self,
+        Target { region, connection }: &Target,
+        start: &Bytes,
+    ) -> std::result::Result<(pb::RangeSnapshotPage, Streaming<pb::RangeSnapshotPage>), End> {
+        let (address, Keys { end, keys_only, .. }) =
+            (&connection.health.address, self.token.keys());
+        let mut service = match self.connections.remove(address) {
+            Some(service) => service,
+            None => connect(address).await?,
+        };
+        let (region, epoch, start) = (region.region, Some(region.epoch), start.clone());
+        let request = pb::RangeSnapshotRequest { region, epoch, start, end, keys_only };
+        let mut pages = service.snapshot(self.client.request(request)).await?.into_inner();
+        self.connections.insert(address.clone(), service);
+        Ok((next(&mut pages, self.client.timeout()).await?, pages))
+    }
+}
+
+async fn next(
+    pages: &mut Streaming<pb::RangeSnapshotPage>,
+    limit: Duration,
+) -> std::result::Result<pb::RangeSnapshotPage, End> {
+    match within(limit, pages.message()).await? {
+        Some(pb::RangeSnapshotPage { error: Some(error), .. }) => Err(End::Refused(error.into())),
+        Some(page) => Ok(page),
+        None => Err(End::Unreachable("the store has ended the call".to_owned())),
+    }
+}

@@ -1,0 +1,259 @@
+//! The stream of changes from one store, which all watchers of a client share. Its task sorts updates into
+//! their inboxes, and never waits for one: a subscription whose inbox is full is ended.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::timeout;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::channel::{self, ClientContext, MESSAGE_BYTES_MAX};
+use crate::pb;
+use crate::pb::watch_client::WatchClient;
+
+/// A store sends something every second.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Of the updates that wait for one watcher.
+const INBOX_BYTES_MAX: usize = 4 << 20;
+/// Subscriptions and cancellations in one message: with the longest keys, 3 MiB.
+const REQUESTS_MAX: usize = 256;
+
+/// Why a subscription or a snapshot has ended, or not begun.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum End {
+    #[error("{}", .0.message)]
+    Refused(Box<pb::Error>),
+    #[error("{0}")]
+    Compacted(String),
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("its program is too old for watches and snapshots")]
+    Unsupported,
+    #[error("the watcher takes no more for now")]
+    InboxFull,
+}
+
+impl From<Status> for End {
+    fn from(status: Status) -> End {
+        match status.code() {
+            Code::Unimplemented => End::Unsupported,
+            _ => End::Unreachable(channel::describe(&status)),
+        }
+    }
+}
+
+pub(crate) async fn connect(address: &str) -> Result<WatchClient<Channel>, End> {
+    let channel = channel::channel(address).await.map_err(End::Unreachable)?;
+    Ok(WatchClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+}
+
+/// The result of `call`, unless the store is silent for `limit`.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, End> {
+    Ok(timeout(limit, call)
+        .await
+        .map_err(|_| End::Unreachable(format!("silent for {limit:?}")))??)
+}
+
+/// News of a subscription.
+#[derive(Default)]
+pub(crate) struct Update {
+    pub(crate) id: u64,
+    /// Its first key.
+    pub(crate) start: Bytes,
+    pub(crate) events: Vec<pb::Record>,
+    pub(crate) revision: u64,
+    pub(crate) end: Option<End>,
+}
+
+impl Update {
+    fn bytes(&self) -> usize {
+        let event =
+            |event: &pb::Record| size_of::<pb::Record>() + event.key.len() + event.value.len();
+        size_of::<Update>() + self.events.iter().map(event).sum::<usize>()
+    }
+}
+
+/// The updates of all subscriptions of one watcher.
+#[derive(Default)]
+pub(crate) struct Inbox {
+    /// With their bytes.
+    updates: Mutex<(VecDeque<Update>, usize)>,
+    pub(crate) changed: Notify,
+}
+
+impl Inbox {
+    /// Takes the first update that is `wanted`.
+    pub(crate) fn take(&self, wanted: impl Fn(&Update) -> bool) -> Option<Update> {
+        let (updates, bytes) = &mut *self.updates.lock();
+        updates.remove(updates.iter().position(wanted)?).inspect(|update| *bytes -= update.bytes())
+    }
+
+    /// Returns whether the subscription goes on.
+    fn push(&self, mut update: Update, is_first: bool) -> bool {
+        let (updates, bytes) = &mut *self.updates.lock();
+        if *bytes >= INBOX_BYTES_MAX && !is_first {
+            (update.events, update.revision, update.end) = (Vec::new(), 0, Some(End::InboxFull));
+        }
+        // As slices they would keep the events of all other watchers in memory.
+        for part in update.events.iter_mut().flat_map(|event| [&mut event.key, &mut event.value]) {
+            *part = Bytes::copy_from_slice(part);
+        }
+        let goes_on = update.end.is_none();
+        *bytes += update.bytes();
+        updates.push_back(update);
+        self.changed.notify_one();
+        goes_on
+    }
+}
+
+/// The streams of a client, by address. Each is opened by its first subscription.
+#[derive(Default)]
+pub(crate) struct WatchStreams {
+    streams: Mutex<FxHashMap<String, Arc<WatchStream>>>,
+    last_id: AtomicU64,
+}
+
+struct WatchStream {
+    /// The error once it has ended.
+    receivers: Mutex<Result<FxHashMap<u64, Receiver>, End>>,
+    /// At most two for each subscription, and for no longer than the store may be silent.
+    requests: mpsc::UnboundedSender<pb::WatchRequest>,
+}
+
+struct Receiver {
+    start: Bytes,
+    inbox: Arc<Inbox>,
+    is_new: bool,
+}
+
+/// Cancels when it is dropped.
+pub(crate) struct Subscription {
+    pub(crate) id: u64,
+    stream: Arc<WatchStream>,
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        if let Ok(receivers) = &mut *self.stream.receivers.lock() {
+            self.stream.cancel(receivers, self.id);
+        }
+    }
+}
+
+impl WatchStreams {
+    /// Gives `request` an id, and sends it. `inbox` always gets an answer.
+    pub(crate) fn subscribe(
+        &self,
+        context: &Arc<ClientContext>,
+        address: &str,
+        request: pb::Subscribe,
+        inbox: &Arc<Inbox>,
+    ) -> Subscription {
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let mut streams = self.streams.lock();
+        streams.retain(|_, stream| stream.receivers.lock().is_ok());
+        let open = || WatchStream::open(context.clone(), address.to_owned());
+        let stream = streams.entry(address.to_owned()).or_insert_with(open).clone();
+        drop(streams);
+        let receiver =
+            Receiver { start: request.start.clone(), inbox: inbox.clone(), is_new: true };
+        match &mut *stream.receivers.lock() {
+            Ok(receivers) => drop(receivers.insert(id, receiver)),
+            Err(end) => receiver.end(id, end),
+        }
+        stream.send(vec![pb::Subscribe { id, ..request }], Vec::new());
+        Subscription { id, stream }
+    }
+}
+
+impl Receiver {
+    fn end(self, id: u64, end: &End) {
+        let update = Update { id, start: self.start, end: Some(end.clone()), ..Update::default() };
+        self.inbox.push(update, self.is_new);
+    }
+}
+
+impl WatchStream {
+    fn open(context: Arc<ClientContext>, address: String) -> Arc<WatchStream> {
+        let (requests, queued) = mpsc::unbounded_channel();
+        let stream =
+            Arc::new(WatchStream { receivers: Mutex::new(Ok(FxHashMap::default())), requests });
+        let weak = Arc::downgrade(&stream);
+        tokio::spawn(async move {
+            if let Err(end) = run(&weak, &context, &address, queued).await
+                && let Some(stream) = weak.upgrade()
+            {
+                let receivers = std::mem::replace(&mut *stream.receivers.lock(), Err(end.clone()));
+                receivers.into_iter().flatten().for_each(|(id, receiver)| receiver.end(id, &end));
+            }
+        });
+        stream
+    }
+
+    fn send(&self, subscribe: Vec<pb::Subscribe>, cancel: Vec<u64>) {
+        // Fails only when the stream has ended, which its task tells.
+        let _ = self.requests.send(pb::WatchRequest { subscribe, cancel });
+    }
+
+    fn cancel(&self, receivers: &mut FxHashMap<u64, Receiver>, id: u64) {
+        if receivers.remove(&id).is_some() {
+            self.send(Vec::new(), vec![id]);
+        }
+    }
+
+    fn deliver(&self, updates: Vec<pb::WatchUpdate>) {
+        let Ok(receivers) = &mut *self.receivers.lock() else { return };
+        for pb::WatchUpdate { id, events, revision, error, compacted } in updates {
+            let Some(Receiver { start, inbox, is_new }) = receivers.get_mut(&id) else { continue };
+            let end = error.map(|e| {
+                if compacted { End::Compacted(e.message) } else { End::Refused(e.into()) }
+            });
+            if !inbox.push(
+                Update { id, start: start.clone(), events, revision, end },
+                std::mem::take(is_new),
+            ) {
+                self.cancel(receivers, id);
+            }
+        }
+    }
+}
+
+/// Ends well when the client is gone.
+async fn run(
+    stream: &Weak<WatchStream>,
+    context: &ClientContext,
+    address: &str,
+    queued: mpsc::UnboundedReceiver<pb::WatchRequest>,
+) -> Result<(), End> {
+    let requests =
+        UnboundedReceiverStream::new(queued).ready_chunks(REQUESTS_MAX).map(|requests| {
+            let mut all = pb::WatchRequest::default();
+            for request in requests {
+                all.subscribe.extend(request.subscribe);
+                all.cancel.extend(request.cancel);
+            }
+            all
+        });
+    let mut service = connect(address).await?;
+    let mut responses =
+        within(SILENCE_TIMEOUT, service.changes(context.request(requests))).await?.into_inner();
+    while let Some(response) = within(SILENCE_TIMEOUT, responses.message()).await? {
+        let Some(stream) = stream.upgrade() else { return Ok(()) };
+        stream.deliver(response.updates);
+        // Watchers on this thread get their turn before their inboxes are full.
+        tokio::task::yield_now().await;
+    }
+    Err(End::Unreachable("the store has ended the stream".to_owned()))
+}

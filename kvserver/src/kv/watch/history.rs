@@ -1,0 +1,167 @@
+//! The recent changes of one region's keys, those from before its splits and merges included.
+//!
+//! A *run* has the changes of a key range in the order of their revisions. The parts of a split share
+//! the blocks of their runs. A merge keeps the runs of both halves, whose revisions are unrelated, and
+//! begins a new one.
+
+use super::subscription::{Filter, event_bytes};
+use crate::kv::engine::KeyRange;
+use crate::kv::engine::moves::{contains, intersection};
+use crate::kv::journal;
+use flotilla_client::pb;
+use flotilla_raftstore::planted;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Blocks double up to this size, so that a quiet region takes little and a busy one seldom allocates.
+const BLOCK_BYTES_MAX: usize = 32 << 10;
+/// With more, the oldest are forgotten.
+const RUNS_MAX: usize = 32;
+
+pub(super) struct History {
+    /// Never empty. The last one has all keys of the region, and gets its changes.
+    runs: Vec<Run>,
+    /// A shared block counts for each run that has it.
+    bytes: usize,
+}
+
+struct Run {
+    range: KeyRange,
+    /// Changes up to this revision may be missing.
+    compacted: u64,
+    blocks: VecDeque<Arc<Block>>,
+}
+
+/// The journals of whole applies.
+struct Block {
+    items: Vec<u8>,
+    /// The region's, after the last of them.
+    revision: u64,
+}
+
+/// Some consecutive changes.
+pub(super) struct Page {
+    pub(super) events: Vec<pb::Record>,
+    /// They are complete up to this one.
+    pub(super) revision: u64,
+    /// What had to be read to find them.
+    pub(super) read_bytes: usize,
+}
+
+impl History {
+    /// One that begins after `revision`.
+    pub(super) fn new(range: KeyRange, revision: u64) -> History {
+        History::of(vec![Run { range, compacted: revision, blocks: VecDeque::new() }])
+    }
+
+    fn of(runs: Vec<Run>) -> History {
+        let blocks = runs.iter().flat_map(|run| &run.blocks);
+        History { bytes: blocks.map(|block| block.items.capacity()).sum(), runs }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Adds the journal that has led to `revision`. Returns the memory that this took.
+    pub(super) fn push(&mut self, journal: &[u8], revision: u64) -> usize {
+        let blocks = &mut self.runs.last_mut().expect("there is always one").blocks;
+        if let Some(block) = blocks.back_mut().and_then(Arc::get_mut)
+            && block.items.capacity() - block.items.len() >= journal.len()
+        {
+            block.items.extend_from_slice(journal);
+            block.revision = revision;
+            return 0;
+        }
+        let doubled = blocks.back().map_or(0, |block| 2 * block.items.len());
+        let mut items = Vec::with_capacity(doubled.min(BLOCK_BYTES_MAX).max(journal.len()));
+        items.extend_from_slice(journal);
+        let bytes = items.capacity();
+        blocks.push_back(Arc::new(Block { items, revision }));
+        self.bytes += bytes;
+        bytes
+    }
+
+    /// Forgets an old block. Returns its bytes.
+    pub(super) fn compact(&mut self) -> usize {
+        let (last, earlier) = self.runs.split_last_mut().expect("there is always one");
+        let longest = earlier.iter_mut().max_by_key(|run| run.blocks.len());
+        let run = longest.filter(|run| !run.blocks.is_empty()).unwrap_or(last);
+        let Some(block) = run.blocks.pop_front() else { return 0 };
+        run.compacted = block.revision;
+        self.bytes -= block.items.capacity();
+        block.items.capacity()
+    }
+
+    /// That of a part of its keys.
+    pub(super) fn part(&self, range: &KeyRange) -> History {
+        let part = |run: &Run| {
+            let blocks = run.blocks.clone();
+            planted!("watch_split_drops_history", let blocks = if range.0 > run.range.0 { VecDeque::new() } else { blocks });
+            Some(Run { range: intersection(&run.range, range)?, compacted: run.compacted, blocks })
+        };
+        History::of(self.runs.iter().filter_map(part).collect())
+    }
+
+    /// That of `range`, which a merge has made of its keys and those of `right`.
+    pub(super) fn join(self, right: History, range: KeyRange) -> History {
+        let (mut runs, right) = (self.runs, right.runs);
+        planted!("watch_merge_drops_history", let right = Vec::new());
+        runs.extend(right);
+        let last = |run: &Run| run.blocks.back().map_or(run.compacted, |block| block.revision);
+        runs.sort_by_key(last);
+        let forgotten = runs.drain(..runs.len().saturating_sub(RUNS_MAX));
+        let compacted = forgotten.map(|run| last(&run)).max().unwrap_or(0);
+        runs.push(Run { range, compacted, blocks: VecDeque::new() });
+        History::of(runs)
+    }
+
+    /// The revision up to which changes are gone, if `filter` needs one of them after `position`.
+    pub(super) fn compacted(&self, filter: &Filter, position: u64) -> Option<u64> {
+        planted!("watch_ignores_compaction", return None);
+        let lacks = |run: &&Run| {
+            position < run.compacted
+                && filter.lowest_in(&run.range).is_some_and(|lowest| lowest < run.compacted)
+        };
+        self.runs.iter().filter(lacks).map(|run| run.compacted).max()
+    }
+
+    /// The first changes after `position` of a region that is at `revision`. Each run gives at most one
+    /// block, and ends with the revision that reaches `bytes_max`.
+    pub(super) fn read(
+        &self,
+        filter: &Filter,
+        position: u64,
+        revision: u64,
+        bytes_max: usize,
+    ) -> Page {
+        let mut page = Page { events: Vec::new(), revision, read_bytes: 0 };
+        for run in &self.runs {
+            let Some(after) = filter.lowest_in(&run.range).map(|lowest| lowest.max(position))
+            else {
+                continue;
+            };
+            let next = run.blocks.partition_point(|block| block.revision <= after);
+            let Some(block) = run.blocks.get(next) else { continue };
+            page.revision = page.revision.min(block.revision);
+            page.read_bytes += block.items.len();
+            let mut bytes = 0;
+            for event in journal::events(&block.items, after) {
+                if event.revision > page.revision {
+                    break;
+                }
+                if filter.wants(&event) && contains(&run.range, event.key) {
+                    let record = event.to_pb(filter.keys_only);
+                    bytes += event_bytes(&record);
+                    page.events.push(record);
+                    if bytes >= bytes_max {
+                        page.revision = event.revision;
+                    }
+                }
+            }
+        }
+        page.events.retain(|event| event.mod_revision <= page.revision);
+        page.events.sort_by_key(|event| event.mod_revision);
+        page
+    }
+}

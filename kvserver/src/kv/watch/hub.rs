@@ -1,0 +1,225 @@
+//! The state of all watches, and what the state machine does to it.
+
+use super::history::History;
+use super::index::RangeIndex;
+use super::metrics::Metrics;
+use super::subscription::{Source, Stream, Subscription, event_bytes};
+use crate::kv::journal::{self, Journal};
+use crate::kv::region::RegionMeta;
+use flotilla_client::pb;
+use flotilla_client::pb::error::Kind;
+use flotilla_raftstore::GroupId;
+use rustc_hash::FxHashMap;
+use serde::{Deserialize, Serialize};
+use std::collections::BinaryHeap;
+use std::sync::Arc;
+
+/// All streams together buffer as much as so many full ones.
+const FULL_STREAMS_MAX: usize = 32;
+/// A compaction frees one part in so many, since it has to look at every region.
+const COMPACTED_SHARE: usize = 32;
+
+/// The table `[watch]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct WatchLimits {
+    /// Bytes of recent changes that the store keeps in memory, for watchers that resume or lag. The regions
+    /// that have most lose their oldest first. Default 32 MiB.
+    pub history_bytes_max: usize,
+    /// Bytes of events that wait for one client; 32 times as much for all. Beyond that its watchers are
+    /// served from the history. Default 2 MiB.
+    pub stream_bytes_max: usize,
+    /// Subscriptions at the store: one for each watcher and region. More are answered `Busy`. Default
+    /// 262144.
+    pub watchers_max: usize,
+}
+
+impl Default for WatchLimits {
+    fn default() -> Self {
+        WatchLimits {
+            history_bytes_max: 32 << 20,
+            stream_bytes_max: 2 << 20,
+            watchers_max: 1 << 18,
+        }
+    }
+}
+
+#[derive(Default)]
+pub(in crate::kv) struct Hub {
+    pub(super) limits: WatchLimits,
+    pub(super) feeds: FxHashMap<GroupId, Feed>,
+    pub(super) streams: FxHashMap<u64, Stream>,
+    pub(super) last_stream: u64,
+    pub(super) subscriptions: usize,
+    /// Of the events of all streams.
+    pub(super) buffered_bytes: usize,
+    history_bytes: usize,
+    pub(super) metrics: Metrics,
+}
+
+/// One version of a region.
+pub(super) struct Feed {
+    pub(super) meta: Arc<RegionMeta>,
+    pub(super) revision: u64,
+    revision_at_tick: u64,
+    pub(super) history: History,
+    /// Its subscriptions that have not ended.
+    pub(super) index: RangeIndex,
+}
+
+impl Hub {
+    /// The region is at `revision`, and nobody knows how it got there.
+    pub(in crate::kv) fn reset(&mut self, meta: &Arc<RegionMeta>, revision: u64) {
+        if !meta.has_ended() {
+            self.insert(meta, revision, History::new(meta.range(), revision));
+        }
+    }
+
+    /// The region's state is about to be replaced or deleted.
+    pub(in crate::kv) fn remove(&mut self, group: GroupId) {
+        self.take(group);
+    }
+
+    /// One entry has changed the shape of `own`, and made or merged the `others`. All are at `revision`.
+    pub(in crate::kv) fn reshape(
+        &mut self,
+        own: &Arc<RegionMeta>,
+        others: &[Arc<RegionMeta>],
+        revision: u64,
+    ) {
+        let mut history = self.take(own.group);
+        for right in others.iter().filter(|other| other.is_merged()) {
+            let halves = history.zip(self.take(right.group));
+            history = halves.map(|(left, right)| left.join(right, own.range()));
+        }
+        for meta in others.iter().chain([own]).filter(|meta| !meta.has_ended()) {
+            match &history {
+                Some(history) => self.insert(meta, revision, history.part(&meta.range())),
+                None => self.reset(meta, revision),
+            }
+        }
+    }
+
+    /// The changes that have brought `group` to `revision` are written.
+    pub(in crate::kv) fn applied(&mut self, group: GroupId, journal: &Journal, revision: u64) {
+        let Some(feed) = self.feeds.get_mut(&group) else { return };
+        feed.revision = revision;
+        if journal.bytes().is_empty() {
+            return;
+        }
+        self.history_bytes += feed.history.push(journal.bytes(), revision);
+        if !feed.index.is_empty() {
+            self.publish(group, journal);
+        }
+        if self.history_bytes > self.limits.history_bytes_max {
+            self.compact();
+        }
+    }
+
+    fn publish(&mut self, group: GroupId, journal: &Journal) {
+        let (index, bytes_max) = (&self.feeds[&group].index, self.limits.stream_bytes_max);
+        for event in journal::events(journal.bytes(), 0) {
+            // With and without the value; its subscribers share them.
+            let mut records = [None, None];
+            for (stream, id) in index.candidates(event.key) {
+                let stream = self.streams.get_mut(&stream).expect("it has a subscription");
+                let is_full = stream.bytes >= bytes_max
+                    || self.buffered_bytes / FULL_STREAMS_MAX >= bytes_max;
+                let to = stream.subscription(id);
+                if !matches!(to.source, Source::Apply) || !to.filter.wants(&event) {
+                    continue;
+                }
+                if is_full {
+                    let freed = to.fall_behind(event.revision);
+                    stream.bytes -= freed;
+                    self.buffered_bytes -= freed;
+                    self.metrics.slow.inc();
+                } else {
+                    let keys_only = to.filter.keys_only;
+                    let record = records[usize::from(keys_only)]
+                        .get_or_insert_with(|| event.to_pb(keys_only));
+                    to.events.push(record.clone());
+                    stream.bytes += event_bytes(record);
+                    self.buffered_bytes += event_bytes(record);
+                }
+                stream.set_ready(id);
+            }
+        }
+    }
+
+    /// Takes from the largest histories, so that a busy region costs a quiet one nothing.
+    fn compact(&mut self) {
+        let bytes_max = self.limits.history_bytes_max;
+        let sizes = self.feeds.iter().map(|(group, feed)| (feed.history.bytes(), *group));
+        let mut sizes: BinaryHeap<_> = sizes.filter(|(bytes, _)| *bytes > 0).collect();
+        while self.history_bytes > bytes_max - bytes_max / COMPACTED_SHARE {
+            let mut largest = sizes.peek_mut().expect("some region has these bytes");
+            let freed = self.feeds.get_mut(&largest.1).expect("it was just seen").history.compact();
+            largest.0 -= freed;
+            self.history_bytes -= freed;
+        }
+    }
+
+    pub(super) fn tick(&mut self) -> Vec<GroupId> {
+        self.metrics.subscriptions.set(self.subscriptions as i64);
+        self.metrics.history_bytes.set(self.history_bytes as i64);
+        let mut quiet = Vec::new();
+        for (group, feed) in self.feeds.iter_mut().filter(|(_, feed)| !feed.index.is_empty()) {
+            if std::mem::replace(&mut feed.revision_at_tick, feed.revision) == feed.revision {
+                quiet.push(*group);
+                continue;
+            }
+            for (stream, id) in feed.index.all() {
+                let stream = self.streams.get_mut(&stream).expect("it has a subscription");
+                if stream.subscription(id).position < feed.revision {
+                    stream.set_ready(id);
+                }
+            }
+        }
+        quiet
+    }
+
+    /// Ends the `chosen` subscriptions of `group`, each after the events that it has.
+    pub(super) fn end(
+        &mut self,
+        group: GroupId,
+        kind: Kind,
+        why: &str,
+        chosen: fn(&Subscription) -> bool,
+    ) {
+        let Some(feed) = self.feeds.get_mut(&group) else { return };
+        for subscriber @ (stream, id) in feed.index.all().collect::<Vec<_>>() {
+            let stream = self.streams.get_mut(&stream).expect("it has a subscription");
+            let subscription = stream.subscription(id);
+            if !chosen(subscription) {
+                continue;
+            }
+            if matches!(subscription.source, Source::Apply) {
+                subscription.position = feed.revision;
+            }
+            let message = format!("region {} {why}", feed.meta.region);
+            subscription.source = Source::Ended(Box::new(error(kind, message)));
+            feed.index.remove(&subscription.filter.range, subscriber);
+            stream.set_ready(id);
+        }
+    }
+
+    fn insert(&mut self, meta: &Arc<RegionMeta>, revision: u64, history: History) {
+        self.remove(meta.group);
+        self.history_bytes += history.bytes();
+        let (meta, index) = (Arc::clone(meta), RangeIndex::default());
+        let feed = Feed { meta, revision, revision_at_tick: revision, history, index };
+        self.feeds.insert(feed.meta.group, feed);
+    }
+
+    fn take(&mut self, group: GroupId) -> Option<History> {
+        self.end(group, Kind::EpochNotMatch, "has changed, or left this store", |_| true);
+        let history = self.feeds.remove(&group)?.history;
+        self.history_bytes -= history.bytes();
+        Some(history)
+    }
+}
+
+pub(super) fn error(kind: Kind, message: String) -> pb::Error {
+    pb::Error { kind: kind.into(), message, ..pb::Error::default() }
+}

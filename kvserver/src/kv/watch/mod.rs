@@ -1,0 +1,96 @@
+//! Watches: the changes of regions on their way to subscribers. Synchronous and without a clock; one
+//! lock covers all of it, and is never held during I/O.
+//!
+//! 1. After its write, apply hands over what it has changed (`hub.rs`). That joins the region's
+//!    `history.rs`, on every replica, whether somebody watches or not.
+//! 2. `index.rs` finds the subscriptions of each change. Those that are up to date get it into the buffer
+//!    of their stream (`subscription.rs`).
+//! 3. A stream is polled when its client can take more (`deliver.rs`). A subscription that began in the
+//!    past, or found the buffer full, reads the history then, until it is up to date or *compacted*.
+//! 4. A subscription ends with the version of its region. The client knows where it was, and asks anew.
+
+mod deliver;
+mod history;
+mod hub;
+mod index;
+mod metrics;
+mod subscription;
+
+pub use hub::WatchLimits;
+
+use flotilla_client::pb;
+use flotilla_client::pb::error::Kind;
+use flotilla_raftstore::GroupId;
+use hub::Hub;
+use parking_lot::{Mutex, MutexGuard};
+use std::task::Waker;
+
+/// The histories and subscriptions of a store.
+#[derive(Default)]
+pub struct Watches(Mutex<Hub>);
+
+/// Names a stream from [`Watches::open`] to [`Watches::close`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StreamId(u64);
+
+impl Watches {
+    /// Replaces the default limits.
+    pub fn set_limits(&self, limits: WatchLimits) {
+        self.lock().limits = limits;
+    }
+
+    /// Begins a stream. After a [`Self::poll`] that gave `None`, `waker` tells when there is more.
+    pub fn open(&self, waker: Waker) -> StreamId {
+        StreamId(self.lock().open(waker))
+    }
+
+    /// Ends a stream with all its subscriptions.
+    pub fn close(&self, stream: StreamId) {
+        self.lock().close(stream.0);
+    }
+
+    /// Returns the first update. To be called after a read barrier of `group`.
+    pub fn subscribe(
+        &self,
+        stream: StreamId,
+        group: GroupId,
+        request: &pb::Subscribe,
+    ) -> pb::WatchUpdate {
+        pb::WatchUpdate { id: request.id, ..self.lock().subscribe(stream.0, group, request) }
+    }
+
+    /// Ends a subscription, if it is there, without an update.
+    pub fn cancel(&self, stream: StreamId, id: u64) {
+        self.lock().cancel((stream.0, id));
+    }
+
+    /// Does a bounded amount of work for the stream, which may give no update. `None` if there was none
+    /// to do.
+    pub fn poll(&self, stream: StreamId) -> Option<Vec<pb::WatchUpdate>> {
+        self.lock().poll(stream.0)
+    }
+
+    /// Tells subscribers the progress of their regions. Returns the watched groups that have made none
+    /// since the last call: their replicas may be cut off.
+    pub fn tick(&self) -> Vec<GroupId> {
+        self.lock().tick()
+    }
+
+    /// Sends the subscribers of `group` elsewhere, since its replica here may miss changes.
+    pub fn abandon(&self, group: GroupId) {
+        self.lock().end(group, Kind::NotLeader, "has no contact with a leader here", |_| true);
+    }
+
+    /// For `/metrics`. The gauges are those of the last tick.
+    pub fn metrics(&self) -> prometheus::Registry {
+        self.lock().metrics.registry.clone()
+    }
+
+    pub(super) fn on_leader_stop(&self, group: GroupId) {
+        self.lock().end(group, Kind::NotLeader, "is no longer led here", |to| !to.any_replica);
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Hub> {
+        self.0.lock()
+    }
+}

@@ -1,0 +1,146 @@
+//! One stream of changes. Its connection polls it, and only while the client reads: so a slow client
+//! neither gets updates made nor has requests taken.
+
+use super::TICK;
+use crate::kv::watch::StreamId;
+use crate::service::core::Core;
+use crate::service::routes::epoch_of;
+use flotilla_client::limits::SUBSCRIBES_MAX;
+use flotilla_client::pb;
+use flotilla_client::pb::error::Kind;
+use flotilla_raftstore::{GroupId, ReadMode};
+use futures::future::BoxFuture;
+use futures::stream::{self, FuturesUnordered};
+use futures::{FutureExt, Stream, StreamExt};
+use prost::Message;
+use rustc_hash::FxHashSet;
+use std::sync::Arc;
+use std::task::Wake;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+use tonic::{Status, Streaming};
+
+/// No request is taken while subscriptions of so many bytes wait for their barriers.
+const WAITING_BYTES_MAX: usize = 1 << 20;
+/// About what each of them takes beside its message.
+const BARRIER_BYTES: usize = 1 << 10;
+/// A response takes no further refusals, with their routes, beyond this.
+const REFUSAL_BYTES_MAX: usize = 1 << 20;
+
+/// A subscription after its barrier.
+type Passed = (pb::Subscribe, Result<GroupId, Box<pb::Error>>);
+
+pub(super) fn serve(
+    core: Arc<Core>,
+    requests: Streaming<pb::WatchRequest>,
+) -> impl Stream<Item = Result<pb::WatchResponse, Status>> {
+    let ready = Arc::<Ready>::default();
+    let id = core.machine.watches().open(ready.clone().into());
+    let (barriers, waiting) = Default::default();
+    let changes =
+        Changes { core, id, ready, requests: requests.fuse(), barriers, waiting, waiting_bytes: 0 };
+    stream::unfold(changes, |mut changes| async move {
+        Some((changes.next().await.map(|updates| pb::WatchResponse { updates }), changes))
+    })
+}
+
+#[derive(Default)]
+struct Ready(Notify);
+
+impl Wake for Ready {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+struct Changes {
+    core: Arc<Core>,
+    id: StreamId,
+    ready: Arc<Ready>,
+    requests: stream::Fuse<Streaming<pb::WatchRequest>>,
+    barriers: FuturesUnordered<BoxFuture<'static, Passed>>,
+    /// The ids of those that were not cancelled meanwhile.
+    waiting: FxHashSet<u64>,
+    waiting_bytes: usize,
+}
+
+impl Changes {
+    /// The updates of the next response; none if it is a heartbeat.
+    async fn next(&mut self) -> Result<Vec<pb::WatchUpdate>, Status> {
+        let (mut updates, heartbeat) = (Vec::new(), Instant::now() + TICK);
+        while updates.is_empty() {
+            tokio::select! {
+                Some(request) = self.requests.next(), if self.waiting_bytes < WAITING_BYTES_MAX => {
+                    self.take(request?)?;
+                }
+                Some(passed) = self.barriers.next() => updates = self.subscribe_all(passed),
+                () = self.ready.0.notified() => updates = self.poll().await,
+                () = sleep_until(heartbeat) => break,
+            }
+        }
+        Ok(updates)
+    }
+
+    async fn poll(&mut self) -> Vec<pb::WatchUpdate> {
+        // A long history must not keep the thread from the shard and from other clients.
+        tokio::task::yield_now().await;
+        let updates = self.core.machine.watches().poll(self.id);
+        updates.inspect(|_| self.ready.0.notify_one()).unwrap_or_default()
+    }
+
+    fn take(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
+        let count = request.subscribe.len();
+        if count > SUBSCRIBES_MAX {
+            let message = format!("subscribe: {count} in a message, at most {SUBSCRIBES_MAX}");
+            return Err(Status::invalid_argument(message));
+        }
+        for subscribe in request.subscribe {
+            self.waiting.insert(subscribe.id);
+            self.waiting_bytes += BARRIER_BYTES + subscribe.encoded_len();
+            let core = self.core.clone();
+            self.barriers.push(Box::pin(async move {
+                let pb::Subscribe { region, epoch, any_replica, .. } = subscribe;
+                let mode = if any_replica { ReadMode::Follower } else { ReadMode::Linearizable };
+                let passed = core.catch_up(region, epoch_of(epoch), &subscribe.start, mode).await;
+                (subscribe, passed)
+            }));
+        }
+        for id in request.cancel {
+            self.waiting.remove(&id);
+            self.core.machine.watches().cancel(self.id, id);
+        }
+        Ok(())
+    }
+
+    /// Answers `first`, and the others that have passed their barriers with it.
+    fn subscribe_all(&mut self, first: Passed) -> Vec<pb::WatchUpdate> {
+        let (mut updates, mut bytes) = (Vec::from_iter(self.subscribe(first)), 0);
+        while bytes < REFUSAL_BYTES_MAX
+            && let Some(Some(passed)) = self.barriers.next().now_or_never()
+        {
+            updates.extend(self.subscribe(passed).inspect(|update| bytes += update.encoded_len()));
+        }
+        updates
+    }
+
+    fn subscribe(&mut self, (request, passed): Passed) -> Option<pb::WatchUpdate> {
+        self.waiting_bytes -= BARRIER_BYTES + request.encoded_len();
+        let id = self.waiting.take(&request.id)?;
+        let mut update = match passed {
+            Ok(group) => self.core.machine.watches().subscribe(self.id, group, &request),
+            Err(error) => {
+                return Some(pb::WatchUpdate { id, error: Some(*error), ..Default::default() });
+            }
+        };
+        if let Some(error) = update.error.as_mut().filter(|e| e.kind() == Kind::EpochNotMatch) {
+            *error = self.core.epoch_not_match(request.region, epoch_of(request.epoch));
+        }
+        Some(update)
+    }
+}
+
+impl Drop for Changes {
+    fn drop(&mut self) {
+        self.core.machine.watches().close(self.id);
+    }
+}

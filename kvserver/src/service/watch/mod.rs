@@ -1,0 +1,156 @@
+//! The service of `watch.proto`: streams of changes (`changes.rs`), snapshots (`snapshot.rs`), and the
+//! task that keeps the time for all watches of the store.
+
+mod changes;
+mod snapshot;
+
+use super::core::Core;
+use super::refuse::error;
+use crate::config::MESSAGE_BYTES_MAX;
+use crate::directory::Directory;
+use crate::kv::{Epoch, KvStateMachine};
+use flotilla_client::pb::error::Kind;
+use flotilla_client::pb::watch_server::{Watch, WatchServer};
+use flotilla_client::{pb, settled_status};
+use flotilla_placement::server::oneshot_reply;
+use flotilla_raftstore::{GroupId, ReadMode, Store};
+use futures::stream::{self, BoxStream, FuturesUnordered};
+use futures::{Stream, StreamExt};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tonic::{Request, Response, Status, Streaming};
+
+/// How often subscribers hear of progress, and quiet replicas are checked.
+const TICK: Duration = Duration::from_secs(1);
+/// A replica that takes longer to catch up with its leader serves no watch.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Snapshots of more than one page at a time: each holds a thread and an old state of the engine.
+const PINNED_SNAPSHOTS_MAX: usize = 4;
+
+/// Implements `flotilla.kv.v1.Watch`. Cheap to clone.
+#[derive(Clone)]
+pub struct WatchService {
+    core: Arc<Core>,
+    pins: Arc<Semaphore>,
+    closed: watch::Sender<bool>,
+}
+
+impl WatchService {
+    /// The service over a running store.
+    #[must_use]
+    pub fn new(store: Store, machine: Arc<KvStateMachine>, directory: Arc<Directory>) -> Self {
+        WatchService {
+            core: Core::new(store, machine, directory),
+            pins: Arc::new(Semaphore::new(PINNED_SNAPSHOTS_MAX)),
+            closed: watch::Sender::new(false),
+        }
+    }
+
+    /// For the routes of a server.
+    #[must_use]
+    pub fn server(&self) -> WatchServer<Self> {
+        WatchServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    /// Ends all its calls, without waiting for them.
+    pub fn close(&self) {
+        self.closed.send_replace(true);
+    }
+
+    /// Tells progress, and sends watchers away from replicas that are quiet because they are cut off.
+    pub async fn run(&self) -> Infallible {
+        let watches = self.core.machine.watches();
+        let check = async |group| {
+            if !matches!(barrier(&self.core.store, group, ReadMode::Follower).await, Some(Ok(_))) {
+                watches.abandon(group);
+            }
+        };
+        let (mut ticks, mut checks) = (interval(TICK), FuturesUnordered::new());
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => checks.extend(watches.tick().into_iter().map(&check)),
+                Some(()) = checks.next() => {}
+            }
+        }
+    }
+
+    fn until_closed<T: Send + 'static>(
+        &self,
+        messages: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    ) -> Response<BoxStream<'static, Result<T, Status>>> {
+        let state = (messages.boxed(), self.closed.subscribe());
+        let messages = stream::unfold(Some(state), |state| async move {
+            let (mut messages, mut closed) = state?;
+            let message = tokio::select! {
+                message = messages.next() => message?,
+                _ = closed.wait_for(|closed| *closed) => Err(settled_status("the store stops")),
+            };
+            let state = message.is_ok().then_some((messages, closed));
+            Some((message, state))
+        });
+        Response::new(messages.fuse().boxed())
+    }
+}
+
+#[tonic::async_trait]
+impl Watch for WatchService {
+    type ChangesStream = BoxStream<'static, Result<pb::WatchResponse, Status>>;
+    type SnapshotStream = BoxStream<'static, Result<pb::RangeSnapshotPage, Status>>;
+
+    async fn changes(
+        &self,
+        request: Request<Streaming<pb::WatchRequest>>,
+    ) -> Result<Response<Self::ChangesStream>, Status> {
+        self.core.check_cluster(request.metadata())?;
+        Ok(self.until_closed(changes::serve(self.core.clone(), request.into_inner())))
+    }
+
+    async fn snapshot(
+        &self,
+        request: Request<pb::RangeSnapshotRequest>,
+    ) -> Result<Response<Self::SnapshotStream>, Status> {
+        self.core.check_cluster(request.metadata())?;
+        let pages = snapshot::serve(self.core.clone(), self.pins.clone(), request.into_inner());
+        Ok(self.until_closed(pages.map(Ok)))
+    }
+}
+
+/// `None` without an outcome in time.
+async fn barrier(
+    store: &Store,
+    group: GroupId,
+    mode: ReadMode,
+) -> Option<flotilla_raftstore::Outcome> {
+    let (reply, outcome) = oneshot_reply();
+    store.read_barrier(group, mode, reply);
+    timeout(BARRIER_TIMEOUT, outcome).await.ok()?.ok()
+}
+
+impl Core {
+    /// Waits until the replica of `region`, which has had `key`, has every acknowledged write. The caller
+    /// checks the epoch afterwards.
+    async fn catch_up(
+        &self,
+        region: u64,
+        epoch: Epoch,
+        key: &[u8],
+        mode: ReadMode,
+    ) -> Result<GroupId, Box<pb::Error>> {
+        let meta =
+            self.machine.region(region).ok_or_else(|| self.region_gone(region, epoch, key))?;
+        if meta.epoch.version > epoch.version {
+            return Err(self.epoch_not_match(region, epoch).into());
+        }
+        match barrier(&self.store, meta.group, mode).await {
+            Some(Ok(_)) => Ok(meta.group),
+            Some(Err(cause)) => Err(self.raft_error(region, &cause).into()),
+            None => {
+                Err(error(Kind::NotLeader, format!("region {region} lags on this store")).into())
+            }
+        }
+    }
+}

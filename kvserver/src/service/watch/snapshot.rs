@@ -1,0 +1,95 @@
+//! A range of one region at one revision. What fits into a page is an ordinary scan. Anything larger is
+//! read from a pinned state, a page ahead of the client, on a thread that may block.
+
+use crate::kv::Epoch;
+use crate::kv::reader::{Reader, ScanPage, ScanRange};
+use crate::service::core::Core;
+use crate::service::refuse::error;
+use crate::service::routes::epoch_of;
+use flotilla_client::limits::check_range;
+use flotilla_client::pb::error::Kind;
+use flotilla_client::pb::{self, RangeSnapshotPage};
+use flotilla_raftstore::ReadMode;
+use futures::Stream;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+
+/// A client that takes no page for so long loses its snapshot.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) fn serve(
+    core: Arc<Core>,
+    pins: Arc<Semaphore>,
+    request: pb::RangeSnapshotRequest,
+) -> impl Stream<Item = RangeSnapshotPage> {
+    let (pages, receiver) = mpsc::channel(1);
+    let pb::RangeSnapshotRequest { region, epoch, start, end, keys_only } = request;
+    let range = ScanRange { start, end, keys_only, ..ScanRange::default() };
+    let snapshot =
+        Snapshot { core, pins, region, epoch: epoch_of(epoch), range, pages: pages.clone() };
+    tokio::spawn(async move {
+        if let Err(error) = snapshot.run().await {
+            // Fails only when the client has gone.
+            let _ =
+                pages.send(RangeSnapshotPage { error: Some(*error), ..Default::default() }).await;
+        }
+    });
+    ReceiverStream::new(receiver)
+}
+
+struct Snapshot {
+    core: Arc<Core>,
+    pins: Arc<Semaphore>,
+    region: u64,
+    epoch: Epoch,
+    /// What is left to send.
+    range: ScanRange,
+    pages: mpsc::Sender<RangeSnapshotPage>,
+}
+
+impl Snapshot {
+    async fn run(self) -> Result<(), Box<pb::Error>> {
+        check_range(&self.range.start, &self.range.end).map_err(|e| error(Kind::Invalid, e))?;
+        self.core.catch_up(self.region, self.epoch, &self.range.start, ReadMode::Follower).await?;
+        let read = tokio::task::spawn_blocking(|| self.read()).await;
+        read.map_err(|e| error(Kind::Closed, format!("the snapshot ended early: {e}")))?
+    }
+
+    fn read(mut self) -> Result<(), Box<pb::Error>> {
+        let (region, epoch, reader) =
+            (self.region, self.epoch, Reader::new(self.core.machine.clone()));
+        let failed = |cause| self.core.read_error(region, epoch, cause);
+        let page = reader.scan(region, epoch, &self.range).map_err(failed)?;
+        if !page.more {
+            return self.send(page);
+        }
+        drop(page);
+        let busy = |_| error(Kind::Busy, "the store sends as many large snapshots as it may");
+        let _pin = self.pins.try_acquire().map_err(busy)?;
+        let view = reader.pin(region).map_err(failed)?;
+        loop {
+            let page = view.scan(epoch, &self.range).map_err(failed)?;
+            match page.records.last().filter(|_| page.more) {
+                Some((last, _)) => self.range.start = [&last[..], &[0]].concat().into(),
+                None => return self.send(page),
+            }
+            self.send(page)?;
+        }
+    }
+
+    fn send(&self, ScanPage { revision, records, more }: ScanPage) -> Result<(), Box<pb::Error>> {
+        let records = records.into_iter().map(|(key, record)| record.into_pb(key)).collect();
+        let (page, pages) =
+            (RangeSnapshotPage { error: None, revision, records, more }, self.pages.clone());
+        // As a task, which a stop cancels: a timer that is polled from here would panic then.
+        let sent = Handle::current()
+            .spawn(async move { pages.send_timeout(page, STALL_TIMEOUT).await.is_ok() });
+        if futures::executor::block_on(sent).unwrap_or(false) {
+            return Ok(());
+        }
+        Err(error(Kind::Busy, format!("the reader took no page for {STALL_TIMEOUT:?}")).into())
+    }
+}

@@ -1,0 +1,3 @@
+//! The API against real processes.
+
+mod watch;
