@@ -15,15 +15,25 @@
 //! # Ok(()) }
 //! ```
 //!
+//! | for | see |
+//! |---|---|
+//! | conditional writes, counters, sequences, many keys | [`Client`] |
+//! | transactions in one region | [`Txn`] |
+//! | records that end with their owner | [`Session`] |
+//! | changes as they happen | [`watch`] |
+//! | coordination | [`Lock`], [`Election`], [`Queue`], [`Barrier`] |
+//! | programs without async | [`blocking`] |
+//!
 //! # What a caller may rely on
 //!
 //! - Every call has **one deadline** (5 s unless [`ClientBuilder::timeout`] or
 //!   [`Client::with_timeout`] say otherwise) that covers routing, all attempts and the answer.
 //! - A call ends in one of three ways: **ok**; **not applied** ([`Error::NotApplied`],
-//!   [`Error::Invalid`], [`Error::Unavailable`]); **unknown** ([`Error::Unknown`]).
-//! - A write whose outcome is unknown is **never sent again** by this crate. A write that a server
-//!   refused, or that never left the process, is retried until the deadline. Reads are retried
-//!   whatever happens.
+//!   [`Error::Invalid`], [`Error::Unavailable`]); **unknown** ([`Error::Unknown`]). [`KvError`]
+//!   adds the refusals of transactions, sessions and locks.
+//! - No write is **applied twice**. A transaction whose answer is lost is sent again, and gets the
+//!   first result; a plain put or delete ends as unknown. A write that a server refused, or that
+//!   never left the process, is retried until the deadline. Reads are retried whatever happens.
 //! - A client belongs to **one cluster**: the one that [`ClientBuilder::cluster`] names, or that it
 //!   finds at its start. Addresses of two clusters are refused, and a server that has taken over an
 //!   address of another cluster gets no operation.
@@ -46,7 +56,7 @@
 //! and returns many results at a time.
 //!
 //! All tasks run on the tokio runtime that [`ClientBuilder::connect`] was called on. Dropping the
-//! last clone of a [`Client`] ends them.
+//! last clone of a [`Client`], and all that was made from it, ends them.
 
 #![deny(missing_docs)]
 
@@ -54,6 +64,7 @@ mod address;
 mod api;
 #[doc(hidden)]
 pub mod bench;
+pub mod blocking;
 mod compat;
 mod connection;
 mod consistency;
@@ -70,6 +81,7 @@ mod operation;
 pub mod pb;
 mod queue;
 mod range;
+mod recipes;
 #[doc(hidden)]
 pub mod rocketmq;
 mod routing;
@@ -84,7 +96,7 @@ pub use api::{Client, ClientBuilder, Got, Written, admin, recover, scheduling};
 pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
 pub use api::{Expected, Renewal, Session, SessionState};
 #[doc(hidden)]
-pub use connection::settled_status;
+pub use connection::{FORWARD_METADATA, lazy_channel, settled_status, was_not_accepted};
 pub use connection::{Rpc, dial};
 pub use consistency::Consistency;
 pub use error::{Error, Refusal, Result};
@@ -92,6 +104,7 @@ pub use key_value::{Holder, KeyValue};
 pub use kv_error::{KvError, KvResult};
 pub use limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 pub use range::KeyRange;
+pub use recipes::{Barrier, Election, Lock, LockGuard, Queue};
 pub use txn::{Condition, Op, OpResult, Txn, TxnResult};
 #[doc(hidden)]
 pub use warnings::warnings;

@@ -102,6 +102,13 @@ impl Directory {
         self.cache.read().stores.get(&store).map(|entry| entry.address.clone())
     }
 
+    /// Whether a store of the cluster has this address.
+    #[must_use]
+    pub fn has_store_at(&self, address: &str) -> bool {
+        let cache = self.cache.read();
+        cache.stores.values().any(|entry| entry.address == address && entry.state != LOST)
+    }
+
     /// Whether placement has given `store` up: it never comes back under its id.
     #[must_use]
     pub fn is_lost(&self, store: StoreId) -> bool {

@@ -8,8 +8,17 @@ use flotilla_raftstore::{GroupId, ReplicaDesc, ReplicaId, StoreId};
 /// A store as clients see it, with the numbers of its leaders and replicas.
 #[must_use]
 pub fn store_route(info: pb::StoreInfo, leaders: u64, replicas: u64) -> client::Store {
-    let pb::StoreInfo { store, address, state, unreachable, missing, waiting, quarantined, repair } =
-        info;
+    let pb::StoreInfo {
+        store,
+        address,
+        state,
+        unreachable,
+        missing,
+        waiting,
+        quarantined,
+        repair,
+        zone,
+    } = info;
     client::Store {
         store,
         address,
@@ -21,6 +30,7 @@ pub fn store_route(info: pb::StoreInfo, leaders: u64, replicas: u64) -> client::
         waiting,
         quarantined,
         repair,
+        zone,
     }
 }
 

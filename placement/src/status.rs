@@ -120,6 +120,7 @@ fn store(store: pb::Store) -> Store {
         waiting,
         quarantined,
         repair,
+        zone: _,
     } = store;
     Store {
         store,

@@ -28,6 +28,10 @@ pub struct ClientBuilder {
     batch_ops_max: usize,
     rpc: Rpc,
     exactly_once: bool,
+    zone: Option<String>,
+    hedge_after: Option<Duration>,
+    retry_budget: u32,
+    forward: bool,
     timeout: Duration,
     in_flight_max: usize,
     cluster: Option<String>,
@@ -40,6 +44,10 @@ impl Default for ClientBuilder {
             batch_ops_max: 100,
             rpc: Rpc::Stream,
             exactly_once: true,
+            zone: None,
+            hedge_after: None,
+            retry_budget: 1_000,
+            forward: false,
             timeout: Duration::from_secs(5),
             in_flight_max: 1 << 16,
             cluster: None,
@@ -77,6 +85,35 @@ impl ClientBuilder {
         self
     }
 
+    /// Reads that [any replica](crate::Consistency::Follower) may serve go to a store with this `zone`
+    /// label first.
+    pub fn zone(mut self, zone: impl Into<String>) -> Self {
+        self.zone = Some(zone.into());
+        self
+    }
+
+    /// A get without an answer after `delay` is sent to a second replica, and the first answer counts
+    /// (default: never; not in pipelines). It is no less consistent, so unless it may be stale the
+    /// second replica still asks the leader.
+    pub fn hedge_after(mut self, delay: Duration) -> Self {
+        self.hedge_after = Some(delay);
+        self
+    }
+
+    /// How many futile retries a second a busy store gets, beyond the first of each operation (default
+    /// 1,000, at least 1). Further ones wait, until their deadline at most. Hedged gets count, too.
+    pub fn retry_budget(mut self, per_second: u32) -> Self {
+        self.retry_budget = per_second.max(1);
+        self
+    }
+
+    /// Whether only the given addresses are dialled (default: no). They must be those of stores, which
+    /// pass on what is meant for others. An operator's requests are not passed on.
+    pub fn forward(mut self, on: bool) -> Self {
+        self.forward = on;
+        self
+    }
+
     /// The deadline of every call, from its start to its end (default 5 s). Kept to about 10 ms.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -110,7 +147,7 @@ impl ClientBuilder {
     pub async fn connect<A: AsRef<str>>(&self, addresses: &[A]) -> Result<Client> {
         let addresses: Vec<&str> = addresses.iter().map(AsRef::as_ref).collect();
         let addresses: Addresses = addresses.join(",").parse().map_err(Error::invalid)?;
-        let seeds = addresses.iter().map(ToString::to_string).collect();
+        let seeds: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         let cluster = match &self.cluster {
             Some(id) => OnceLock::from(parse_cluster(id)?),
             None => OnceLock::new(),
@@ -119,6 +156,10 @@ impl ClientBuilder {
             ops_max: if self.batching { self.batch_ops_max } else { 1 },
             rpc: self.rpc,
             exactly_once: self.exactly_once,
+            zone: self.zone.clone(),
+            hedge_after: self.hedge_after,
+            retry_budget: self.retry_budget,
+            relays: if self.forward { seeds.clone() } else { Vec::new() },
             cluster,
         });
         let router = Router::new(seeds, context);

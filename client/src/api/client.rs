@@ -14,7 +14,7 @@ use super::session::KeepAlive;
 use crate::consistency::Consistency;
 use crate::operation::{OpResponse, Operation};
 use crate::pb::update::Kind;
-use crate::routing::{Router, retry};
+use crate::routing::{Router, hedged_get, retry};
 use crate::txn::TxnCall;
 use crate::{Condition, Error, KvError, Op, Refusal, Result, Txn, pb};
 
@@ -153,8 +153,18 @@ impl Client {
     /// # Errors
     /// Every variant of [`Error`] but [`Error::Unknown`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Got> {
-        let operation = Operation::Get { key: key.into(), consistency: self.consistency };
-        self.execute(operation, self.timeout).await.and_then(OpResponse::got)
+        self.read(key.into()).await.and_then(OpResponse::got)
+    }
+
+    pub(super) async fn read(&self, key: Bytes) -> Result<OpResponse> {
+        let _permit = InFlightPermit::acquire(&self.inner)?;
+        let (router, consistency) = (&self.inner.router, self.consistency);
+        match router.context.hedge_after {
+            None => retry::run(router, Operation::Get { key, consistency }, self.timeout).await,
+            Some(delay) => {
+                Box::pin(hedged_get(router, (key, consistency), delay, self.timeout)).await
+            }
+        }
     }
 
     /// Reads the records with `start <= key < end` in key order, at most `limit` (0 = all); an

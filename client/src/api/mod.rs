@@ -1,6 +1,7 @@
 //! What callers use. A client is made by `builder`; its calls are in `client`, many at a time in
 //! `pipeline`, ranges in `scan`, and an operator's requests in [`admin`], [`recover`] and
-//! [`scheduling`].
+//! [`scheduling`]. `txn` has transactions and the calls made of one, `many` those made of
+//! several, and `session` the leases that records can hang on.
 
 pub mod admin;
 mod builder;
@@ -22,3 +23,4 @@ pub use pipeline::{Done, Ended, Pipeline};
 pub use scan::{Page, Record, Scanner};
 pub use session::{Renewal, Session, SessionState};
 pub use txn::Expected;
+pub(crate) use txn::{counter, named};

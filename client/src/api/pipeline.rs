@@ -21,7 +21,7 @@ use crate::connection::StoreConnection;
 use crate::consistency::Consistency;
 use crate::operation::{Completion, Job, OpResponse, Operation, Outcome, PipelineReply, ReplyTo};
 use crate::queue::{self, Receiver, Sender};
-use crate::routing::{Target, retry};
+use crate::routing::{Target, attempt, retry};
 use crate::{Result, Rpc, Txn, pb};
 
 /// Many operations of one caller; made by [`Client::pipeline`](crate::Client::pipeline).
@@ -194,7 +194,7 @@ impl Pipeline {
             }));
             return;
         };
-        let expires = retry::expiry(&operation, began, began + self.timeout);
+        let expires = attempt::expiry(&operation, began, began + self.timeout);
         let (region, epoch) = (target.region.region, target.region.epoch);
         let connection = target.connection.clone();
         let attempt = AttemptInfo { tag, target, began, is_read: operation.is_read() };
@@ -215,7 +215,7 @@ impl Pipeline {
                 Some(outcome) => {
                     retry::resume(&inner.router, target, outcome, began + timeout, timeout).await
                 }
-                None => Err(retry::runtime_shut_down(is_read)),
+                None => Err(attempt::runtime_shut_down(is_read)),
             };
             (tag, result)
         }));

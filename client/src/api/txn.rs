@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::client::{Client, Written, unexpected_response};
 use crate::limits::check_key;
-use crate::operation::{OpResponse, Operation};
+use crate::operation::OpResponse;
 use crate::{Condition, Error, KeyValue, KvError, KvResult, Op, Txn, TxnResult};
 
 /// What a record must be like for a conditional get, put or delete.
@@ -40,7 +40,7 @@ impl Client {
             OpResponse::Txn { region, mut result } => match result.error.take() {
                 None => Ok(TxnResult::new(region, result)),
                 Some(error) => Err(KvError::refused(*error, |key| {
-                    self.inner().router.region_of(key).map_or(0, |region| region.region)
+                    self.router().region_of(key).map_or(0, |region| region.region)
                 })),
             },
             other => Err(unexpected_response(&other).into()),
@@ -49,8 +49,7 @@ impl Client {
 
     /// Like [`get`](Self::get), with create revision, version and session.
     pub async fn get_record(&self, key: impl Into<Bytes>) -> KvResult<Option<KeyValue>> {
-        let operation = Operation::Get { key: key.into(), consistency: self.consistency() };
-        match self.execute(operation, self.timeout()).await? {
+        match self.read(key.into()).await? {
             OpResponse::Got { record, .. } => Ok(record.found.then(|| record.into())),
             other => Err(unexpected_response(&other).into()),
         }

@@ -5,17 +5,17 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use prost::Message;
-use prost::encoding::{self, WireType};
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
+use super::encode::{WRITE_OVERHEAD, encode_update, encode_write, scan_request};
 use super::txn;
 use crate::consistency::Consistency;
 use crate::limits::TXNS_MAX;
-use crate::operation::{Job, OpResponse, Operation, Range};
+use crate::operation::{Job, OpResponse, Operation};
 use crate::pb;
 
 /// A frame is closed at this many bytes of keys and values. That is far below every receiver's
@@ -26,8 +26,9 @@ const FRAME_BYTES_MAX: usize = 1 << 20;
 /// operations in flight. Fewer frames are larger and cost less CPU an operation (8 clients with
 /// batching: 12 % more operations with 4 than without a limit, 30 % more with 2).
 const FRAMES_IN_FLIGHT: usize = 2;
-/// Largest overhead of tags and lengths for one write.
-const WRITE_OVERHEAD: usize = 24;
+/// A request that has waited this long, or up to twice as long, is overdue: its region is slow, and
+/// no frame waits for its response.
+const OVERDUE_AFTER: Duration = Duration::from_millis(100);
 
 /// The requests of one stream that wait for their responses.
 pub(crate) struct InflightRequests {
@@ -37,8 +38,12 @@ pub(crate) struct InflightRequests {
     earliest_expiry: Option<Instant>,
     next_id: u64,
     ops_max: usize,
-    /// Operations in `batches`, including those that were given up.
+    /// Operations in `batches` that are not overdue, including those that were given up.
     ops: usize,
+    /// Requests with a lower id are overdue.
+    overdue_below: u64,
+    /// From this time on, so are those below this id.
+    overdue_next: (Instant, u64),
     /// Operations a request in the last frame, to allocate the next one in that size.
     ops_per_request: usize,
 }
@@ -84,6 +89,8 @@ impl InflightRequests {
             next_id: 1,
             ops_max,
             ops: 0,
+            overdue_below: 0,
+            overdue_next: (Instant::now(), 0),
             ops_per_request: 1,
         }
     }
@@ -163,12 +170,19 @@ impl InflightRequests {
     /// deadline and is dropped.
     pub(crate) fn answer(&mut self, response: pb::Response) {
         let Some(batch) = self.batches.remove(&response.id) else { return };
-        self.ops -= batch.jobs.len();
+        if response.id >= self.overdue_below {
+            self.ops -= batch.jobs.len();
+        }
         batch.answer(response);
     }
 
-    /// Gives up every job whose deadline has passed.
+    /// Gives up every job whose deadline has passed, and notes which requests are overdue.
     pub(crate) fn expire(&mut self, now: Instant) {
+        if now >= self.overdue_next.0 {
+            self.overdue_below = self.overdue_next.1;
+            self.overdue_next = (now + OVERDUE_AFTER, self.next_id);
+            self.recount();
+        }
         if self.earliest_expiry.is_none_or(|at| at > now) {
             return;
         }
@@ -187,11 +201,15 @@ impl InflightRequests {
                     None => {}
                 }
             }
-            let waited_for = batch.jobs.iter().any(Option::is_some);
-            self.ops -= if waited_for { 0 } else { batch.jobs.len() };
-            waited_for
+            batch.jobs.iter().any(Option::is_some)
         });
         self.earliest_expiry = earliest_expiry;
+        self.recount();
+    }
+
+    fn recount(&mut self) {
+        let due = self.batches.iter().filter(|(id, _)| **id >= self.overdue_below);
+        self.ops = due.map(|(_, batch)| batch.jobs.len()).sum();
     }
 
     /// The stream broke: the outcome of all requests in flight is unknown.
@@ -357,59 +375,6 @@ fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, known: bool, e
         Operation::Scan(range) => request.scan = Some(scan_request(range)),
     }
     request.batch.jobs.push(Some(job));
-}
-
-fn scan_request(range: &Range) -> pb::Scan {
-    pb::Scan {
-        start: range.start.clone(),
-        end: range.end_in_region.clone(),
-        limit: range.limit,
-        bytes_max: 0,
-        reverse: range.reverse_from.is_some(),
-        keys_only: range.keys_only,
-    }
-}
-
-/// Appends one `Write` to the field `WriteBatch.writes` without building the message. The bytes are
-/// the same that prost would write.
-fn encode_write(key: &Bytes, value: Option<&Bytes>, out: &mut BytesMut) {
-    let length = encoding::bytes::encoded_len(1, key)
-        + value.map_or(0, |value| encoding::bytes::encoded_len(2, value));
-    encoding::encode_key(1, WireType::LengthDelimited, out);
-    encoding::encode_varint(length as u64, out);
-    encoding::bytes::encode(1, key, out);
-    if let Some(value) = value {
-        encoding::bytes::encode(2, value, out);
-    }
-}
-
-/// A `WriteBatch` of one update.
-fn encode_update(update: &pb::Update) -> Bytes {
-    let write = pb::Write { update: Some(update.clone()), ..Default::default() };
-    pb::WriteBatch { writes: vec![write] }.encode_to_vec().into()
-}
-
-/// A request with a single operation, for unary calls.
-pub(crate) fn single_request(operation: &Operation, region: u64, epoch: pb::Epoch) -> pb::Request {
-    let mut request = pb::Request { id: 1, region, epoch: Some(epoch), ..Default::default() };
-    match operation {
-        Operation::Put { key, value } => {
-            let mut writes = BytesMut::with_capacity(operation.bytes() + WRITE_OVERHEAD);
-            encode_write(key, Some(value), &mut writes);
-            request.writes = writes.freeze();
-        }
-        Operation::Delete { key } => {
-            let mut writes = BytesMut::with_capacity(operation.bytes() + WRITE_OVERHEAD);
-            encode_write(key, None, &mut writes);
-            request.writes = writes.freeze();
-        }
-        Operation::Update(update) => request.writes = encode_update(update),
-        Operation::Txn(_) | Operation::Renew(_) => txn::add(&mut request, operation),
-        Operation::Get { key, .. } => request.gets = Some(pb::Gets { keys: vec![key.clone()] }),
-        Operation::Scan(range) => request.scan = Some(scan_request(range)),
-    }
-    operation.consistency().set_on(&mut request);
-    request
 }
 
 #[cfg(test)]

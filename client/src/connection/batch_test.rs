@@ -197,3 +197,16 @@ fn operations_of_dropped_futures_are_not_sent() {
     assert!(inflight.pack(&mut jobs).is_none());
     assert!(inflight.is_empty());
 }
+
+#[test]
+fn no_frame_waits_for_the_responses_of_a_slow_region() {
+    let (mut jobs, _outcomes) = queue((0..10).map(|_| (put("a", "1"), 1)));
+    let mut inflight = InflightRequests::new(100);
+    let id = inflight.pack(&mut jobs).unwrap().requests[0].id;
+    inflight.expire(Instant::now());
+    assert!(inflight.should_wait_for_more(1));
+    inflight.expire(Instant::now() + OVERDUE_AFTER);
+    assert!(!inflight.should_wait_for_more(1));
+    inflight.answer(pb::Response { id, ..Default::default() });
+    assert!(!inflight.should_wait_for_more(1));
+}

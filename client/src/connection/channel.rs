@@ -23,6 +23,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for opening a connection and its stream.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// In the metadata of a call: the address of the store that it is to be forwarded to.
+pub const FORWARD_METADATA: &str = "flotilla-forward";
+
 /// How operations are sent to a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Rpc {
@@ -39,6 +42,11 @@ pub(crate) struct ClientContext {
     pub(crate) ops_max: usize,
     pub(crate) rpc: Rpc,
     pub(crate) exactly_once: bool,
+    pub(crate) zone: Option<String>,
+    pub(crate) hedge_after: Option<Duration>,
+    pub(crate) retry_budget: u32,
+    /// The stores through which all others are reached; empty without forwarding.
+    pub(crate) relays: Vec<String>,
     /// The cluster's id, set by the caller or taken from the first routes. It never changes
     /// afterwards.
     pub(crate) cluster: OnceLock<String>,
@@ -56,6 +64,36 @@ impl ClientContext {
         request
     }
 
+    /// The same for a call on a [connection](Self::channel) to the store at `address`.
+    pub(crate) fn request_to<T>(&self, address: &str, message: T) -> Request<T> {
+        let mut request = self.request(message);
+        if self.is_relayed(address)
+            && let Ok(value) = address.parse()
+        {
+            request.metadata_mut().insert(FORWARD_METADATA, value);
+        }
+        request
+    }
+
+    pub(crate) fn is_relayed(&self, address: &str) -> bool {
+        !self.relays.is_empty() && self.relays.iter().all(|relay| relay != address)
+    }
+
+    /// Opens a connection to the store at `address`, or to one that forwards there.
+    pub(crate) async fn channel(&self, address: &str) -> Result<Channel, String> {
+        if !self.is_relayed(address) {
+            return channel(address).await;
+        }
+        channel(&self.relays[rand::random_range(0..self.relays.len())]).await
+    }
+
+    /// The same for operations on keys.
+    pub(crate) async fn connect(&self, address: &str) -> Result<KvClient<Channel>, String> {
+        Ok(KvClient::new(self.channel(address).await?)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
     /// Stores the cluster's id from a response. `Err` when the server belongs to another cluster
     /// than the known one.
     pub(crate) fn learn_cluster(&self, name: &str, address: &str) -> Result<(), String> {
@@ -70,24 +108,25 @@ impl ClientContext {
     }
 }
 
-/// Opens a connection for operations on keys.
-pub(crate) async fn connect(address: &str) -> Result<KvClient<Channel>, String> {
-    Ok(KvClient::new(channel(address).await?)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX))
+/// For servers: a channel that connects when it is used, and again after it broke.
+pub fn lazy_channel(address: &str) -> Result<Channel, String> {
+    Ok(endpoint(address)?.connect_with_connector_lazy(Dialer::new(CONNECT_TIMEOUT)))
 }
 
 /// Opens a connection within [`CONNECT_TIMEOUT`]. The error is a message for users.
 pub(crate) async fn channel(address: &str) -> Result<Channel, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+    let connected = endpoint(address)?.connect_with_connector(Dialer::new(CONNECT_TIMEOUT)).await;
+    connected.map_err(|error| format!("cannot connect to {address}: {}", root_cause(&error)))
+}
+
+fn endpoint(address: &str) -> Result<Endpoint, String> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| format!("address {address:?} is not HOST:PORT: {error}"))?
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(2 * WINDOW_BYTES)
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
-        .keep_alive_while_idle(true);
-    let connected = endpoint.connect_with_connector(Dialer::new(CONNECT_TIMEOUT)).await;
-    connected.map_err(|error| format!("cannot connect to {address}: {}", root_cause(&error)))
+        .keep_alive_while_idle(true))
 }
 
 /// The message of a status, or the innermost cause when it has none.

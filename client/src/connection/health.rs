@@ -1,48 +1,101 @@
 //! Where a store is and whether it answers.
+//!
+//! A store that has failed is *suspect* until it answers again. It gets operations only when no other
+//! replica is left; whoever would have chosen it starts a probe instead, which risks no write.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout};
 
-/// How long a store is suspect, unless it answers before: after a broken or refused connection,
-/// which costs little to try again, ...
+use super::budget::RetryBudget;
+use super::channel::{CONNECT_TIMEOUT, ClientContext};
+use crate::pb;
+
+/// The time before the next probe: after a broken or refused connection, which costs little to try
+/// again, ...
 pub(crate) const SUSPECT_AFTER_BREAK: Duration = Duration::from_millis(100);
-/// ... and when it does not answer: a write sent there may end with an unknown outcome.
+/// ... and after silence: a store whose disk hangs still answers probes.
 pub(crate) const SUSPECT_AFTER_SILENCE: Duration = Duration::from_secs(2);
 
 /// The address of a store and whether it answers; shared by the handle and the task.
 pub(crate) struct Health {
     pub(crate) store: u64,
     pub(crate) address: String,
+    /// Whether it is in the client's zone.
+    pub(crate) is_near: AtomicBool,
+    pub(crate) budget: RetryBudget,
+    context: Arc<ClientContext>,
+    runtime: Handle,
     created: Instant,
     /// Milliseconds since `created`; 0 = not suspect.
-    suspect_until_ms: AtomicU64,
+    probe_at_ms: AtomicU64,
+    probing: AtomicBool,
 }
 
 impl Health {
-    pub(crate) fn new(store: u64, address: &str) -> Self {
+    pub(crate) fn new(store: u64, address: &str, context: &Arc<ClientContext>) -> Self {
         Health {
             store,
             address: address.to_owned(),
+            is_near: AtomicBool::new(false),
+            budget: RetryBudget::new(context.retry_budget),
+            context: context.clone(),
+            runtime: Handle::current(),
             created: Instant::now(),
-            suspect_until_ms: AtomicU64::new(0),
+            probe_at_ms: AtomicU64::new(0),
+            probing: AtomicBool::new(false),
         }
     }
 
+    /// It is not probed for `time`.
     pub(crate) fn mark_suspect(&self, time: Duration) {
-        let until = (self.created.elapsed() + time).as_millis() as u64;
-        self.suspect_until_ms.store(until, Ordering::Relaxed);
+        self.probe_at_ms.store(self.ms_in(time), Relaxed);
     }
 
     pub(crate) fn clear_suspect(&self) {
-        if self.suspect_until_ms.load(Ordering::Relaxed) != 0 {
-            self.suspect_until_ms.store(0, Ordering::Relaxed);
+        if self.probe_at_ms.load(Relaxed) != 0 {
+            self.probe_at_ms.store(0, Relaxed);
         }
     }
 
-    pub(crate) fn is_suspect(&self) -> bool {
-        let until = self.suspect_until_ms.load(Ordering::Relaxed);
-        until != 0 && (self.created.elapsed().as_millis() as u64) < until
+    /// Starts a probe if one is due.
+    pub(crate) fn is_suspect(self: &Arc<Self>) -> bool {
+        let probe_at = self.probe_at_ms.load(Relaxed);
+        if probe_at != 0 {
+            self.probe_if_due(probe_at);
+        }
+        probe_at != 0
+    }
+
+    #[cold]
+    fn probe_if_due(self: &Arc<Self>, probe_at: u64) {
+        if self.ms_in(Duration::ZERO) < probe_at || self.probing.swap(true, Relaxed) {
+            return;
+        }
+        let health = self.clone();
+        self.runtime.spawn(async move {
+            let next = match timeout(2 * CONNECT_TIMEOUT, health.answers()).await {
+                Ok(true) => 0,
+                _ => health.ms_in(SUSPECT_AFTER_BREAK),
+            };
+            // What an operation has shown meanwhile counts more.
+            let _ = health.probe_at_ms.compare_exchange(probe_at, next, Relaxed, Relaxed);
+            health.probing.store(false, Relaxed);
+        });
+    }
+
+    /// A store gives routes only while it serves, and only to clients of its cluster.
+    async fn answers(&self) -> bool {
+        let Ok(mut client) = self.context.connect(&self.address).await else { return false };
+        let request = pb::RoutesRequest { limit: 1, ..Default::default() };
+        client.routes(self.context.request_to(&self.address, request)).await.is_ok()
+    }
+
+    fn ms_in(&self, time: Duration) -> u64 {
+        (self.created.elapsed() + time).as_millis() as u64
     }
 }

@@ -3,14 +3,16 @@
 //! 1. [`dial`] opens it, with `hedge` where a name has several addresses, and `channel` makes it a
 //!    gRPC channel.
 //! 2. `stream` sends the operations of all callers in frames, which `batch` packs; `unary` makes a
-//!    call for each. `txn` reads the answers to transactions for both.
+//!    call for each. Both use `encode`, and `txn` for transactions and renewals.
 //! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
-//!    done something.
+//!    done something, and `budget` how often a busy store may be asked again.
 //! 4. `watch` has the stream of changes, on a connection of its own.
 
 mod batch;
+mod budget;
 mod channel;
 pub mod dial;
+mod encode;
 mod health;
 mod hedge;
 mod status;
@@ -20,10 +22,10 @@ mod unary;
 pub(crate) mod watch;
 
 pub(crate) use batch::InflightRequests;
-pub use channel::Rpc;
-pub(crate) use channel::{ClientContext, MESSAGE_BYTES_MAX, channel, connect};
-pub(crate) use health::SUSPECT_AFTER_BREAK;
+pub(crate) use channel::{ClientContext, MESSAGE_BYTES_MAX, channel};
+pub use channel::{FORWARD_METADATA, Rpc, lazy_channel};
+pub(crate) use health::{Health, SUSPECT_AFTER_BREAK};
 pub(crate) use hedge::Hedged;
 pub use status::settled_status;
-pub(crate) use status::was_not_accepted;
+pub use status::was_not_accepted;
 pub(crate) use stream::StoreConnection;

@@ -19,7 +19,7 @@ pub(crate) fn is_settled(status: &Status) -> bool {
 }
 
 /// Whether a unary call that failed with `status` has surely done nothing.
-pub(crate) fn was_not_accepted(status: &Status) -> bool {
+pub fn was_not_accepted(status: &Status) -> bool {
     // Services return these codes before they look at the request.
     let refused = [Code::FailedPrecondition, Code::InvalidArgument, Code::Unimplemented];
     let mut causes = std::iter::successors(std::error::Error::source(status), |c| c.source());

@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::batch::InflightRequests;
-use super::channel::{CONNECT_TIMEOUT, ClientContext, connect, describe};
+use super::channel::{CONNECT_TIMEOUT, ClientContext, describe};
 use super::health::{Health, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
 use super::status::is_settled;
 use super::unary::UnaryClient;
@@ -49,7 +49,7 @@ pub(crate) struct StoreConnection {
 impl StoreConnection {
     /// Starts the connection task. It connects when the first job arrives.
     pub(crate) fn start(store: u64, address: &str, context: &Arc<ClientContext>) -> Arc<Self> {
-        let health = Arc::new(Health::new(store, address));
+        let health = Arc::new(Health::new(store, address, context));
         let (jobs, incoming) = queue::queue();
         let task = ConnectionTask {
             health: health.clone(),
@@ -255,7 +255,10 @@ impl ConnectionTask {
             if self.inflight.is_empty() {
                 *silent_since = Instant::now();
             }
-            if let Some(frame) = self.inflight.pack(&mut self.queue) {
+            if let Some(mut frame) = self.inflight.pack(&mut self.queue) {
+                if self.context.is_relayed(&self.health.address) {
+                    frame.requests.iter_mut().for_each(|request| request.forward = true);
+                }
                 permit.send(frame);
             }
         }
@@ -283,11 +286,11 @@ impl ConnectionTask {
 }
 
 async fn open_stream(address: String, context: Arc<ClientContext>) -> Result<OpenStream, String> {
-    let mut client = connect(&address).await?;
+    let mut client = context.connect(&address).await?;
     let queued = if context.ops_max > 1 { FRAMES_QUEUED_BATCHED } else { FRAMES_QUEUED_SINGLE };
     let (frames, outgoing) = mpsc::channel(queued);
     let answers = client
-        .stream(context.request(ReceiverStream::new(outgoing)))
+        .stream(context.request_to(&address, ReceiverStream::new(outgoing)))
         .await
         .map_err(|status| format!("{address} refuses the stream: {}", describe(&status)))?
         .into_inner();

@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 use super::channel::{self, ClientContext};
 use super::health::{Health, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
 use super::status::was_not_accepted;
-use super::{batch, txn};
+use super::{encode, txn};
 use crate::operation::{OpResponse, Operation, Outcome};
 use crate::pb;
 use crate::pb::kv_client::KvClient;
@@ -31,7 +31,7 @@ impl UnaryClient {
         expires: Instant,
     ) -> Outcome {
         let (region, epoch) = target;
-        let mut client = match timeout_at(expires, self.client(health)).await {
+        let mut client = match timeout_at(expires, self.client(health, context)).await {
             Ok(Ok(client)) => client,
             Ok(Err(reason)) => {
                 health.mark_suspect(SUSPECT_AFTER_BREAK);
@@ -42,7 +42,9 @@ impl UnaryClient {
                 return Outcome::Unsent(operation, reason.into());
             }
         };
-        let request = context.request(batch::single_request(&operation, region, epoch));
+        let mut request = encode::single_request(&operation, region, epoch);
+        request.forward = context.is_relayed(&health.address);
+        let request = context.request_to(&health.address, request);
         match timeout_at(expires, client.call(request)).await {
             Ok(Ok(response)) => {
                 health.clear_suspect();
@@ -66,12 +68,16 @@ impl UnaryClient {
     }
 
     /// Returns the connection. Callers that come while it is being opened wait for the same one.
-    async fn client(&self, health: &Health) -> Result<KvClient<Channel>, String> {
+    async fn client(
+        &self,
+        health: &Health,
+        context: &ClientContext,
+    ) -> Result<KvClient<Channel>, String> {
         let mut cached = self.client.lock().await;
         if let Some(client) = &*cached {
             return Ok(client.clone());
         }
-        let client = channel::connect(&health.address).await?;
+        let client = context.connect(&health.address).await?;
         *cached = Some(client.clone());
         Ok(client)
     }

@@ -51,8 +51,11 @@ impl From<Status> for End {
     }
 }
 
-pub(crate) async fn connect(address: &str) -> Result<WatchClient<Channel>, End> {
-    let channel = channel::channel(address).await.map_err(End::Unreachable)?;
+pub(crate) async fn connect(
+    context: &ClientContext,
+    address: &str,
+) -> Result<WatchClient<Channel>, End> {
+    let channel = context.channel(address).await.map_err(End::Unreachable)?;
     Ok(WatchClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
@@ -246,9 +249,11 @@ async fn run(
             }
             all
         });
-    let mut service = connect(address).await?;
+    let mut service = connect(context, address).await?;
     let mut responses =
-        within(SILENCE_TIMEOUT, service.changes(context.request(requests))).await?.into_inner();
+        within(SILENCE_TIMEOUT, service.changes(context.request_to(address, requests)))
+            .await?
+            .into_inner();
     while let Some(response) = within(SILENCE_TIMEOUT, responses.message()).await? {
         let Some(stream) = stream.upgrade() else { return Ok(()) };
         stream.deliver(response.updates);

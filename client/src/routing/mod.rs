@@ -1,13 +1,15 @@
 //! Which store gets an operation, and what happens when it does not succeed there.
 //!
 //! 1. `router` finds the store of the region's leader in the `region_cache`, which `query` fills.
-//! 2. `retry` follows the servers' hints, or pauses and asks the router again. `attempt_errors`
-//!    keeps what went wrong for the caller.
+//! 2. `retry` makes an `attempt`, follows the servers' hints, or pauses and asks the router again.
+//!    `attempt_errors` keeps what went wrong for the caller. `hedge` asks a second replica.
 //! 3. `join` opens the session that an exactly-once write needs in its region.
 //!
 //! `listing` fetches all regions of a range; it and the cache keep their order by `ranges`.
 
+pub(crate) mod attempt;
 mod attempt_errors;
+mod hedge;
 mod join;
 mod listing;
 mod query;
@@ -16,6 +18,7 @@ mod region_cache;
 pub(crate) mod retry;
 mod router;
 
+pub(crate) use hedge::hedged_get;
 pub(crate) use join::join;
 pub(crate) use ranges::is_before;
 pub(crate) use region_cache::RegionCache;

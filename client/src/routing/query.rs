@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
-use crate::connection::{self, ClientContext, Hedged, dial};
+use crate::connection::{ClientContext, Hedged, dial};
 use crate::{Error, Result, pb};
 
 /// Delay before the next address is asked, unless the one before has answered or failed.
@@ -160,6 +160,10 @@ async fn query_name(
     request: &pb::RoutesRequest,
     address: String,
 ) -> QueryStep {
+    // Relays and the stores behind them are told apart by their names.
+    if !context.relays.is_empty() {
+        return query_with_timeout(context, request, address).await;
+    }
     // When resolving fails or takes too long, the error of the connection reports it.
     match tokio::time::timeout(FETCH_TIMEOUT, dial::resolve(&address)).await {
         Ok(Ok(several)) if several.len() > 1 => {
@@ -182,8 +186,8 @@ async fn query_with_timeout(
 
 async fn query(context: &ClientContext, request: &pb::RoutesRequest, address: &str) -> Answer {
     let unreachable = |text| RouteError { text, other_cluster: false };
-    let mut client = connection::connect(address).await.map_err(unreachable)?;
-    match client.routes(context.request(request.clone())).await {
+    let mut client = context.connect(address).await.map_err(unreachable)?;
+    match client.routes(context.request_to(address, request.clone())).await {
         Ok(routes) => Ok(RouteAnswer { address: address.to_owned(), routes: routes.into_inner() }),
         Err(status) => Err(RouteError {
             text: format!("{address} gives no routes: {}", status.message()),

@@ -30,7 +30,7 @@ pub(crate) struct Region {
     pub(crate) epoch: pb::Epoch,
     /// The stores that hold a replica.
     pub(crate) stores: Vec<u64>,
-    /// When a store has named it in the place of another; `None` if it was looked up.
+    /// When it has taken the place of another.
     pub(crate) changed_at: Option<Instant>,
     pub(crate) once: OnceSlot,
     leader: AtomicU64,
@@ -155,7 +155,9 @@ impl RegionCache {
             let known_leader = same.map(|same| same.leader()).filter(is_member);
             let doubted = old.iter().any(|old| old.doubted.load(Ordering::Relaxed));
             if doubted || old.iter().all(|old| old.epoch() < update.epoch()) {
-                let region = Region::from_pb(update, replaced.map(|_| Instant::now()));
+                let reshaped = old.iter().any(|old| old.epoch.version < update.epoch().0);
+                let region =
+                    Region::from_pb(update, (reshaped || replaced.is_some()).then(Instant::now));
                 // The parts of a split elect their leaders where the parent has its own.
                 let inherited = replaced.filter(|_| update.leader_store == 0).map(Region::leader);
                 region.set_leader(known_leader.or(inherited).unwrap_or(update.leader_store));

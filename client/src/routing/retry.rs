@@ -5,23 +5,20 @@
 //! sequence. Any other ends here as [`Error::Unknown`]: a put that was delayed in a paused server's
 //! socket would otherwise overwrite a newer one.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::Rng;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::attempt::{Attempt, attempt, runtime_shut_down, submit, with_region_end};
 use super::attempt_errors::AttemptErrors;
-use super::join::open_once;
 use super::router::{Router, Target};
-use crate::connection::SUSPECT_AFTER_BREAK;
-use crate::operation::{Job, OpResponse, Operation, Outcome, ReplyTo};
+use crate::connection::{Health, SUSPECT_AFTER_BREAK};
+use crate::operation::{OpResponse, Operation, Outcome};
 use crate::pb::error::{Kind, Reason};
 use crate::{Error, Refusal, Result, Rpc, pb};
 
-/// Timeout of an attempt that can be repeated elsewhere. A transaction gets as much more after each
-/// lost attempt, so that a region which is merely slow gets to answer.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limit of hints followed without a pause, so that two stores that name each other cause no busy
 /// loop.
 const HINTS_FOLLOWED_MAX: usize = 3;
@@ -49,14 +46,9 @@ struct RetryState {
     looked_up: bool,
     /// What has happened to the first attempt of a write that may have been applied.
     in_doubt: Option<String>,
+    /// The store whose budget has paid for the last retry.
+    charged: Option<Arc<Health>>,
     errors: AttemptErrors,
-}
-
-/// The result of one attempt.
-enum Attempt {
-    Finished(Target, Outcome),
-    /// No server is known for the key.
-    NoRoute(Operation),
 }
 
 /// When to start the next attempt.
@@ -65,6 +57,8 @@ enum NextAttempt {
     /// The route is missing or wrong. Only the first look-up goes without a pause.
     AfterLookup,
     After(Duration),
+    /// After as many pauses as it takes for this store's budget to allow it.
+    WithinBudget(Arc<Health>),
     AfterPause {
         refresh: bool,
     },
@@ -137,6 +131,7 @@ async fn retry(router: &Router, state: &mut RetryState, mut last: Attempt) -> Re
         let (operation, next) = match last {
             Attempt::NoRoute(operation) => (operation, NextAttempt::AfterLookup),
             Attempt::Finished(target, Outcome::Done(answer)) => {
+                state.charged.iter().for_each(|health| health.budget.refund());
                 return Ok(with_region_end(&target, answer));
             }
             Attempt::Finished(target, Outcome::Refused(mut operation, error)) => {
@@ -165,81 +160,6 @@ async fn retry(router: &Router, state: &mut RetryState, mut last: Attempt) -> Re
     }
 }
 
-/// One attempt at one store.
-async fn attempt(
-    router: &Router,
-    mut operation: Operation,
-    attempts: usize,
-    deadline: Instant,
-) -> Result<Attempt> {
-    let target = loop {
-        let Some(target) = router.pick(&operation, attempts) else {
-            return Ok(Attempt::NoRoute(operation));
-        };
-        match (operation.number(&target.region.once, Instant::now()), &mut operation) {
-            (false, Operation::Txn(call)) => {
-                open_once(router, &target.region, call, deadline).await?
-            }
-            _ => break target,
-        }
-    };
-    let is_read = operation.is_read();
-    let outcome = match router.context.rpc {
-        Rpc::Stream => {
-            let answer = submit(&target, operation, Instant::now(), deadline);
-            answer.await.map_err(|_| runtime_shut_down(is_read))?
-        }
-        Rpc::Unary => {
-            operation.clip_to_region(&target.region.end);
-            let (region, connection) = (&target.region, &target.connection);
-            let at = (region.region, region.epoch);
-            let expires = expiry(&operation, Instant::now(), deadline);
-            connection.unary.call(&connection.health, &router.context, operation, at, expires).await
-        }
-    };
-    Ok(Attempt::Finished(target, outcome))
-}
-
-/// Queues one attempt on the store's connection. It always reports an outcome, unless its runtime
-/// was shut down.
-fn submit(
-    target: &Target,
-    mut operation: Operation,
-    now: Instant,
-    deadline: Instant,
-) -> oneshot::Receiver<Outcome> {
-    operation.clip_to_region(&target.region.end);
-    let (answer, outcome) = oneshot::channel();
-    let expires = expiry(&operation, now, deadline);
-    let (region, epoch) = (target.region.region, target.region.epoch);
-    target.connection.submit(Job {
-        operation,
-        region,
-        epoch,
-        expires,
-        reply_to: ReplyTo::Call(answer),
-    });
-    outcome
-}
-
-/// The deadline of an attempt that starts `now`.
-pub(crate) fn expiry(operation: &Operation, now: Instant, deadline: Instant) -> Instant {
-    match operation {
-        Operation::Txn(call) if call.may_repeat() => {
-            deadline.min(now + ATTEMPT_TIMEOUT * (1 + call.losses))
-        }
-        _ if operation.is_read() => deadline.min(now + ATTEMPT_TIMEOUT),
-        _ => deadline,
-    }
-}
-
-fn with_region_end(target: &Target, mut answer: OpResponse) -> OpResponse {
-    if let OpResponse::Page { region_end, reverse, .. } = &mut answer {
-        *region_end = if *reverse { &target.region.start } else { &target.region.end }.clone();
-    }
-    answer
-}
-
 /// Programs that know no updates take one for a write without a key, and transactions for
 /// an empty request. No client sends either.
 fn is_too_old(operation: &Operation, error: &pb::Error) -> bool {
@@ -247,14 +167,6 @@ fn is_too_old(operation: &Operation, error: &pb::Error) -> bool {
         Operation::Update(_) => error.message.contains("key: empty"),
         Operation::Txn(_) => error.message.contains("neither gets nor scan"),
         _ => false,
-    }
-}
-
-/// The connection task ended without an outcome, which only happens with its runtime.
-pub(crate) fn runtime_shut_down(is_read: bool) -> Error {
-    match is_read {
-        true => Error::unavailable("the client's runtime was shut down"),
-        false => Error::unknown("the client's runtime was shut down before the answer"),
     }
 }
 
@@ -270,6 +182,7 @@ impl RetryState {
             epoch_refusals: 0,
             looked_up: false,
             in_doubt: None,
+            charged: None,
             errors: AttemptErrors::default(),
         }
     }
@@ -332,7 +245,12 @@ impl RetryState {
             Refusal::TooOld => NextAttempt::AfterPause { refresh: false },
             Refusal::Busy | Refusal::DiskFull | Refusal::Refused => {
                 self.busy_refusals += 1;
-                NextAttempt::AfterPause { refresh: false }
+                // The first retry is free, and sessions must outlive an overload.
+                if self.busy_refusals == 1 || matches!(operation, Operation::Renew(_)) {
+                    NextAttempt::AfterPause { refresh: false }
+                } else {
+                    NextAttempt::WithinBudget(target.connection.health.clone())
+                }
             }
             Refusal::Closed => {
                 target.region.forget_leader(store);
@@ -392,6 +310,7 @@ impl RetryState {
             NextAttempt::AfterLookup if !self.looked_up => (Duration::ZERO, true),
             NextAttempt::AfterLookup => (self.backoff(), true),
             NextAttempt::After(pause) => (pause, false),
+            NextAttempt::WithinBudget(_) => (self.backoff(), false),
             NextAttempt::AfterPause { refresh } => (self.backoff(), refresh),
         };
         if now + pause >= self.deadline {
@@ -403,6 +322,13 @@ impl RetryState {
         } else {
             self.hints_followed = 0;
             tokio::time::sleep(pause).await;
+        }
+        if let NextAttempt::WithinBudget(health) = next {
+            while Instant::now() < self.deadline && !health.budget.take(Instant::now()) {
+                self.busy_refusals += 1;
+                tokio::time::sleep_until(self.deadline.min(Instant::now() + self.backoff())).await;
+            }
+            self.charged = Some(health);
         }
         if refresh {
             self.looked_up = true;

@@ -10,6 +10,7 @@
 //! Before that, all servers that were asked have a moment to answer, and addresses of two clusters
 //! are refused.
 
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -24,7 +25,7 @@ use super::ranges::Span;
 use super::region_cache::{Region, RegionCache};
 use super::{listing, query};
 use crate::connection::watch::WatchStreams;
-use crate::connection::{ClientContext, StoreConnection};
+use crate::connection::{ClientContext, Health, StoreConnection};
 use crate::operation::Operation;
 use crate::{Error, KeyRange, Result, pb};
 
@@ -95,8 +96,10 @@ impl Router {
         self.region_cache.load().parts(range)
     }
 
-    /// Picks the store for an attempt. A read that any replica may serve goes to the followers in
-    /// turn. Everything else, and such reads when no follower answers, goes to the leader's store
+    /// Picks the store for an attempt. A read that any replica may serve goes to the client's zone at
+    /// first, else to the followers in turn.
+    ///
+    /// Everything else, and such reads when no follower answers, goes to the leader's store
     /// if it is known and answers, or to the replicas' stores in turn: each either leads by now or
     /// names the leader. `None` when no region or store is known.
     pub(crate) fn pick(&self, operation: &Operation, attempt: usize) -> Option<Target> {
@@ -104,15 +107,10 @@ impl Router {
         let region = region_cache.find(operation.key())?;
         let connections = self.connections.load();
         if operation.consistency().allows_any_replica() {
-            let turn = self.next_follower.fetch_add(1, Ordering::Relaxed);
-            let connection = |store: &u64| {
-                connections.get(store).filter(|connection| !connection.health.is_suspect())
-            };
-            let follows = |store: &&u64| **store != region.leader();
-            let followers: Vec<_> =
-                region.stores.iter().filter(follows).filter_map(connection).collect();
-            if let Some(connection) = followers.get(turn % followers.len().max(1)) {
-                return Some(Target { region: region.clone(), connection: (*connection).clone() });
+            let is_near = |health: &Health| attempt == 0 && health.is_near.load(Ordering::Relaxed);
+            let follower = || self.pick_replica(region, |health| health.store != region.leader());
+            if let Some(target) = self.pick_replica(region, is_near).or_else(follower) {
+                return Some(target);
             }
         }
         let leader = connections.get(&region.leader());
@@ -132,6 +130,20 @@ impl Router {
 
     pub(crate) fn connection(&self, store: u64) -> Option<Arc<StoreConnection>> {
         self.connections.load().get(&store).cloned()
+    }
+
+    /// In turn, the `wanted` stores of `region` that answer.
+    pub(super) fn pick_replica(
+        &self,
+        region: &Arc<Region>,
+        wanted: impl Fn(&Health) -> bool,
+    ) -> Option<Target> {
+        let connections = self.connections.load();
+        let stores = region.stores.iter().filter_map(|store| connections.get(store));
+        let mut stores = stores.filter(|to| wanted(&to.health) && !to.health.is_suspect());
+        let count = NonZeroUsize::new(stores.clone().count())?;
+        let connection = stores.nth(self.next_follower.fetch_add(1, Ordering::Relaxed) % count)?;
+        Some(Target { region: region.clone(), connection: connection.clone() })
     }
 
     /// Uses a server's hint about the leader. Returns whether to follow it at once.
@@ -249,6 +261,12 @@ impl Router {
             }
         }
         self.add_stores(&stores);
+        // Older servers, and stores that have not heard placement yet, know no zones.
+        for store in routes.stores.iter().filter(|store| !store.zone.is_empty()) {
+            if let (Some(zone), Some(to)) = (&self.context.zone, self.connection(store.store)) {
+                to.health.is_near.store(store.zone == *zone, Ordering::Relaxed);
+            }
+        }
         self.update_cache(&routes.regions, None);
     }
 

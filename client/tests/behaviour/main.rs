@@ -7,6 +7,8 @@ mod clusters;
 mod outcomes;
 mod pipeline;
 mod recover;
+mod resilience;
 mod routing;
 mod server;
+mod txns;
 mod updates;

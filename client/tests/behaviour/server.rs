@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_client::pb;
@@ -25,6 +26,17 @@ use crate::recover::AdminService;
 
 pub const CLUSTER: &str = "00112233445566778899aabbccddeeff";
 pub const OTHER_CLUSTER: &str = "ffffffffffffffffffffffffffffffff";
+
+/// Longer than anything takes on a loaded machine.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
+pub async fn until(holds: impl AsyncFn() -> bool) {
+    let due = Instant::now() + PATIENCE;
+    while !holds().await {
+        assert!(Instant::now() < due, "waited in vain");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
 
 /// A fault that replaces the normal handling of a request.
 #[derive(Clone, Debug)]
@@ -60,6 +72,10 @@ pub struct ClusterState {
     pub writes_seen: Vec<(u64, Bytes)>,
     pub updates_seen: Vec<pb::Update>,
     pub requests_seen: u64,
+    /// Every request without plain writes, with its store.
+    pub requests: Vec<(u64, pb::Request)>,
+    /// A store that gives no routes, and how often it was asked.
+    pub not_serving: Option<(u64, u32)>,
     /// Operations in every frame that came.
     pub frame_ops: Vec<usize>,
     pub scan_page: usize,
@@ -368,6 +384,12 @@ impl Kv for Service {
     ) -> Result<Response<pb::RoutesResponse>, Status> {
         self.check_cluster(&request)?;
         let mut state = self.state.lock().unwrap();
+        if let Some((_, asked)) =
+            state.not_serving.as_mut().filter(|(store, _)| *store == self.store)
+        {
+            *asked += 1;
+            return Err(Status::unavailable("starting"));
+        }
         state.lookups += 1;
         state.change.into_iter().for_each(|change| change(&mut state));
         let mut regions = state.known.get(&self.store).unwrap_or(&state.regions).clone();
@@ -402,6 +424,7 @@ enum Reply {
 impl ClusterState {
     fn handle(&mut self, store: u64, request: pb::Request) -> Reply {
         self.requests_seen += 1;
+        self.requests.extend(request.writes.is_empty().then(|| (store, request.clone())));
         let writes = pb::WriteBatch::decode(request.writes.clone()).unwrap().writes;
         let next = |script: &mut HashMap<u64, VecDeque<Fault>>| {
             script.get_mut(&store).and_then(VecDeque::pop_front)
@@ -488,8 +511,12 @@ impl ClusterState {
             }
             response.records.push(record);
         }
+        let region = self.regions.iter().find(|known| known.region == request.region).unwrap();
+        response.results =
+            request.txns.iter().map(|txn| crate::txns::result(txn, region)).collect();
+        let renewed = pb::Renewed { region_end: region.end.clone(), ..Default::default() };
+        response.renewed = request.renew.as_ref().map(|_| renewed.into());
         if let Some(scan) = &request.scan {
-            let region = self.regions.iter().find(|known| known.region == request.region).unwrap();
             let start = scan.start.clone();
             assert!(start >= region.start, "a scan starts within its region");
             assert!(region.end.is_empty() || (!scan.end.is_empty() && scan.end <= region.end));

@@ -4,6 +4,7 @@
 //! [`InflightRequest`] until the outcome is there; [`Core::outcome`] makes the response of a write,
 //! and [`Core::read`] that of a read.
 
+use super::forward::Hops;
 use super::refuse::{error, refused};
 use super::routes::epoch_of;
 use crate::directory::Directory;
@@ -29,13 +30,14 @@ const SCAN_RECORDS_INLINE: usize = 128;
 const UNREADABLE: &str = "the state machine's answer cannot be read";
 
 /// Where a request names its cluster.
-const CLUSTER_METADATA: &str = "flotilla-cluster";
+pub(super) const CLUSTER_METADATA: &str = "flotilla-cluster";
 
 /// What all requests need.
 pub struct Core {
     pub(super) store: Store,
     pub(super) machine: Arc<KvStateMachine>,
     pub(super) directory: Arc<Directory>,
+    pub(super) hops: Hops,
     reader: Reader,
 }
 
@@ -127,7 +129,7 @@ impl Core {
         directory: Arc<Directory>,
     ) -> Arc<Self> {
         let reader = Reader::new(machine.clone());
-        Arc::new(Core { store, machine, directory, reader })
+        Arc::new(Core { store, machine, directory, hops: Hops::default(), reader })
     }
 
     /// A request for another cluster is not served.

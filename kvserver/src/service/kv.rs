@@ -1,6 +1,7 @@
 //! The service's three calls.
 
 use super::core::{Core, InflightRequest, NextStep};
+use super::forward::Addressee;
 use super::refuse::{error, refused};
 use super::stream::{self, ClientStreams};
 use crate::config::Limits;
@@ -43,8 +44,11 @@ impl Kv for KvService {
         Pin<Box<dyn Stream<Item = Result<pb::ResponseFrame, Status>> + Send + 'static>>;
 
     async fn call(&self, request: Request<pb::Request>) -> Result<Response<pb::Response>, Status> {
-        self.core.check_cluster(request.metadata())?;
+        let addressee = self.core.addressee(request.metadata())?;
         let request = request.into_inner();
+        if let Some(hop) = self.core.next_hop(&request, &addressee) {
+            return Ok(Response::new(Box::pin(hop.call(request)).await));
+        }
         let id = request.id;
         let prepared = match self.core.prepare(request) {
             Ok(prepared) => prepared,
@@ -73,9 +77,10 @@ impl Kv for KvService {
         &self,
         request: Request<Streaming<pb::RequestFrame>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        self.core.check_cluster(request.metadata())?;
+        let addressee = self.core.addressee(request.metadata())?;
         let frames = request.into_inner();
-        let frames = stream::serve(self.core.clone(), self.limits, &self.streams, frames);
+        let frames =
+            stream::serve(self.core.clone(), self.limits, &self.streams, addressee, frames);
         Ok(Response::new(Box::pin(frames)))
     }
 
@@ -83,7 +88,13 @@ impl Kv for KvService {
         &self,
         request: Request<pb::RoutesRequest>,
     ) -> Result<Response<pb::RoutesResponse>, Status> {
-        self.core.check_cluster(request.metadata())?;
+        if let Addressee::Other(hop) = self.core.addressee(request.metadata())? {
+            return hop
+                .kv()
+                .routes(hop.request(request.into_inner()))
+                .await
+                .map(|routes| Response::new(routes.into_inner()));
+        }
         let Core { directory, machine, store, .. } = &*self.core;
         Ok(Response::new(directory.routes(request.get_ref(), machine, store)))
     }

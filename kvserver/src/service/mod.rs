@@ -5,6 +5,7 @@
 //! 3. The outcome comes back through a completion; reads are done then, in a view of that moment.
 //! 4. `refuse.rs` converts errors to those of the API, with hints from the directory.
 //!
+//! `forward.rs` passes on what a client means for another store.
 //! `admin.rs` serves operators in the same way; `not_serving.rs` refuses all calls until the store
 //! serves. `watch` streams changes and snapshots.
 //!
@@ -12,6 +13,7 @@
 
 mod admin;
 mod core;
+mod forward;
 mod kv;
 mod not_serving;
 mod refuse;

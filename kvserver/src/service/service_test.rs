@@ -123,7 +123,13 @@ impl Fixture {
     fn connect(&self, limits: Limits) -> Link {
         let (frames, inbound) = mpsc::unbounded_channel();
         let inbound = UnboundedReceiverStream::new(inbound);
-        let answers = Box::pin(stream::serve(self.core(), limits, &self.streams, inbound));
+        let answers = Box::pin(stream::serve(
+            self.core(),
+            limits,
+            &self.streams,
+            Default::default(),
+            inbound,
+        ));
         Link { frames: Some(frames), answers }
     }
 }

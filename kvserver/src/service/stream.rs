@@ -16,6 +16,7 @@
 //! response then was not accepted.
 
 use super::core::{Core, InflightRequest, NextStep};
+use super::forward::{Addressee, Hop};
 use super::refuse::{error, refused};
 use crate::config::Limits;
 use flotilla_client::pb::error::Kind;
@@ -88,6 +89,7 @@ pub fn serve<S>(
     core: Arc<Core>,
     limits: Limits,
     streams: &ClientStreams,
+    addressee: Addressee,
     inbound: S,
 ) -> impl Stream<Item = Result<pb::ResponseFrame, Status>> + Send + 'static + use<S>
 where
@@ -96,6 +98,7 @@ where
     let client_stream = ClientStream {
         core,
         limits,
+        addressee,
         inbound: Some(inbound),
         queue: streams.open(),
         inflight: InflightRequests::default(),
@@ -111,6 +114,7 @@ where
 struct ClientStream<S> {
     core: Arc<Core>,
     limits: Limits,
+    addressee: Addressee,
     /// `None` once the client has sent its last frame.
     inbound: Option<S>,
     queue: Arc<EventQueue>,
@@ -199,6 +203,13 @@ where
         let mut requests =
             Vec::with_capacity(frames.iter().map(|frame| frame.requests.len()).sum());
         for request in frames.into_iter().flat_map(|frame| frame.requests) {
+            if request.forward
+                && self.admit().is_ok()
+                && let Some(hop) = self.core.next_hop(&request, &self.addressee)
+            {
+                self.forward(hop, request);
+                continue;
+            }
             let id = request.id;
             let prepared = self.admit().and_then(|()| self.core.prepare(request));
             match prepared {
@@ -243,7 +254,7 @@ where
                         NextStep::Read(inflight) => reads.push(inflight),
                     }
                 }
-                Event::Read(response) => {
+                Event::Response(response) => {
                     self.inflight.count -= 1;
                     self.responses.push_back(response);
                 }
@@ -259,8 +270,16 @@ where
         self.inflight.count += 1;
         let (core, queue) = (self.core.clone(), self.queue.clone());
         tokio::task::spawn_blocking(move || {
-            core.read(vec![inflight], |response| queue.push(Event::Read(response)));
+            core.read(vec![inflight], |response| queue.push(Event::Response(response)));
         });
+    }
+
+    /// Still counts as in flight, so that a stop waits for its response.
+    #[cold]
+    fn forward(&mut self, hop: Arc<Hop>, request: pb::Request) {
+        self.inflight.count += 1;
+        let queue = self.queue.clone();
+        tokio::spawn(async move { queue.push(Event::Response(hop.call(request).await)) });
     }
 
     fn pack(&mut self) -> pb::ResponseFrame {
@@ -305,7 +324,7 @@ impl ReadyInput {
 
 enum Event {
     Outcome(u64, Outcome),
-    Read(pb::Response),
+    Response(pb::Response),
     /// The store stops.
     Close,
 }

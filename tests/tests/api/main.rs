@@ -1,3 +1,4 @@
 //! The API against real processes.
 
+mod client;
 mod watch;

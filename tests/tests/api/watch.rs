@@ -22,7 +22,8 @@ const PAIRS: [&str; 3] = ["w/a", "w/m", "w/x"];
 
 /// A cluster of one region, which changes only when the test says so.
 async fn start(stores: u16, settings: &'static str) -> (Cluster, Client) {
-    let cluster = Cluster::start(Options { stores, regions: 1, settings, ..Options::default() }).await;
+    let cluster =
+        Cluster::start(Options { stores, regions: 1, settings, ..Options::default() }).await;
     let client = cluster.client().await.with_timeout(Duration::from_secs(30));
     for scheduler in ["replicas", "hot-regions", "load-split", "merge"] {
         insist(async || client.scheduling().switch(scheduler, false).await).await;
@@ -50,8 +51,13 @@ async fn leader(cluster: &Cluster, client: &Client) -> (Region, u16) {
     insist(async || {
         let mut routes = client.routes().await.expect("routes");
         let region = routes.regions.remove(0);
-        let store = routes.stores.iter().find(|store| store.store == region.leader_store).ok_or("no leader")?;
-        let index = cluster.store_indexes().find(|index| cluster.store_address(*index) == store.address);
+        let store = routes
+            .stores
+            .iter()
+            .find(|store| store.store == region.leader_store)
+            .ok_or("no leader")?;
+        let index =
+            cluster.store_indexes().find(|index| cluster.store_address(*index) == store.address);
         index.map(|index| (region, index)).ok_or("no such store")
     })
     .await
@@ -66,11 +72,17 @@ async fn follow(client: Client, mut watcher: Watcher, resumes: bool, seen: watch
     let mut counters = BTreeMap::<Bytes, u64>::new();
     while !seen.is_closed() {
         let Changes { events, .. } = next(&mut watcher).await.expect("changes");
-        assert!(events.is_sorted_by_key(|event| event.mod_revision) && events.len() % 2 == 0, "{events:?}");
+        assert!(
+            events.is_sorted_by_key(|event| event.mod_revision) && events.len() % 2 == 0,
+            "{events:?}"
+        );
         for event in events {
             let counter = counters.entry(event.key).or_default();
             *counter += 1;
-            assert_eq!((event.value.unwrap(), event.version), (counter.to_string().into(), *counter));
+            assert_eq!(
+                (event.value.unwrap(), event.version),
+                (counter.to_string().into(), *counter)
+            );
         }
         seen.send_replace(*counters.values().min().unwrap());
         if resumes {
@@ -86,8 +98,14 @@ async fn watchers_see_every_change_once_through_failures_and_reshaping() {
     let (mut cluster, client) = start(3, "").await;
     let (mut tasks, mut watchers) = (tokio::task::JoinSet::new(), Vec::new());
     let follower = client.with_consistency(Consistency::Follower);
-    for (client, prefix, resumes) in [(&client, "w/", false), (&client, "w/", true), (&follower, "w/", false), (&client, "w/x", false)] {
-        let (watcher, (tell, seen)) = (client.watch(Keys::prefix(prefix)).await.unwrap(), watch::channel(0));
+    for (client, prefix, resumes) in [
+        (&client, "w/", false),
+        (&client, "w/", true),
+        (&follower, "w/", false),
+        (&client, "w/x", false),
+    ] {
+        let (watcher, (tell, seen)) =
+            (client.watch(Keys::prefix(prefix)).await.unwrap(), watch::channel(0));
         tasks.spawn(follow(client.clone(), watcher, resumes, tell));
         watchers.push(seen);
     }
@@ -104,7 +122,10 @@ async fn watchers_see_every_change_once_through_failures_and_reshaping() {
     let mut all_go_on = async |after: &str| {
         let wanted = 5 + watchers.iter().map(|seen| *seen.borrow()).max().unwrap();
         for seen in &mut watchers {
-            timeout(WAIT_MAX, seen.wait_for(|seen| *seen >= wanted)).await.expect(after).expect(after);
+            timeout(WAIT_MAX, seen.wait_for(|seen| *seen >= wanted))
+                .await
+                .expect(after)
+                .expect(after);
         }
     };
     all_go_on("the start").await;
@@ -125,8 +146,14 @@ async fn watchers_see_every_change_once_through_failures_and_reshaping() {
     cluster.store(index).resume();
     let (new, (region, _)) = (cluster.add_store(), leader(&cluster, &client).await);
     let is_new = |store: &pb::Store| store.address == cluster.store_address(new);
-    let new = insist(async || client.routes().await.unwrap().stores.into_iter().find(is_new).ok_or("unknown")).await;
-    insist(async || client.scheduling().move_replica(region.region, region.leader_store, new.store).await).await;
+    let new = insist(async || {
+        client.routes().await.unwrap().stores.into_iter().find(is_new).ok_or("unknown")
+    })
+    .await;
+    insist(async || {
+        client.scheduling().move_replica(region.region, region.leader_store, new.store).await
+    })
+    .await;
     all_go_on("a move").await;
     let (_, index) = leader(&cluster, &client).await;
     assert!(cluster.store(index).terminate().success());
@@ -150,15 +177,24 @@ async fn other_replicas_have_the_history_and_a_lonely_one_is_not_silent() {
         let mut watcher = client.watch_after(Keys::key("key"), before).await.unwrap();
         assert_eq!(next(&mut watcher).await.unwrap().events[0].value, Some("1".into()));
         let (_, metrics) = http_get(&cluster.store_address(index), "/metrics");
-        (!metrics.contains("flotilla_watch_compacted_total 0\n")).then_some(()).ok_or("it was not asked")
+        (!metrics.contains("flotilla_watch_compacted_total 0\n"))
+            .then_some(())
+            .ok_or("it was not asked")
     })
     .await;
 
-    let mut service = WatchClient::connect(format!("http://{}", cluster.store_address(index))).await.unwrap();
-    let subscribe = pb::Subscribe { region: region.region, epoch: region.epoch, any_replica: true, ..Default::default() };
+    let mut service =
+        WatchClient::connect(format!("http://{}", cluster.store_address(index))).await.unwrap();
+    let subscribe = pb::Subscribe {
+        region: region.region,
+        epoch: region.epoch,
+        any_replica: true,
+        ..Default::default()
+    };
     let request = pb::WatchRequest { subscribe: vec![subscribe], cancel: Vec::new() };
     let mut stream = insist(async || {
-        let mut stream = service.changes(futures::stream::iter([request.clone()])).await.unwrap().into_inner();
+        let mut stream =
+            service.changes(futures::stream::iter([request.clone()])).await.unwrap().into_inner();
         let first = stream.message().await.unwrap().unwrap().updates.pop();
         first.filter(|first| first.error.is_none()).map(|_| stream).ok_or("not confirmed")
     })
@@ -167,7 +203,10 @@ async fn other_replicas_have_the_history_and_a_lonely_one_is_not_silent() {
     let mut watcher = insist(async || impatient.watch(Keys::key("key").keys_only()).await).await;
     let others: Vec<_> = cluster.store_indexes().filter(|other| *other != index).collect();
     others.iter().for_each(|other| cluster.kill_store(*other));
-    let end = insist(async || stream.message().await.unwrap().unwrap().updates.pop().ok_or("a heartbeat")).await;
+    let end = insist(async || {
+        stream.message().await.unwrap().unwrap().updates.pop().ok_or("a heartbeat")
+    })
+    .await;
     assert_eq!(end.error.unwrap().kind(), pb::error::Kind::NotLeader);
     assert!(matches!(next(&mut watcher).await, Err(WatchError::Failed(_))));
     cluster.start_store(others[0]);
@@ -213,7 +252,13 @@ async fn a_slow_watcher_is_told_and_goes_on_from_a_snapshot() {
         assert!(!page.first && page.revision == pages[0].revision);
         pages.push(page);
     }
-    assert!(pages.into_iter().flat_map(|page| page.records).map(|record| record.key).eq((0..RECORDS).map(key)));
+    assert!(
+        pages
+            .into_iter()
+            .flat_map(|page| page.records)
+            .map(|record| record.key)
+            .eq((0..RECORDS).map(key))
+    );
     let deleted = next(&mut snapshot.watch().await.unwrap()).await.unwrap().events.remove(0);
     assert_eq!((deleted.key, deleted.value), (key(RECORDS - 1).into(), None));
 
@@ -238,11 +283,19 @@ async fn scans_and_snapshots_go_on_through_splits_and_merges() {
         client.put(key.to_string(), "value").await.unwrap();
     }
     let children = [split(&client, "b\0").await, split(&client, "g").await];
-    for (start, end, limit, keys) in [("a", "", 0, "hgfedcba"), ("b", "g", 0, "fedcb"), ("a", "b\0", 0, "ba"), ("", "z", 3, "hgf"), ("g", "c", 0, "")] {
+    for (start, end, limit, keys) in [
+        ("a", "", 0, "hgfedcba"),
+        ("b", "g", 0, "fedcb"),
+        ("a", "b\0", 0, "ba"),
+        ("", "z", 3, "hgf"),
+        ("g", "c", 0, ""),
+    ] {
         assert_eq!(keys_of(&mut client.scanner(start, end).reverse().limit(limit)).await, keys);
     }
-    let (mut scanner, mut snapshot) = (client.scanner("a", "").reverse().keys_only(), client.snapshot(Keys::range("a", "")));
-    let values: Vec<_> = scanner.page().await.unwrap().unwrap().records.into_iter().map(|r| r.value).collect();
+    let (mut scanner, mut snapshot) =
+        (client.scanner("a", "").reverse().keys_only(), client.snapshot(Keys::range("a", "")));
+    let values: Vec<_> =
+        scanner.page().await.unwrap().unwrap().records.into_iter().map(|r| r.value).collect();
     assert_eq!(values, ["", ""]);
     assert_eq!(snapshot.page().await.unwrap().unwrap().records.len(), 2);
     for child in children {
@@ -257,7 +310,11 @@ async fn scans_and_snapshots_go_on_through_splits_and_merges() {
         assert_eq!(snapshot.page().await.unwrap().map(|page| page.records.len()), records);
     }
     let events = next(&mut snapshot.watch().await.unwrap()).await.unwrap().events;
-    assert_eq!(events.into_iter().map(|event| event.key).collect::<Vec<_>>(), ["a"], "c was in the snapshot");
+    assert_eq!(
+        events.into_iter().map(|event| event.key).collect::<Vec<_>>(),
+        ["a"],
+        "c was in the snapshot"
+    );
     for wrong in [Keys::key(""), Keys::range("b", "a"), Keys::key(vec![1; 4_097])] {
         assert!(matches!(client.snapshot(wrong.clone()).page().await, Err(Error::Invalid { .. })));
         assert!(matches!(client.watch(wrong).await, Err(Error::Invalid { .. })));
@@ -270,7 +327,8 @@ async fn a_released_store_is_found_too_old() {
         return println!("not run: the released programs are not built (make unit does)");
     };
     let (_guard, release) = (SERIAL.lock().await, Some(&*programs.leak()));
-    let cluster = Cluster::start(Options { stores: 1, regions: 1, release, ..Options::default() }).await;
+    let cluster =
+        Cluster::start(Options { stores: 1, regions: 1, release, ..Options::default() }).await;
     let client = cluster.client().await.with_timeout(WAIT_MAX);
     client.put("key", "value").await.unwrap();
     let page = client.prefix_scanner("k").keys_only().page().await.unwrap().unwrap();

@@ -94,7 +94,7 @@ impl Client {
             }
             Ok(found)
         };
-        let found = join_all(self.inner().router.parts(&range).into_iter().map(renew)).await;
+        let found = join_all(self.router().parts(&range).into_iter().map(renew)).await;
         let found = found.into_iter().collect::<Result<Vec<_>>>()?.concat();
         let renewed = found.iter().filter(|found| **found).count();
         Ok(Renewal { renewed, missing: found.len() - renewed })
@@ -109,7 +109,7 @@ impl Client {
     ) -> Result<pb::Renewed> {
         let KeyRange { start, end } = range.clone();
         let renew = Operation::Renew(Box::new(pb::Renew { sessions, tickets, start, end }));
-        match retry::run(&self.inner().router, renew, self.timeout()).await? {
+        match retry::run(self.router(), renew, self.timeout()).await? {
             OpResponse::Renewed(renewed) => Ok(*renewed),
             other => Err(unexpected_response(&other)),
         }

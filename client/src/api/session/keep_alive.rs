@@ -102,7 +102,7 @@ async fn keep(cohorts: Arc<Cohorts>, key: (KeyRange, Duration)) {
 /// Extends the leases of those members that every region of `range` has renewed.
 async fn round(client: Client, range: &KeyRange, members: Vec<Member>) {
     let sent = Instant::now();
-    let parts = client.inner().router.parts(range).into_iter();
+    let parts = client.router().parts(range).into_iter();
     let answers = join_all(parts.map(|part| renew_part(&client, part, &members))).await;
     let expiring: FxHashSet<u64> = match answers.into_iter().collect::<Result<Vec<_>>>() {
         Ok(expiring) => expiring.into_iter().flatten().collect(),

@@ -98,7 +98,7 @@ impl Session {
     /// under its id. The owner's own writes need no such call.
     pub async fn join(&self, range: KeyRange) -> KvResult<()> {
         check_range(&range.start, &range.end).map_err(Error::invalid)?;
-        let parts = self.0.client.inner().router.parts(&range);
+        let parts = self.0.client.router().parts(&range);
         let join_part = |part: KeyRange| async move {
             let mut left = Some(part);
             while let Some(part) = left {
@@ -183,7 +183,7 @@ impl Session {
             }
             let until = self.0.lease_end(Instant::now());
             let pb::Joined { start, end, ticket } =
-                join(&client.inner().router, (*id, *ttl), key, deadline).await?;
+                join(client.router(), (*id, *ttl), key, deadline).await?;
             let added = lease.lock().add(KeyRange { start, end }, ticket, until);
             for range in added {
                 client.inner().keep_alive.add(&self.0, range, ticket);

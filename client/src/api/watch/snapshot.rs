@@ -143,13 +143,14 @@ impl Snapshot {
     ) -> std::result::Result<(pb::RangeSnapshotPage, Streaming<pb::RangeSnapshotPage>), End> {
         let (address, Keys { end, keys_only, .. }) =
             (&connection.health.address, self.token.keys());
+        let context = &self.client.router().context;
         let mut service = match self.connections.remove(address) {
             Some(service) => service,
-            None => connect(address).await?,
+            None => connect(context, address).await?,
         };
         let (region, epoch, start) = (region.region, Some(region.epoch), start.clone());
         let request = pb::RangeSnapshotRequest { region, epoch, start, end, keys_only };
-        let mut pages = service.snapshot(self.client.request(request)).await?.into_inner();
+        let mut pages = service.snapshot(context.request_to(address, request)).await?.into_inner();
         self.connections.insert(address.clone(), service);
         Ok((next(&mut pages, self.client.timeout()).await?, pages))
     }

@@ -5,6 +5,7 @@ mod changes;
 mod snapshot;
 
 use super::core::Core;
+use super::forward::Addressee;
 use super::refuse::error;
 use crate::config::MESSAGE_BYTES_MAX;
 use crate::directory::Directory;
@@ -105,7 +106,12 @@ impl Watch for WatchService {
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::ChangesStream>, Status> {
-        self.core.check_cluster(request.metadata())?;
+        if let Addressee::Other(hop) = self.core.addressee(request.metadata())? {
+            let requests = tokio_stream::StreamExt::map_while(request.into_inner(), Result::ok);
+            return Ok(
+                self.until_closed(hop.watch().changes(hop.request(requests)).await?.into_inner())
+            );
+        }
         Ok(self.until_closed(changes::serve(self.core.clone(), request.into_inner())))
     }
 
@@ -113,7 +119,10 @@ impl Watch for WatchService {
         &self,
         request: Request<pb::RangeSnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.core.check_cluster(request.metadata())?;
+        if let Addressee::Other(hop) = self.core.addressee(request.metadata())? {
+            let pages = hop.watch().snapshot(hop.request(request.into_inner())).await?;
+            return Ok(self.until_closed(pages.into_inner()));
+        }
         let pages = snapshot::serve(self.core.clone(), self.pins.clone(), request.into_inner());
         Ok(self.until_closed(pages.map(Ok)))
     }

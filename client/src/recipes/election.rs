@@ -1,0 +1,54 @@
+//! Leader election: whoever holds the lock of the election's name leads.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::lock::{LockGuard, SUFFIX};
+use super::waiter::Waiter;
+use crate::api::named;
+use crate::watch::Keys;
+use crate::{Client, Consistency, Holder, KvResult};
+
+/// An election, for candidates and observers; made by [`Client::election`].
+#[derive(Clone)]
+pub struct Election {
+    client: Client,
+    name: Bytes,
+}
+
+impl Client {
+    /// The election of this name. Nothing is sent yet.
+    pub fn election(&self, name: impl Into<Bytes>) -> Election {
+        Election { client: self.with_consistency(Consistency::Linearizable), name: name.into() }
+    }
+}
+
+impl Election {
+    /// Waits until the caller leads; observers see `context`, such as its address. It leads until the
+    /// guard is [lost](LockGuard::lost) or released, or for `lease` after its death. The guard's token
+    /// is its term.
+    pub async fn campaign(
+        &self,
+        context: impl Into<Bytes>,
+        lease: Duration,
+    ) -> KvResult<LockGuard> {
+        self.client.lock(self.name.clone()).context(context).lease(lease).acquire().await
+    }
+
+    /// Who leads now.
+    pub async fn leader(&self) -> KvResult<Option<Holder>> {
+        self.client.lock_holder(self.name.clone()).await
+    }
+
+    /// Waits for a leader with a greater token than this; for any, with 0.
+    pub async fn leader_after(&self, token: u64) -> KvResult<Holder> {
+        let mut waiter = Waiter::new(&self.client, Keys::key(named(&self.name, SUFFIX)?));
+        loop {
+            match self.leader().await? {
+                Some(leader) if leader.token > token => return Ok(leader),
+                _ => waiter.wait(|event| event.value.is_some()).await?,
+            }
+        }
+    }
+}

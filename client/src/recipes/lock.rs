@@ -1,0 +1,253 @@
+//! A distributed lock: the ephemeral record `NAME#lock`, whose value is the holder's context and whose
+//! create revision is its fencing token.
+//!
+//! Each acquisition has a session of its own. So whatever becomes of it, a lost answer or a dropped
+//! future, the end of that session cleans up.
+
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::Mutex;
+use tokio::time::sleep;
+
+use super::waiter::Waiter;
+use crate::api::named;
+use crate::watch::Keys;
+use crate::{
+    Client, Condition, Consistency, Holder, KvError, KvResult, Op, Session, SessionState, Txn,
+};
+
+pub(super) const SUFFIX: &str = "#lock";
+const LEASE_DEFAULT: Duration = Duration::from_secs(10);
+/// The pause before a holder looks at its record again, after it could not.
+const LOOK_AGAIN: Duration = Duration::from_millis(500);
+
+/// One contender for a lock, made by [`Client::lock`]. It is re-entrant: while it holds the lock it
+/// gets further guards at once. Tasks that must exclude each other need a `Lock` each.
+///
+/// ```no_run
+/// # use flotilla_client::{Client, KvResult, Op, Txn};
+/// # async fn example(client: Client) -> KvResult<()> {
+/// let guard = client.lock("jobs/7").context("worker 3").acquire().await?;
+/// let fenced = Txn::new().when(guard.fence()).then(Op::put("jobs/7/state", "done"));
+/// assert!(client.txn(fenced).await?.succeeded, "the lock was lost");
+/// guard.release().await
+/// # }
+/// ```
+pub struct Lock {
+    client: Client,
+    name: Bytes,
+    lease: Duration,
+    context: Bytes,
+    watchdog: bool,
+    held: Mutex<Weak<Held>>,
+}
+
+/// A lock that is held. Dropping its last guard releases it in the background.
+#[must_use = "dropping it releases the lock"]
+pub struct LockGuard(Arc<Held>);
+
+struct Held {
+    client: Client,
+    key: Bytes,
+    session: Session,
+    token: u64,
+}
+
+impl Client {
+    /// A contender for the lock of this name. Nothing is sent yet.
+    pub fn lock(&self, name: impl Into<Bytes>) -> Lock {
+        Lock {
+            client: self.with_consistency(Consistency::Linearizable),
+            name: name.into(),
+            lease: LEASE_DEFAULT,
+            context: Bytes::new(),
+            watchdog: true,
+            held: Mutex::default(),
+        }
+    }
+
+    /// Who holds the lock.
+    pub async fn lock_holder(&self, name: impl Into<Bytes>) -> KvResult<Option<Holder>> {
+        Ok(self.get_record(named(&name.into(), SUFFIX)?).await?.map(Holder::from))
+    }
+
+    /// Releases the lock in the name of its holder.
+    ///
+    /// # Errors
+    /// [`KvError::NotHolder`] unless it is held with this session and token.
+    pub async fn unlock(&self, name: impl Into<Bytes>, session: u64, token: u64) -> KvResult<()> {
+        release(self, named(&name.into(), SUFFIX)?, session, token).await
+    }
+}
+
+impl Lock {
+    /// How long the lock outlives its last renewal: 1 s to 365 days, by default 10 s.
+    pub fn lease(self, lease: Duration) -> Self {
+        Lock { lease, ..self }
+    }
+
+    /// What others learn about the holder; empty by default.
+    pub fn context(self, context: impl Into<Bytes>) -> Self {
+        Lock { context: context.into(), ..self }
+    }
+
+    /// Whether the lease is renewed in the background (default: yes). Otherwise only
+    /// [`Session::renew`] and re-entrance prolong it.
+    pub fn watchdog(self, on: bool) -> Self {
+        Lock { watchdog: on, ..self }
+    }
+
+    /// Takes the lock if it is free.
+    ///
+    /// # Errors
+    /// [`KvError::LockHeld`] names the holder.
+    pub async fn try_acquire(&self) -> KvResult<LockGuard> {
+        self.attempt(&named(&self.name, SUFFIX)?, &self.client.session(self.lease)?).await
+    }
+
+    /// Waits for the lock as long as its region answers. Waiters get it in no particular order.
+    pub async fn acquire(&self) -> KvResult<LockGuard> {
+        self.acquire_within(Duration::MAX).await
+    }
+
+    /// The same for a limited time.
+    ///
+    /// # Errors
+    /// [`KvError::LockHeld`] when that is over.
+    pub async fn acquire_within(&self, wait: Duration) -> KvResult<LockGuard> {
+        let key = named(&self.name, SUFFIX)?;
+        let mut waiter = Waiter::new(&self.client, Keys::key(key.clone()));
+        let (mut session, mut over) = (self.client.session(self.lease)?, pin!(sleep(wait)));
+        loop {
+            let mut attempt = self.attempt(&key, &session).await;
+            if let Err(KvError::SessionExpired { .. }) = attempt {
+                // This process was paused or cut off while it waited.
+                session = self.client.session(self.lease)?;
+                attempt = self.attempt(&key, &session).await;
+            }
+            if !matches!(attempt, Err(KvError::LockHeld { .. })) {
+                return attempt;
+            }
+            tokio::select! {
+                woken = waiter.wait(|event| event.value.is_none()) => woken?,
+                () = &mut over => return attempt,
+            }
+        }
+    }
+
+    async fn attempt(&self, key: &Bytes, session: &Session) -> KvResult<LockGuard> {
+        let mut known = self.held.lock().await;
+        if let Some(held) = known.upgrade()
+            && held.is_recorded().await?
+        {
+            return held.session.renew().await.map(|()| LockGuard(held));
+        }
+        let take = Txn::new()
+            .when(Condition::absent(key.clone()))
+            .then(Op::put(key.clone(), self.context.clone()).ephemeral())
+            .otherwise(Op::get(key.clone()));
+        let result = session.txn(take).await?;
+        let token = result.revision;
+        if let Some(holder) = result.into_record().map(Holder::from) {
+            let (name, token) = (self.name.escape_ascii(), holder.token);
+            let message = format!("lock '{name}' is held with token {token}");
+            return Err(KvError::LockHeld { holder, message });
+        }
+        if !self.watchdog {
+            session.stop_renewing();
+        }
+        // The lease counts from the last renewal, and an election may have used it up since.
+        if !self.watchdog || session.valid_until() < Some(Instant::now() + self.lease / 2) {
+            session.renew().await?;
+        }
+        let (client, key, session) = (self.client.clone(), key.clone(), session.clone());
+        let held = Arc::new(Held { client, key, session, token });
+        *known = Arc::downgrade(&held);
+        Ok(LockGuard(held))
+    }
+}
+
+impl LockGuard {
+    /// The fencing token: greater than that of every earlier holder. Other systems refuse a holder
+    /// that comes late by comparing it with the greatest that they have seen.
+    pub fn token(&self) -> u64 {
+        self.0.token
+    }
+
+    /// The condition that the lock is still held, for a transaction in the lock's region.
+    pub fn fence(&self) -> Condition {
+        Condition::create_revision(self.0.key.clone(), self.0.token)
+    }
+
+    /// The session that the lock hangs on.
+    pub fn session(&self) -> &Session {
+        &self.0.session
+    }
+
+    /// Waits until the lock cannot be relied on: stop the work then, and drop the guard. A lease that
+    /// runs out is told before anybody else can get the lock. That somebody has deleted the record or
+    /// ended the session is told afterwards, by a watch.
+    pub async fn lost(&self) {
+        let removed = async {
+            while self.0.removed().await.is_err() {
+                sleep(LOOK_AGAIN).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = self.0.session.changed(SessionState::Alive) => {}
+            () = removed => {}
+        }
+    }
+
+    /// Gives up this guard, and the lock if it is the last.
+    ///
+    /// # Errors
+    /// [`KvError::NotHolder`] if the lock was lost before.
+    pub async fn release(self) -> KvResult<()> {
+        match Arc::into_inner(self.0) {
+            Some(Held { client, key, session, token }) => {
+                release(&client, key, session.id(), token).await
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+impl std::fmt::Debug for LockGuard {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "LockGuard('{}', token {})", self.0.key.escape_ascii(), self.0.token)
+    }
+}
+
+impl Held {
+    async fn is_recorded(&self) -> KvResult<bool> {
+        let record = self.client.get_record(self.key.clone()).await?;
+        Ok(record.is_some_and(|record| record.create_revision == self.token))
+    }
+
+    async fn removed(&self) -> KvResult<()> {
+        let mut waiter = Waiter::new(&self.client, Keys::key(self.key.clone()));
+        while self.is_recorded().await? {
+            waiter.wait(|_| true).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn release(client: &Client, key: Bytes, session: u64, token: u64) -> KvResult<()> {
+    let release = Txn::new()
+        .when(Condition::create_revision(key.clone(), token))
+        .when(Condition::session(key.clone(), session))
+        .then(Op::delete(key.clone()));
+    if client.txn(release).await?.results.iter().any(|result| result.deleted > 0) {
+        return Ok(());
+    }
+    let key = key.escape_ascii();
+    let message =
+        format!("'{key}' is not held by this session with token {token}: it is free, or another's");
+    Err(KvError::NotHolder { message })
+}

@@ -1,0 +1,13 @@
+//! Locks, elections, queues and barriers. All are plain records, changed by transactions and waited
+//! for by a watch (`waiter`), so that clients in other languages can take part.
+
+mod barrier;
+mod election;
+mod lock;
+mod queue;
+mod waiter;
+
+pub use barrier::Barrier;
+pub use election::Election;
+pub use lock::{Lock, LockGuard};
+pub use queue::Queue;

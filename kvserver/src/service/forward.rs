@@ -1,0 +1,138 @@
+//! Passes requests on to another store, for clients that reach only this one (`Request.forward`).
+//!
+//! One hop: what is passed on does not ask for another. It is never repeated here, so the client's
+//! three outcomes mean what they always do. Only stores of the directory are ever dialled.
+
+use super::core::Core;
+use super::refuse::{error, refused};
+use crate::config::MESSAGE_BYTES_MAX;
+use flotilla_client::pb::error::Kind;
+use flotilla_client::pb::kv_client::KvClient;
+use flotilla_client::pb::request::Consistency;
+use flotilla_client::pb::watch_client::WatchClient;
+use flotilla_client::{FORWARD_METADATA, lazy_channel, pb, was_not_accepted};
+use parking_lot::Mutex;
+use prost::Message;
+use rustc_hash::FxHashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+/// Bytes of requests under way to one store; more are answered `Busy`.
+const BYTES_MAX: usize = 64 << 20;
+/// What a request counts at least, which makes 2,048 of them.
+const REQUEST_BYTES_MIN: usize = 32 << 10;
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The ways to other stores, by address.
+#[derive(Default)]
+pub(super) struct Hops(Mutex<FxHashMap<String, Arc<Hop>>>);
+
+/// The way to one.
+pub(super) struct Hop {
+    address: String,
+    cluster: AsciiMetadataValue,
+    channel: Channel,
+    room: Semaphore,
+}
+
+/// The store that the metadata of a call names.
+#[derive(Default)]
+pub(super) enum Addressee {
+    #[default]
+    Unnamed,
+    This,
+    Other(Arc<Hop>),
+}
+
+impl Core {
+    /// Checks the cluster of a call, and says for which of its stores it is.
+    pub(super) fn addressee(&self, metadata: &MetadataMap) -> Result<Addressee, Status> {
+        self.check_cluster(metadata)?;
+        let Some(named) = metadata.get(FORWARD_METADATA) else { return Ok(Addressee::Unnamed) };
+        let address = String::from_utf8_lossy(named.as_bytes());
+        if self.directory.address(self.directory.store()).as_deref() == Some(&address) {
+            return Ok(Addressee::This);
+        }
+        self.hop_to(&address).map(Addressee::Other).ok_or_else(|| {
+            Status::invalid_argument(format!(
+                "{FORWARD_METADATA}: '{address}' is no store of this cluster; take an address from Routes"
+            ))
+        })
+    }
+
+    /// Where `request` goes, unless it is served or refused here.
+    pub(super) fn next_hop(&self, request: &pb::Request, named: &Addressee) -> Option<Arc<Hop>> {
+        match named {
+            _ if !request.forward => None,
+            Addressee::This => None,
+            Addressee::Other(hop) => Some(hop.clone()),
+            _ if matches!(request.consistency(), Consistency::Follower | Consistency::Stale) => {
+                None
+            }
+            Addressee::Unnamed => {
+                let region = self.machine.region(request.region)?;
+                let leader = self.directory.leader(&region, &self.store);
+                let leader = leader.filter(|leader| *leader != self.directory.store())?;
+                self.hop_to(&self.directory.address(leader)?)
+            }
+        }
+    }
+
+    fn hop_to(&self, address: &str) -> Option<Arc<Hop>> {
+        if !self.directory.has_store_at(address) {
+            return None;
+        }
+        let mut hops = self.hops.0.lock();
+        if !hops.contains_key(address) {
+            hops.retain(|known, _| self.directory.has_store_at(known));
+            let hop = Hop {
+                address: address.to_owned(),
+                cluster: self.directory.cluster().to_string().parse().ok()?,
+                channel: lazy_channel(address).ok()?,
+                room: Semaphore::new(BYTES_MAX),
+            };
+            hops.insert(address.to_owned(), Arc::new(hop));
+        }
+        hops.get(address).cloned()
+    }
+}
+
+impl Hop {
+    /// Names the cluster, since another one may have taken the address.
+    pub(super) fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.metadata_mut().insert(super::core::CLUSTER_METADATA, self.cluster.clone());
+        request
+    }
+
+    pub(super) fn kv(&self) -> KvClient<Channel> {
+        KvClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(super) fn watch(&self) -> WatchClient<Channel> {
+        WatchClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    /// The other store's response, or what is known without one.
+    pub(super) async fn call(&self, request: pb::Request) -> pb::Response {
+        let id = request.id;
+        let failed = |kind, why: &str| {
+            refused(id, error(kind, format!("forwarding to {}: {why}", self.address)))
+        };
+        let bytes = request.encoded_len().clamp(REQUEST_BYTES_MIN, BYTES_MAX);
+        let Ok(_room) = self.room.try_acquire_many(bytes as u32) else {
+            return failed(Kind::Busy, "too many requests are under way");
+        };
+        let request = self.request(pb::Request { forward: false, ..request });
+        match tokio::time::timeout(TIMEOUT, self.kv().call(request)).await {
+            Ok(Ok(response)) => response.into_inner(),
+            Ok(Err(status)) if was_not_accepted(&status) => failed(Kind::Closed, status.message()),
+            Ok(Err(status)) => failed(Kind::Unknown, status.message()),
+            Err(_) => failed(Kind::Unknown, "no answer in time"),
+        }
+    }
+}
