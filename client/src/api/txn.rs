@@ -40,7 +40,8 @@ impl Client {
             OpResponse::Txn { region, mut result } => match result.error.take() {
                 None => Ok(TxnResult::new(region, result)),
                 Some(error) => Err(KvError::refused(*error, |key| {
-                    self.router().region_of(key).map_or(0, |region| region.region)
+                    let cached = self.router().region_of(key).map(|cached| cached.region);
+                    cached.filter(|cached| *cached != region).unwrap_or(0)
                 })),
             },
             other => Err(unexpected_response(&other).into()),

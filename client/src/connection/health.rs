@@ -8,11 +8,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
 
 use super::budget::RetryBudget;
-use super::channel::{CONNECT_TIMEOUT, ClientContext};
+use super::channel::{CONNECT_TIMEOUT, ClientContext, describe};
 use crate::pb;
 
 /// The time before the next probe: after a broken or refused connection, which costs little to try
@@ -34,6 +35,8 @@ pub(crate) struct Health {
     /// Milliseconds since `created`; 0 = not suspect.
     probe_at_ms: AtomicU64,
     probing: AtomicBool,
+    /// Why the last probe has failed, if it has.
+    probe_error: Mutex<Option<String>>,
 }
 
 impl Health {
@@ -48,6 +51,7 @@ impl Health {
             created: Instant::now(),
             probe_at_ms: AtomicU64::new(0),
             probing: AtomicBool::new(false),
+            probe_error: Mutex::default(),
         }
     }
 
@@ -71,6 +75,13 @@ impl Health {
         probe_at != 0
     }
 
+    /// Why it is passed over, if it is.
+    pub(crate) fn suspicion(&self) -> Option<String> {
+        let silent = || format!("{} has been silent since it failed", self.address);
+        (self.probe_at_ms.load(Relaxed) != 0)
+            .then(|| self.probe_error.lock().clone().unwrap_or_else(silent))
+    }
+
     #[cold]
     fn probe_if_due(self: &Arc<Self>, probe_at: u64) {
         if self.ms_in(Duration::ZERO) < probe_at || self.probing.swap(true, Relaxed) {
@@ -78,10 +89,9 @@ impl Health {
         }
         let health = self.clone();
         self.runtime.spawn(async move {
-            let next = match timeout(2 * CONNECT_TIMEOUT, health.answers()).await {
-                Ok(true) => 0,
-                _ => health.ms_in(SUSPECT_AFTER_BREAK),
-            };
+            let probed = timeout(2 * CONNECT_TIMEOUT, health.probe()).await.ok();
+            let next = if probed == Some(Ok(())) { 0 } else { health.ms_in(SUSPECT_AFTER_BREAK) };
+            *health.probe_error.lock() = probed.and_then(Result::err);
             // What an operation has shown meanwhile counts more.
             let _ = health.probe_at_ms.compare_exchange(probe_at, next, Relaxed, Relaxed);
             health.probing.store(false, Relaxed);
@@ -89,10 +99,11 @@ impl Health {
     }
 
     /// A store gives routes only while it serves, and only to clients of its cluster.
-    async fn answers(&self) -> bool {
-        let Ok(mut client) = self.context.connect(&self.address).await else { return false };
+    async fn probe(&self) -> Result<(), String> {
+        let mut client = self.context.connect(&self.address).await?;
         let request = pb::RoutesRequest { limit: 1, ..Default::default() };
-        client.routes(self.context.request_to(&self.address, request)).await.is_ok()
+        let routes = client.routes(self.context.request_to(&self.address, request)).await;
+        routes.map(drop).map_err(|status| format!("{}: {}", self.address, describe(&status)))
     }
 
     fn ms_in(&self, time: Duration) -> u64 {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::region_cache::Region;
-use super::router::Target;
+use super::router::{Router, Target};
 use crate::{Error, Refusal, Result};
 
 const NO_REGION: &str = "no server that was asked knows a region for the key: the cluster is just being \
@@ -30,6 +30,17 @@ impl AttemptErrors {
         self.region = Some(target.region.clone());
         self.stores.retain(|(known, _)| *known != store);
         self.stores.push((store, error));
+    }
+
+    /// Adds the region's stores that were not even tried, because they had failed before.
+    pub(crate) fn record_suspects(&mut self, router: &Router) {
+        for &store in self.region.iter().flat_map(|region| &region.stores) {
+            if self.stores.iter().all(|(tried, _)| *tried != store)
+                && let Some(why) = router.connection(store).and_then(|to| to.health.suspicion())
+            {
+                self.stores.push((store, Error::unavailable(why)));
+            }
+        }
     }
 
     /// Records the result of a refresh of the routes. It is reported only when no store is known

@@ -315,7 +315,7 @@ impl RetryState {
         };
         if now + pause >= self.deadline {
             tokio::time::sleep_until(self.deadline).await;
-            return Err(self.deadline_exceeded());
+            return Err(self.deadline_exceeded(router));
         }
         if pause.is_zero() {
             self.hints_followed += 1;
@@ -335,7 +335,7 @@ impl RetryState {
             // If this fails, the cached routes may still be right; the next attempt will show.
             self.errors.record_refresh(router.refresh(key, self.deadline).await);
         }
-        if Instant::now() < self.deadline { Ok(()) } else { Err(self.deadline_exceeded()) }
+        if Instant::now() < self.deadline { Ok(()) } else { Err(self.deadline_exceeded(router)) }
     }
 
     /// Exponential backoff with jitter, so that callers which failed together do not retry
@@ -352,7 +352,8 @@ impl RetryState {
         Duration::from_millis(milliseconds)
     }
 
-    fn deadline_exceeded(&mut self) -> Error {
+    fn deadline_exceeded(&mut self, router: &Router) -> Error {
+        self.errors.record_suspects(router);
         let spent = format!(" ({} attempts in {:?})", self.attempts, self.timeout);
         std::mem::take(&mut self.errors).into_error(&spent)
     }

@@ -6,8 +6,10 @@ mod model;
 mod recipes;
 mod sessions;
 
-use flotilla_client::pb::Region;
-use flotilla_client::{Client, KeyRange};
+use flotilla_client::pb::error::Kind;
+use flotilla_client::pb::kv_client::KvClient;
+use flotilla_client::pb::{Region, Request};
+use flotilla_client::{Client, KeyRange, Op, Txn};
 use flotilla_tests::cluster::{Cluster, Options};
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -31,7 +33,8 @@ impl Stage {
         for scheduler in ["leaders", "replicas", "hot-regions", "load-split", "merge"] {
             client.scheduling().switch(scheduler, false).await.unwrap();
         }
-        insist(async || client.delete_range("", "").await).await;
+        wait_for_transactions(&client).await;
+        client.delete_range("", "").await.unwrap();
         Stage { cluster, client }
     }
 
@@ -77,6 +80,23 @@ impl Stage {
         self.cluster.kill_store(leader);
         self.cluster.start_store(leader);
         self.cluster.wait_ready(leader).await;
+    }
+}
+
+/// Each store hears of the feature level by itself, and any may lead later.
+async fn wait_for_transactions(client: &Client) {
+    let routes = client.routes().await.unwrap();
+    for store in &routes.stores {
+        let is_here = |region: &&Region| region.replicas.iter().any(|r| r.store == store.store);
+        let Region { region, epoch, .. } = *routes.regions.iter().find(is_here).unwrap();
+        let txns = vec![Txn::from(Op::delete("a")).into()];
+        let request = Request { region, epoch, txns, ..Request::default() };
+        until("the feature level rises", async || {
+            let mut kv = KvClient::connect(format!("http://{}", store.address)).await.unwrap();
+            let error = kv.call(request.clone()).await.map(|response| response.into_inner().error);
+            error.is_ok_and(|error| error.is_none_or(|error| error.kind() == Kind::NotLeader))
+        })
+        .await;
     }
 }
 

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 /// Regions are cut between letters only.
 const KEYS: [&str; 9] = ["a1", "a2", "a3", "h1", "h2", "h3", "t1", "t2", "t3"];
 const VALUES: [&str; 5] = ["", "1", "-7", "x", "9223372036854775807"];
-const CALLS_BETWEEN_FAULTS: usize = 70;
+const CALLS_BETWEEN_FAULTS: usize = 50;
 
 /// Value, version and session.
 type Entry = (Bytes, u64, u64);

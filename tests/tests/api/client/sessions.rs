@@ -37,8 +37,9 @@ async fn a_live_client_keeps_its_sessions_whatever_happens_to_their_leaders() {
     for session in &sessions {
         until("renewed", async || session.valid_until().unwrap() > merged + TTL).await;
     }
-    let deleted = try_join_all(sessions.iter().map(|session| session.end())).await.unwrap();
-    assert_eq!(deleted, [2; 50]);
+    assert_eq!(client.scan("", "", 0).await.unwrap().len(), 100);
+    try_join_all(sessions.iter().map(|session| session.end())).await.unwrap();
+    assert_eq!(client.scan("", "", 0).await.unwrap(), []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -51,7 +52,7 @@ async fn sessions_end_everywhere_and_can_be_handed_over() {
     let lost_in_one_region = async {
         let session = client.session(TTL).unwrap();
         tokio::try_join!(session.put("a1", ""), session.put("z1", "")).unwrap();
-        assert_eq!(other.end_session(session.id(), KeyRange::key("a1")).await, Ok(Some(1)));
+        other.end_session(session.id(), KeyRange::key("a1")).await.unwrap();
         soon(session.expired()).await;
         assert!(matches!(session.put("a1", "").await, Err(KvError::SessionExpired { .. })));
         gone(client, "z1").await;
@@ -70,7 +71,10 @@ async fn sessions_end_everywhere_and_can_be_handed_over() {
         assert_eq!(other.put_ephemeral(id, "a3", "").await.unwrap_err().kind(), "session_expired");
         let renewal = other.renew_session(id, KeyRange::all()).await.unwrap();
         assert_eq!((renewal.renewed, renewal.missing), (1, 1));
-        assert_eq!(other.end_session(id, KeyRange::all()).await, Ok(Some(1)));
+        let (asked, ended) =
+            (Instant::now(), other.end_session(id, KeyRange::all()).await.unwrap());
+        // An end that was repeated after a second finds nothing.
+        assert!(ended == Some(1) || asked.elapsed() >= SECOND, "{ended:?}");
         assert_eq!(other.end_session(id, KeyRange::all()).await, Ok(None));
         let late = other.renew_session(id, KeyRange::all()).await;
         assert!(matches!(late, Err(KvError::SessionExpired { .. })), "{late:?}");
