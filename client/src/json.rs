@@ -47,8 +47,23 @@ pub fn store(store: &pb::Store) -> Value {
     object
 }
 
+/// With labels and drain, if it has any.
+pub fn listed_store(detail: &pb::StoreDetail) -> Value {
+    let mut object = store(&detail.store.clone().unwrap_or_default());
+    if !detail.labels.is_empty() {
+        object["labels"] = json!(detail.labels);
+    }
+    if let Some(progress) = &detail.drain {
+        object["drain"] = drain(progress);
+    }
+    object
+}
+
+fn drain(drain: &pb::DrainProgress) -> Value {
+    json!({"safe_to_stop": drain.safe_to_stop, "waits_for": drain.waits_for})
+}
+
 pub fn store_detail(detail: &pb::StoreDetail) -> Value {
-    let drain = |drain: &pb::DrainProgress| json!({"safe_to_stop": drain.safe_to_stop, "waits_for": drain.waits_for});
     let more = json!({
         "labels": detail.labels,
         "capacity_bytes": detail.capacity_bytes,

@@ -96,7 +96,9 @@ pub use api::{Client, ClientBuilder, Got, Written, admin, recover, scheduling};
 pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
 pub use api::{Expected, Renewal, Session, SessionState};
 #[doc(hidden)]
-pub use connection::{FORWARD_METADATA, lazy_channel, settled_status, was_not_accepted};
+pub use connection::{
+    FORWARD_METADATA, lazy_channel, refer_to_stores, settled_status, was_not_accepted,
+};
 pub use connection::{Rpc, dial};
 pub use consistency::Consistency;
 pub use error::{Error, Refusal, Result};

@@ -28,6 +28,8 @@ use std::collections::BTreeMap;
 
 /// The feature level from which regions split and merge, and all schedulers run.
 pub const SCHEDULING_LEVEL: u32 = 2;
+/// The feature level from which the policy has key groups and retired rules.
+pub const KEY_GROUPS_LEVEL: u32 = 3;
 /// Ids of regions and groups stay below this, and so below that of placement's own group.
 pub const GROUP_MAX: u64 = 1 << 51;
 
@@ -141,9 +143,16 @@ impl ClusterMap {
                 CommandResult::Done
             }
             Command::SetLimit { limit, value } => self.policy.set_limit(limit, value).into(),
-            Command::SetRule { rule } => self.policy.set_rule(rule).into(),
+            Command::SetRule { rule } => {
+                self.policy.set_rule(rule).map(|old| self.retire(old)).into()
+            }
             Command::RemoveRule { name } => {
-                self.policy.rules.remove(&name);
+                let old = self.policy.rules.remove(&name);
+                self.retire(old);
+                CommandResult::Done
+            }
+            Command::ForgetRule { rule } => {
+                self.policy.retired.retain(|retired| *retired != rule);
                 CommandResult::Done
             }
         }
@@ -313,6 +322,12 @@ impl ClusterMap {
         planted!("ids_not_counted", return CommandResult::Ids { ids, automatic });
         (self.next.region, self.next.group) = (ids.end, ids.end);
         CommandResult::Ids { ids, automatic }
+    }
+
+    fn retire(&mut self, rule: Option<Rule>) {
+        if let Some(rule) = rule.filter(|_| self.level >= KEY_GROUPS_LEVEL) {
+            self.policy.retire(rule);
+        }
     }
 
     fn keep_border(&mut self, region: u64) -> CommandResult {

@@ -76,9 +76,10 @@ fn regions_are_split_moved_and_merged_and_a_store_is_drained() {
     shell.ok("schedulers off replicas leaders");
     shell.ok(&format!("load {}", write_file(dir.path(), "records", &records(900, "v")).display()));
 
-    let new = shell.json("region split --at k l")[0]["new_regions"].clone();
+    let new = shell.json("region split --at k,l")[0]["new_regions"].clone();
     assert_eq!(new, json!([shell.region("k5")["region"], shell.region("l")["region"]]));
     shell.ok(&format!("region split {} --parts 3", new[0]));
+    shell.fails(&format!("region split {}", new[1]), 3, "too few keys");
     assert_eq!(shell.json("regions").len(), 5);
 
     let (id, on) = (&new[1], stores_of(&shell.region("l")));
@@ -99,11 +100,13 @@ fn regions_are_split_moved_and_merged_and_a_store_is_drained() {
     assert!(shell.json(&format!("regions --store {from}")).is_empty());
     shell.fails(&format!("store drain {to}"), 3, "--force");
     assert!(shell.ok("top --once").contains("up, drained"));
+    assert!(shell.ok("stores").contains("up, drained"));
     shell.ok(&format!("store undrain {from}"));
     assert!(!shell.ok("top --once").contains("drained"));
     shell.fails(&format!("store remove {from}"), 3, "not down");
     shell.ok(&format!("store drain {from} --no-wait"));
     shell.ok(&format!("store remove {from}"));
+    assert!(shell.ok("status").contains(&format!("3 of 4 up; store {from} has no replica")));
     assert_eq!(shell.json("dump k l").len(), 900);
 }
 
@@ -122,6 +125,7 @@ fn load_dump_and_import_are_right_while_regions_split_and_merge() {
     let (imported, metadata) = (contents(), shell.json("dump /mq/ /mq0"));
     let within = metadata[metadata.len() - 3]["key"].as_str().unwrap();
     let within = flotilla_client::escape::escape(within.as_bytes()).replace(' ', r"\x20");
+    let within = within.replace(',', r"\x2c");
     std::thread::scope(|scope| {
         let changes = scope.spawn(|| {
             for key in ["k0100", &within, "k0200"] {
@@ -163,6 +167,10 @@ fn settings_are_checked_and_outlive_a_restart() {
         ("rules set far --leaders zone", 2, "zone=a"),
         ("region split 1 --at k", 2, "--at"),
         ("rules set wide --prefix w --isolate zone", 3, "zone"),
+        ("region split 1 --parts 1", 2, "2 to 256"),
+        ("region split --at=", 2, "empty"),
+        ("rules set many --replicas 99", 2, "1 to 9"),
+        ("schedulers set merge-after-ms 2s", 2, "milliseconds"),
         ("rules remove far", 3, "far"),
         ("store drain 9", 3, "store 9"),
         ("regions --store 9", 3, "store 9"),
@@ -171,6 +179,11 @@ fn settings_are_checked_and_outlive_a_restart() {
         shell.fails(line, code, reason);
     }
     let store = shell.json("stores")[0]["address"].as_str().unwrap().to_owned();
+    shell.fails(&format!("placement members add {store}"), 3, "is store 1");
+    assert_eq!(shell.json("stores")[2]["labels"], json!({"zone": "b"}));
+    shell.ok("schedulers off repair");
+    assert!(shell.ok("status").contains("repair is turned off"));
+    shell.ok("schedulers on repair");
     Shell(store).fails("top", 5, "is a store");
 
     assert!(playground.process().terminate().success());

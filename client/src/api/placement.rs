@@ -1,7 +1,7 @@
 //! A call to placement. Every member passes it on to the leading one, so the client's addresses are
 //! tried in turn until the deadline, beginning with the one that answered last.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::client::Client;
-use crate::connection::{channel, settled_status, was_not_accepted};
+use crate::connection::{channel, is_settled, settled_status, was_not_accepted};
 use crate::{Error, Refusal, Result};
 
 /// After so long a call that may be repeated goes to the next address.
@@ -83,6 +83,9 @@ impl Client {
                 sleep(RETRY_PAUSE).await;
             }
         }
+        // All members pass the same words of their leader on.
+        let mut said = BTreeSet::new();
+        failures.retain(|_, s| !is_settled(s) || said.insert(s.message().to_owned()));
         let message = failures.into_iter().map(describe).collect::<Vec<_>>().join("; ");
         Err(if maybe_applied { Error::unknown(message) } else { Error::unavailable(message) })
     }

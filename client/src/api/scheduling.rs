@@ -134,8 +134,12 @@ impl Scheduling<'_> {
                     running.push(*id);
                 } else if state == "done" {
                     done.push(operator);
+                } else if state == "refused" {
+                    let message = format!("region {region}: {action}: {detail}");
+                    return Err(Error::NotApplied { kind: Refusal::Refused, message });
                 } else {
-                    let message = format!("region {region}: {action}: {state}: {detail}");
+                    let message =
+                        format!("region {region}: {action}: {state}: {detail}; see `kv regions`");
                     return Err(Error::unknown(message));
                 }
             }
@@ -166,7 +170,7 @@ impl Scheduling<'_> {
     }
 
     /// Cuts a region into parts of equal size, fewer if it has too few keys. Returns the ids of the
-    /// new ones.
+    /// new ones; a region that cannot be cut at all is refused.
     pub async fn split_into(&self, region: u64, parts: u32) -> Result<Vec<u64>> {
         self.carry_out(Order::SplitInto(SplitInto { region, parts })).await
     }

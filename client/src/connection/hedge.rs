@@ -26,6 +26,11 @@ impl<F: Future> Hedged<F> {
         futures.rev().for_each(|future| self.waiting.push_front(future));
     }
 
+    /// Adds a future behind all others.
+    pub(crate) fn push(&mut self, future: F) {
+        self.waiting.push_back(future);
+    }
+
     /// Starts the remaining futures without delay.
     pub(crate) fn start_all_now(&mut self) {
         self.delay = Duration::ZERO;

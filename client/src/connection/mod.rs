@@ -26,6 +26,6 @@ pub(crate) use channel::{ClientContext, MESSAGE_BYTES_MAX, channel};
 pub use channel::{FORWARD_METADATA, Rpc, lazy_channel};
 pub(crate) use health::{Health, SUSPECT_AFTER_BREAK};
 pub(crate) use hedge::Hedged;
-pub use status::settled_status;
-pub use status::was_not_accepted;
+pub(crate) use status::{is_settled, referred_stores};
+pub use status::{refer_to_stores, settled_status, was_not_accepted};
 pub(crate) use stream::StoreConnection;

@@ -6,6 +6,25 @@ use tonic::{Code, Status};
 /// In the metadata of a status: requests without a response were not accepted.
 const SETTLED_METADATA: &str = "flotilla-settled";
 
+/// In the metadata of a status: a cluster's id, and addresses of its stores, separated by commas.
+const REFERRAL_METADATA: [&str; 2] = ["flotilla-cluster", "flotilla-stores"];
+
+/// For placement: names `stores` that give the routes which it cannot.
+pub fn refer_to_stores(status: &mut Status, cluster: &str, stores: &[String]) {
+    for (name, text) in REFERRAL_METADATA.into_iter().zip([cluster, &stores.join(",")]) {
+        if let Ok(value) = text.parse() {
+            status.metadata_mut().insert(name, value);
+        }
+    }
+}
+
+/// The stores that `status` refers to, each with its cluster's id.
+pub(crate) fn referred_stores(status: &Status) -> Vec<(String, String)> {
+    let [cluster, stores] = REFERRAL_METADATA
+        .map(|name| status.metadata().get(name).and_then(|v| v.to_str().ok()).unwrap_or_default());
+    stores.split_terminator(',').map(|store| (store.to_owned(), cluster.to_owned())).collect()
+}
+
 /// For servers: the status that ends a call whose requests were answered or not accepted.
 #[must_use]
 pub fn settled_status(message: impl Into<String>) -> Status {

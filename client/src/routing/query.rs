@@ -1,14 +1,15 @@
 //! Fetches routes from several servers: each is asked a little after the one before it, and every
-//! address of a name that has several.
+//! address of a name that has several. Placement without a leader names stores, which are asked last.
 
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use rustc_hash::FxHashSet;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
-use crate::connection::{ClientContext, Hedged, dial};
+use crate::connection::{ClientContext, Hedged, dial, referred_stores};
 use crate::{Error, Result, pb};
 
 /// Delay before the next address is asked, unless the one before has answered or failed.
@@ -69,7 +70,10 @@ pub(super) async fn ask(
     without_regions.map(|answer| take(&answer.address, answer.routes)).ok_or_else(|| {
         let other_cluster = errors.iter().all(|error| error.other_cluster);
         let texts: Vec<String> = errors.into_iter().map(|error| error.text).collect();
-        let message = texts.join("; ");
+        let mut message = texts.join("; ");
+        if context.cluster.get().is_none() {
+            message += "; while placement is away, give the address of any store";
+        }
         if other_cluster { Error::invalid(message) } else { Error::unavailable(message) }
     })
 }
@@ -101,6 +105,8 @@ struct RouteQueries<'a> {
     context: &'a ClientContext,
     request: &'a pb::RoutesRequest,
     running: Hedged<BoxFuture<'a, QueryStep>>,
+    /// All that were or will be asked.
+    addresses: FxHashSet<String>,
 }
 
 /// The routes that one server returned.
@@ -120,6 +126,8 @@ enum QueryStep {
     /// The name resolves to several addresses, each of which may be another server.
     SeveralAddresses(Vec<String>),
     Answer(Answer),
+    /// No routes, but perhaps the addresses of stores, each with its cluster.
+    Referral(RouteError, Vec<(String, String)>),
 }
 
 impl<'a> RouteQueries<'a> {
@@ -129,8 +137,9 @@ impl<'a> RouteQueries<'a> {
         addresses: Vec<String>,
     ) -> Self {
         let running =
-            addresses.into_iter().map(|address| query_name(context, request, address).boxed());
-        RouteQueries { context, request, running: Hedged::new(HEDGE_DELAY, running) }
+            addresses.iter().map(|address| query_name(context, request, address.clone()).boxed());
+        let running = Hedged::new(HEDGE_DELAY, running);
+        RouteQueries { context, request, running, addresses: addresses.into_iter().collect() }
     }
 
     /// Asks all remaining addresses at once.
@@ -143,6 +152,14 @@ impl<'a> RouteQueries<'a> {
         loop {
             match self.running.next().await? {
                 QueryStep::Answer(answer) => return Some(answer),
+                QueryStep::Referral(error, mut stores) => {
+                    stores.retain(|(address, _)| self.addresses.insert(address.clone()));
+                    for store in stores {
+                        self.running
+                            .push(query_referred(self.context, self.request, store).boxed());
+                    }
+                    return Some(Err(error));
+                }
                 QueryStep::SeveralAddresses(addresses) => {
                     let (context, request) = (self.context, self.request);
                     let each = addresses.into_iter();
@@ -178,21 +195,44 @@ async fn query_with_timeout(
     request: &pb::RoutesRequest,
     address: String,
 ) -> QueryStep {
-    let answer = tokio::time::timeout(FETCH_TIMEOUT, query(context, request, &address)).await;
-    QueryStep::Answer(answer.unwrap_or_else(|_| {
-        Err(RouteError { text: format!("{address} does not answer"), other_cluster: false })
-    }))
+    let step = tokio::time::timeout(FETCH_TIMEOUT, query(context, request, &address)).await;
+    step.unwrap_or_else(|_| failed(format!("{address} does not answer")))
 }
 
-async fn query(context: &ClientContext, request: &pb::RoutesRequest, address: &str) -> Answer {
-    let unreachable = |text| RouteError { text, other_cluster: false };
-    let mut client = context.connect(address).await.map_err(unreachable)?;
-    match client.routes(context.request_to(address, request.clone())).await {
-        Ok(routes) => Ok(RouteAnswer { address: address.to_owned(), routes: routes.into_inner() }),
-        Err(status) => Err(RouteError {
-            text: format!("{address} gives no routes: {}", status.message()),
-            // Before it returns routes a server only checks the cluster's name.
-            other_cluster: status.code() == Code::FailedPrecondition,
-        }),
+/// Asks a store that placement has named. Another cluster may have taken its address since.
+async fn query_referred(
+    context: &ClientContext,
+    request: &pb::RoutesRequest,
+    (address, cluster): (String, String),
+) -> QueryStep {
+    match query_with_timeout(context, request, address).await {
+        QueryStep::Answer(Ok(other)) if other.routes.cluster != cluster => {
+            failed(format!("{} belongs to another cluster now", other.address))
+        }
+        QueryStep::Referral(error, _) => QueryStep::Answer(Err(error)),
+        step => step,
     }
+}
+
+async fn query(context: &ClientContext, request: &pb::RoutesRequest, address: &str) -> QueryStep {
+    let mut client = match context.connect(address).await {
+        Ok(client) => client,
+        Err(text) => return failed(text),
+    };
+    match client.routes(context.request_to(address, request.clone())).await {
+        Ok(routes) => QueryStep::Answer(Ok(RouteAnswer {
+            address: address.to_owned(),
+            routes: routes.into_inner(),
+        })),
+        Err(status) => {
+            let text = format!("{address} gives no routes: {}", status.message());
+            // Before it returns routes a server only checks the cluster's name.
+            let other_cluster = status.code() == Code::FailedPrecondition;
+            QueryStep::Referral(RouteError { text, other_cluster }, referred_stores(&status))
+        }
+    }
+}
+
+fn failed(text: String) -> QueryStep {
+    QueryStep::Answer(Err(RouteError { text, other_cluster: false }))
 }

@@ -25,8 +25,26 @@ impl Executor {
         self.store.change_members(meta.group, request, logged(meta.region, "change of members"));
     }
 
-    /// Blocks on the disk if the order leaves the keys to this store.
-    pub fn split(&self, mut order: pb::Split) {
+    /// Carries out `splits`, which leave the keys to this store, and returns those for which there
+    /// are none. Blocks on the disk.
+    pub fn search(&self, splits: Vec<pb::Split>) -> Vec<pb::Split> {
+        let mut answers = Vec::new();
+        for order in splits.into_iter().filter_map(|order| self.with_keys(order)) {
+            if order.keys.is_empty() { answers.push(order) } else { self.split(&order) }
+        }
+        answers
+    }
+
+    fn with_keys(&self, order: pb::Split) -> Option<pb::Split> {
+        self.subject(order.region)
+            .filter(|(meta, desc)| orders::is_settled_at(order.epoch, (meta, desc)))?;
+        let keys = self.machine.split_keys(order.region, order.ids.len() + 1);
+        let keys =
+            keys.inspect_err(|error| tracing::warn!(region = order.region, %error, "not split"));
+        Some(pb::Split { keys: keys.ok()?, ..order })
+    }
+
+    pub fn split(&self, order: &pb::Split) {
         let Some((meta, desc)) = self.subject(order.region) else { return };
         if !orders::is_settled_at(order.epoch, (&meta, &desc)) {
             return;
@@ -37,13 +55,7 @@ impl Executor {
         if let Some(id) = order.ids.iter().find(used) {
             return tracing::warn!(region = meta.region, id, "not split: the new id is in use");
         }
-        if order.keys.is_empty() {
-            match self.machine.split_keys(meta.region, order.ids.len() + 1) {
-                Ok(keys) => order.keys = keys,
-                Err(error) => return tracing::warn!(region = meta.region, %error, "not split"),
-            }
-        }
-        self.propose(&meta, orders::split(&order, (&meta, &desc)), "split");
+        self.propose(&meta, orders::split(order, (&meta, &desc)), "split");
     }
 
     pub fn merge(&self, order: &pb::Merge) {

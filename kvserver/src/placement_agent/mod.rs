@@ -134,8 +134,8 @@ pub struct PlacementAgent {
     reported: Option<Arc<RegionReport>>,
     /// Placement has said that others do not reach this store.
     unreachable: bool,
-    /// Carries out the splits whose keys this store has to find.
-    key_search: Option<JoinHandle<()>>,
+    /// Carries out the splits whose keys this store has to find; ends with what placement is told.
+    key_search: Option<JoinHandle<Vec<pb::Split>>>,
 }
 
 impl PlacementAgent {
@@ -351,6 +351,9 @@ impl PlacementAgent {
             quarantined: self.context.machine.quarantined().iter().map(|group| group.0).collect(),
             ..news
         };
+        if let Some(search) = self.key_search.take_if(|search| search.is_finished()) {
+            request.split_keys = search.await.unwrap_or_default();
+        }
         self.context.stats.fill(&mut request, &self.regions);
         if !request.partial {
             request.labels.extend(self.context.labels.clone());
@@ -394,9 +397,9 @@ impl PlacementAgent {
             // Heartbeats do not wait for the search for keys. Placement repeats what is left out.
             let (search, cut): (Vec<_>, _) =
                 response.splits.into_iter().partition(|order| order.keys.is_empty());
-            cut.into_iter().for_each(|order| executor.split(order));
-            if !search.is_empty() && self.key_search.as_ref().is_none_or(JoinHandle::is_finished) {
-                let split = move || search.into_iter().for_each(|order| executor.split(order));
+            cut.iter().for_each(|order| executor.split(order));
+            if !search.is_empty() && self.key_search.is_none() {
+                let split = move || executor.search(search);
                 self.key_search = Some(tokio::task::spawn_blocking(split));
             }
         }

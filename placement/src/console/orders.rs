@@ -1,14 +1,14 @@
 //! Orders of the public protocol as requests to the driver.
 
 use crate::driver::Request;
-use crate::state::{Limit, Rule, Selector, check_labels};
+use crate::state::{Rule, Selector};
 use flotilla_client::pb;
 use flotilla_client::pb::order_request::Order;
 use flotilla_raftstore::StoreId;
 
 /// The error says what is wrong with the order, whatever the state of the cluster.
 pub(super) fn parse(order: Option<Order>) -> Result<Request, String> {
-    Ok(match order.ok_or("order: none is set that this release of placement knows")? {
+    let request = match order.ok_or("order: none is set that this release of placement knows")? {
         Order::SplitAt(split) => Request::SplitAt { keys: split.keys },
         Order::SplitInto(split) => {
             Request::SplitInto { region: split.region, parts: split.parts as usize }
@@ -26,22 +26,17 @@ pub(super) fn parse(order: Option<Order>) -> Result<Request, String> {
         Order::Undrain(store) => Request::Undrain { store: StoreId(store) },
         Order::RemoveStore(store) => Request::RemoveStore { store: StoreId(store) },
         Order::SetLabels(set) => {
-            check_labels(&set.labels)?;
             Request::SetLabels { store: StoreId(set.store), labels: set.labels }
         }
         Order::SetStoreLimit(set) => {
-            set.limit.map_or(Ok(()), |value| Limit::StoreMoves.check(value))?;
             Request::SetStoreLimit { store: StoreId(set.store), limit: set.limit }
         }
         Order::Switch(set) => Request::Switch { scheduler: set.scheduler.parse()?, on: set.on },
-        Order::SetLimit(set) => {
-            let limit: Limit = set.limit.parse()?;
-            set.value.map_or(Ok(()), |value| limit.check(value))?;
-            Request::SetLimit { limit, value: set.value }
-        }
+        Order::SetLimit(set) => Request::SetLimit { limit: set.limit.parse()?, value: set.value },
         Order::SetRule(rule) => Request::SetRule(parse_rule(rule)?),
         Order::RemoveRule(name) => Request::RemoveRule { name },
-    })
+    };
+    request.check().map(|()| request)
 }
 
 fn parse_rule(rule: pb::Rule) -> Result<Rule, String> {

@@ -4,9 +4,11 @@ const REFRESH_MS = 2000;
 const TIMEOUT_MS = 5000;
 const KEY_LABEL_PX = 120;
 const LEADER_LABEL_PX = 20;
+// Requests a second: without a floor, a single request would glow red in an idle cluster.
+const HEAT_SCALE_MIN = 1000;
 const TONES = {
   up: 'good', done: 'good', running: 'busy', draining: 'busy', drained: 'busy', slow: 'warn',
-  hot: 'warn', 'timed-out': 'warn', down: 'bad', lost: 'bad', full: 'bad', 'not reached': 'bad',
+  hot: 'warn', 'timed-out': 'warn', refused: 'warn', down: 'bad', lost: 'bad', full: 'bad', 'not reached': 'bad',
 };
 
 const byId = (id) => document.getElementById(id);
@@ -91,7 +93,7 @@ function describe(range) {
 }
 
 function showRanges({ ranges, sample_interval_ms }) {
-  const hottest = largest(ranges, (range) => Math.max(...range.heat));
+  const hottest = largest(ranges, (range) => Math.max(HEAT_SCALE_MIN, ...range.heat));
   const biggest = largest(ranges, (range) => range.bytes);
   const width = byId('ranges').clientWidth / ranges.length;
   const labelEvery = Math.ceil(KEY_LABEL_PX / width);

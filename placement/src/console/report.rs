@@ -18,7 +18,12 @@ pub(super) fn overview(driver: &Driver, map: &ClusterMap, now: Nanos) -> pb::Ove
     });
     let stores = driver.stores(map, now);
     let routes: Vec<pb::Store> = stores.iter().map(|store| store.route.clone()).collect();
-    let alerts = driver.alerts().iter().cloned().chain(flotilla_client::warnings(&routes));
+    let repair = "repair is turned off, so lost replicas stay lost: `kv schedulers on repair`";
+    let repair = (!map.policy.is_on(Scheduler::Repair)).then(|| repair.to_owned());
+    let alerts = repair
+        .into_iter()
+        .chain(driver.alerts().iter().cloned())
+        .chain(flotilla_client::warnings(&routes));
     pb::Overview {
         regions: map.regions.len() as u64,
         stores: stores.into_iter().map(store).collect(),

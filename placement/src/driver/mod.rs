@@ -15,12 +15,13 @@
 mod operator;
 mod operators;
 mod report;
+mod request;
 mod requests;
 mod store_requests;
 
 pub use operator::{Operator, OperatorState};
 pub use report::{Drain, StoreSummary};
-pub use requests::{Accepted, Refusal, Request};
+pub use request::{Accepted, Refusal, Request};
 
 use crate::convert::{region_from_pb, region_to_pb};
 use crate::observe::{Freshness, Observed, Timing};
@@ -157,6 +158,9 @@ impl Driver {
             prepare: map.level,
             ..HeartbeatResponse::default()
         };
+        for found in &heartbeat.split_keys {
+            self.operators.take_split_keys(found);
+        }
         self.operators.add_orders(store, map, &self.observed, now, &mut response);
         response
     }
@@ -192,6 +196,7 @@ impl Driver {
                 tracing::warn!(%store, replicas, "a store is gone or draining");
             }
         }
+        commands.extend(plan.forgotten.drain(..).map(|rule| Command::ForgetRule { rule }));
         (self.plan, self.summary) = (plan, summary);
         self.passes += 1;
         self.update_store_list(map, now);

@@ -7,6 +7,7 @@ use crate::observe::{Liveness, Observed};
 use crate::pb::{self, repair::Change};
 use crate::plan::Action;
 use crate::state::{ClusterMap, Epoch, ISOLATION_LEVELS, Region, Scheduler};
+use bytes::Bytes;
 use flotilla_raftstore::{Nanos, ReplicaRole, StoreId};
 
 /// Whether an operator runs, or how it has ended.
@@ -20,6 +21,8 @@ pub enum OperatorState {
     Cancelled,
     /// Its deadline has passed.
     TimedOut,
+    /// The leader has found that it cannot be done; nothing has changed.
+    Refused,
 }
 
 impl OperatorState {
@@ -31,6 +34,7 @@ impl OperatorState {
             OperatorState::Done => "done",
             OperatorState::Cancelled => "cancelled",
             OperatorState::TimedOut => "timed-out",
+            OperatorState::Refused => "refused",
         }
     }
 }
@@ -64,6 +68,8 @@ pub struct Operator {
     pub(super) step_epoch: Epoch,
     /// The term of the leader that has last got an order.
     pub(super) sent_in: Option<u64>,
+    /// Where a split into equal parts cuts, if the leader has told.
+    pub(super) found_keys: Option<Vec<Bytes>>,
 }
 
 pub(super) enum Order {
@@ -78,6 +84,7 @@ pub(super) enum Step {
     Wait(&'static str),
     Done,
     Cancel(&'static str),
+    Refuse(&'static str),
 }
 
 const CHANGING: Step = Step::Wait("the members are changing");
@@ -105,7 +112,18 @@ impl Operator {
             before: region.clone(),
             step_epoch: region.epoch,
             sent_in: None,
+            found_keys: None,
         }
+    }
+
+    /// Whether `action`, which a person asks for, may take its place on `region`.
+    pub(super) fn yields_to(&self, action: &Action, region: &Region) -> bool {
+        // Of two changes of the members for one epoch, the leader takes the first that it gets.
+        let would_win = matches!(action, Action::Move { .. })
+            && !self.action.is_transfer()
+            && self.sent_in.is_some()
+            && region.epoch == self.before.epoch;
+        self.scheduler.is_some() && !self.action.changes_range() && !would_win
     }
 
     /// The store of a new replica that it has brought into `region`, and that does not vote yet.
@@ -132,7 +150,7 @@ impl Operator {
             (Action::Rebuild(store), Some(region)) => self.replace(region, Some(*store), *store),
         };
         match step {
-            Step::Done | Step::Cancel(_) => step,
+            Step::Done | Step::Cancel(_) | Step::Refuse(_) => step,
             _ => self.obstacle(&step, map, observed, now).map_or(step, Step::Cancel),
         }
     }
@@ -176,12 +194,14 @@ impl Operator {
         match (leader, self.sent_in) {
             (Some((store, _)), _) if store == to => Step::Done,
             _ if !region.replica_on(to).is_some_and(|r| r.role.votes()) => OTHER_MEMBERS,
-            (Some((_, term)), Some(sent)) if term > sent => {
+            (Some((_, term)), Some(sent)) if term > sent && self.scheduler.is_some() => {
                 Step::Cancel("another leader was elected")
             }
-            // Each attempt holds the region's writes up, so there is only one.
-            (_, Some(_)) => Step::Wait("waits for the new leader"),
-            (_, None) => Step::Send(Order::Transfer(pb::TransferLeader {
+            // Each attempt holds the region's writes up, so there is only one a term.
+            (_, Some(sent)) if leader.is_none_or(|(_, term)| term <= sent) => {
+                Step::Wait("waits for the new leader")
+            }
+            _ => Step::Send(Order::Transfer(pb::TransferLeader {
                 region: self.region,
                 to_store: to.0,
             })),
@@ -233,7 +253,13 @@ impl Operator {
         if self.ids.is_empty() {
             return Step::Wait("waits for ids");
         }
-        let keys = if let Action::SplitAt(keys) = &self.action { keys.clone() } else { Vec::new() };
+        let keys = match (&self.action, &self.found_keys) {
+            (_, Some(keys)) if keys.is_empty() => {
+                return Step::Refuse("it has too few keys to cut between: split at a key");
+            }
+            (Action::SplitAt(keys), _) | (_, Some(keys)) => keys.clone(),
+            _ => Vec::new(),
+        };
         let (epoch, ids) = (Some(region.epoch.into()), self.ids.clone());
         Step::Send(Order::Split(pb::Split { region: self.region, epoch, ids, keys }))
     }

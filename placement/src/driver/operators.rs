@@ -3,7 +3,7 @@
 
 use super::operator::{Operator, OperatorState, Order, Step};
 use crate::observe::Observed;
-use crate::pb::HeartbeatResponse;
+use crate::pb::{self, HeartbeatResponse};
 use crate::plan::Action;
 use crate::plan::view::{Claim, Restraint};
 use crate::state::{ClusterMap, Limit, Region, Scheduler};
@@ -101,6 +101,13 @@ impl Operators {
         }
     }
 
+    /// Takes the keys that a leader has found for a split into equal parts.
+    pub fn take_split_keys(&mut self, found: &pb::Split) {
+        if let Some(operator) = self.running.get_mut(&found.region).filter(|o| o.ids == found.ids) {
+            operator.found_keys = Some(found.keys.clone());
+        }
+    }
+
     /// Ends the operators that are done, overtaken or late.
     pub fn advance(&mut self, map: &ClusterMap, observed: &mut Observed, now: Nanos) {
         self.restraints.retain(|_, until| *until > now);
@@ -114,11 +121,11 @@ impl Operators {
             match operator.next_step(map, observed, now) {
                 Step::Done => ends.push((id, OperatorState::Done, "")),
                 Step::Cancel(why) => ends.push((id, OperatorState::Cancelled, why)),
+                Step::Refuse(why) => ends.push((id, OperatorState::Refused, why)),
                 Step::Send(_) if now >= operator.deadline => {
-                    let why = match operator.action {
-                        _ if operator.sent_in.is_none() => "the region has no leader",
-                        Action::SplitInto(_) => "the region may have too few keys: split at a key",
-                        _ => "the leader has not carried it out: see its store's log",
+                    let why = match operator.sent_in {
+                        None => "the region has no leader",
+                        Some(_) => "the leader has not carried it out: see its store's log",
                     };
                     ends.push((id, OperatorState::TimedOut, why));
                 }

@@ -91,14 +91,10 @@ impl Summary {
             1 => format!("region {first}: {trouble}"),
             _ => format!("region {first} and {} more: {trouble}", count - 1),
         };
-        let mut alerts: Vec<String> = troubles.into_iter().map(alert).collect();
-        if !view.map.policy.is_on(Scheduler::Repair) {
-            alerts.push("repair is turned off: lost replicas are not replaced".to_owned());
-        }
         Summary {
             usage: view.stores.iter().map(|store| store.id).zip(usage).collect(),
             busiest: busiest.into_iter().map(|(_, index)| id(index)).collect(),
-            alerts,
+            alerts: troubles.into_iter().map(alert).collect(),
         }
     }
 }

@@ -2,78 +2,18 @@
 //! Requests about stores and rules are checked in `store_requests.rs`.
 
 use super::operator::is_created;
-use super::{Driver, Operator, OperatorState};
+use super::{Accepted, Driver, Operator, OperatorState, Refusal, Request};
 use crate::keys;
 use crate::observe::Liveness;
 use crate::plan::fit::Fit;
 use crate::plan::view::{Restraint, Voters};
 use crate::plan::{Action, PARTS_MAX};
 use crate::state::{
-    ClusterMap, Command, Labels, Limit, Region, Rule, SCHEDULING_LEVEL, Scheduler, Selector,
-    StoreChange, StoreRecord,
+    ClusterMap, Command, Limit, Region, Rule, Scheduler, Selector, StoreChange, StoreRecord,
 };
 use bytes::Bytes;
 use flotilla_raftstore::{Nanos, ReplicaRole, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// What a person can ask for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request {
-    /// Moves the leaders of a store away, then its replicas.
-    Drain { store: StoreId },
-    /// Ends a drain: the store gets its share again.
-    Undrain { store: StoreId },
-    /// Gives a store up for good.
-    RemoveStore { store: StoreId },
-    /// Sets some labels of a store; an empty value removes one.
-    SetLabels { store: StoreId, labels: Labels },
-    /// Gives a store its own [`Limit::StoreMoves`], or the cluster's again.
-    SetStoreLimit { store: StoreId, limit: Option<u64> },
-    /// Has a region begin at each key.
-    SplitAt { keys: Vec<Bytes> },
-    /// Cuts a region into parts of equal size.
-    SplitInto { region: u64, parts: usize },
-    /// Merges a region into its left neighbour.
-    Merge { region: u64 },
-    /// Moves a voter.
-    Move { region: u64, from: StoreId, to: StoreId },
-    /// Has another voter lead.
-    TransferLeader { region: u64, to: StoreId },
-    /// Ends a running operator.
-    Cancel { operator: u64 },
-    /// Turns a scheduler on or off.
-    Switch { scheduler: Scheduler, on: bool },
-    /// Sets a limit, or its default.
-    SetLimit { limit: Limit, value: Option<u64> },
-    /// Adds a rule, or replaces the one of its name.
-    SetRule(Rule),
-    /// Removes a rule.
-    RemoveRule { name: String },
-}
-
-/// What comes of a request. With neither commands nor operators, it was so already.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Accepted {
-    /// To be replicated.
-    pub commands: Vec<Command>,
-    /// The ids of those that carry it out.
-    pub operators: Vec<u64>,
-}
-
-/// Why nothing was done.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
-    /// With what to do about it.
-    pub reason: String,
-    /// It is dangerous or unwise, but possible.
-    pub forceable: bool,
-}
-
-impl From<String> for Refusal {
-    fn from(reason: String) -> Refusal {
-        Refusal { reason, forceable: false }
-    }
-}
 
 /// What a request is checked against.
 pub(super) struct Check<'a> {
@@ -96,13 +36,13 @@ impl Driver {
         force: bool,
         now: Nanos,
     ) -> Result<Accepted, Refusal> {
-        let is_old = matches!(
-            request,
-            Request::RemoveStore { .. } | Request::TransferLeader { .. } | Request::Cancel { .. }
-        );
-        if map.level < SCHEDULING_LEVEL && !is_old {
-            let level = map.level;
-            return Err(format!("this needs feature level {SCHEDULING_LEVEL}, and the cluster has {level}: upgrade all stores").into());
+        request.check()?;
+        let (needed, level) = (request.level(), map.level);
+        if level < needed {
+            return Err(format!(
+                "this needs feature level {needed}, and the cluster has {level}: upgrade all stores"
+            )
+            .into());
         }
         let check = Check { driver: self, map, now, force };
         let command = match request {
@@ -132,14 +72,10 @@ impl Driver {
             Request::RemoveStore { store } => check.remove_store(store)?,
             Request::SetLabels { store, labels } => check.set_labels(store, labels)?,
             Request::SetStoreLimit { store, limit } => {
-                limit.map_or(Ok(()), |value| Limit::StoreMoves.check(value))?;
                 check.change_store(store, StoreChange::Limit(limit))?
             }
             Request::Switch { scheduler, on } => Command::Switch { scheduler, on },
-            Request::SetLimit { limit, value } => {
-                value.map_or(Ok(()), |value| limit.check(value))?;
-                Command::SetLimit { limit, value }
-            }
+            Request::SetLimit { limit, value } => Command::SetLimit { limit, value },
             Request::SetRule(rule) => check.set_rule(rule)?,
             Request::RemoveRule { name } => check.remove_rule(name)?,
         };
@@ -148,6 +84,7 @@ impl Driver {
                 self.observed.judge_heat(value.unwrap_or(limit.default_value()));
             }
             Command::SetRule { .. }
+            | Command::RemoveRule { .. }
             | Command::SetLimit { limit: Limit::ManualHoldMs, .. }
             | Command::ChangeStore { change: StoreChange::Labels(_), .. } => {
                 self.operators.release_holds()
@@ -174,11 +111,11 @@ impl Driver {
                         operators.push(same.id);
                         continue 'actions;
                     }
-                    Some(other) if other.scheduler.is_some() && !other.action.changes_range() => {
+                    Some(other) if other.yields_to(&action, &map.regions[needed]) => {
                         overtaken.push(other.region)
                     }
                     Some(Operator { id, action, .. }) => {
-                        return Err(format!("region {needed} is busy with operator {id} ({action}): wait, or cancel that").into());
+                        return Err(format!("region {needed} is busy with operator {id} ({action}): wait for it, then see `kv regions`").into());
                     }
                     None => {}
                 }
@@ -260,19 +197,8 @@ impl Check<'_> {
     }
 
     fn split_at(&self, keys: Vec<Bytes>) -> Result<Actions, Refusal> {
-        if keys.is_empty() {
-            return Err("no key to split at: give at least one".to_owned().into());
-        }
         let mut cuts: BTreeMap<u64, BTreeSet<Bytes>> = BTreeMap::new();
         for key in keys {
-            if !(1..=keys::KEY_BYTES_MAX).contains(&key.len()) {
-                return Err(format!(
-                    "a key of {} bytes: must be 1 to {}",
-                    key.len(),
-                    keys::KEY_BYTES_MAX
-                )
-                .into());
-            }
             let unknown =
                 || format!("the region of '{}' is not known yet: try again", keys::display(&key));
             let region = self.map.regions.find(&key).ok_or_else(unknown)?;
@@ -288,9 +214,6 @@ impl Check<'_> {
     }
 
     fn split_into(&self, id: u64, parts: usize) -> Result<Actions, Refusal> {
-        if !(2..=PARTS_MAX).contains(&parts) {
-            return Err(format!("parts = {parts}: must be 2 to {PARTS_MAX}").into());
-        }
         Ok(vec![(self.thawed(id)?.region, Action::SplitInto(parts))])
     }
 

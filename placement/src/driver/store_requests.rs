@@ -1,12 +1,14 @@
 //! Checks what a person asks for about stores and rules.
 
-use super::requests::{Check, Refusal};
+use super::Refusal;
+use super::requests::Check;
 use crate::observe::Liveness;
 use crate::plan::fit::Fit;
 use crate::plan::view::{StoreState, StoreView};
 use crate::regions::REPLICAS;
 use crate::state::{
-    ClusterMap, Command, CommandResult, Labels, Rule, Scheduler, StoreChange, check_labels,
+    ClusterMap, Command, CommandResult, Labels, Rule, Scheduler, Selector, StoreChange,
+    check_labels,
 };
 use flotilla_raftstore::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +34,9 @@ impl Check<'_> {
         for region in view.regions.iter().filter(|view| view.region.is_on(store)) {
             let stores = || view.stores.iter().zip(&view.fit(region).holds);
             let leaves = |s: &StoreView<'_>| s.id == store || !stays(s);
-            let needed = region.voters.iter().filter(|s| leaves(&view.stores[**s])).count();
+            let leaving = region.voters.iter().filter(|s| leaves(&view.stores[**s])).count();
+            let spare = region.voters.len().saturating_sub(view.fit(region).voters());
+            let needed = leaving.saturating_sub(spare);
             let mut free = stores().enumerate().filter(|(index, (s, holds))| {
                 **holds && !leaves(s) && !is_down(s.id) && !region.voters.contains(index)
             });
@@ -46,7 +50,7 @@ impl Check<'_> {
             };
             let others = region.voters_without(own);
             let cost = view.fit(region).cost_with(&others);
-            if free.all(|(to, _)| cost(to).shared > cost(own).shared) {
+            if needed > 0 && free.all(|(to, _)| cost(to).shared > cost(own).shared) {
                 self.object(format!(
                     "region {id} would be less isolated: add a store beside store {store} first"
                 ))?;
@@ -79,7 +83,6 @@ impl Check<'_> {
     }
 
     pub fn set_labels(&self, store: StoreId, labels: Labels) -> Result<Command, Refusal> {
-        check_labels(&labels)?;
         let (mut record, change) = (self.store(store)?.clone(), StoreChange::Labels(labels));
         record.change(change.clone());
         check_labels(&record.labels)?;
@@ -91,6 +94,12 @@ impl Check<'_> {
             self.object(format!(
                 "replicas = {few}: the loss of one store would stop or lose these keys"
             ))?;
+        }
+        let labels = || self.map.stores.values().map(|record| &record.labels);
+        if let Some(typo) =
+            rule.stores.iter().chain(&rule.leaders).find_map(|s| s.unknown(labels()))
+        {
+            self.object(format!("no store has {typo}: see `kv stores`"))?;
         }
         self.keeps_rules(Command::SetRule { rule })
     }
@@ -140,10 +149,13 @@ fn lack(fit: &Fit<'_>, stores: &[StoreView<'_>]) -> Option<String> {
     let holders = || staying().filter(|store| fit.holds[*store]);
     let wanted = fit.rule.replicas.unwrap_or(fit.voters().min(staying().count()));
     if holders().count() < wanted {
-        return Some(format!(
-            "{wanted} replicas asked, {} stores may hold them",
-            holders().count()
-        ));
+        let matches = |s: &usize| Selector::all_match(&fit.rule.stores, &stores[*s].record.labels);
+        let left = holders().count();
+        let why = match staying().filter(matches).count() - left {
+            0 => String::new(),
+            taken => format!(", since --exclusive reserves {taken} for other keys"),
+        };
+        return Some(format!("{wanted} replicas asked, {left} stores may hold them{why}"));
     }
     if let Some(label) = fit.rule.isolate.first() {
         let values = holders().filter_map(|store| stores[store].record.labels.get(label));

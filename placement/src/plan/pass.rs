@@ -3,7 +3,7 @@
 
 use super::Action;
 use super::view::{ClusterView, RegionView, Restraint, StoreState, Symptom};
-use crate::state::Scheduler;
+use crate::state::{Rule, Scheduler};
 use flotilla_raftstore::{GroupId, Nanos, ReplicaRole, StoreId};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +32,8 @@ pub(crate) struct Plan {
     /// What no scheduler can mend: how many regions have it, and the first of them.
     pub troubles: BTreeMap<&'static str, (usize, u64)>,
     pub symptoms: BTreeMap<Symptom, Nanos>,
+    /// Retired rules that have left no voter behind.
+    pub forgotten: Vec<Rule>,
 }
 
 /// How the emptying of a store goes. Later variants need an operator more urgently.

@@ -145,9 +145,14 @@ fn next_step(
     if pass.may_change(region, Held) {
         let staying: Voters =
             region.voters.iter().copied().filter(|s| !leaving.contains(s)).collect();
+        let from = &view.stores[leaving[0]];
+        let serving = || staying.iter().filter(|s| view.stores[**s].serves(region.region)).count();
         match pass.target(region, &staying) {
             Target::Found(to) => pass.order_move(region, leaving[0], to),
             Target::Busy => {}
+            Target::None if from.record.draining && serving() >= view.fit(region).voters() => {
+                pass.order(region, Action::Remove(from.id))
+            }
             Target::None => return Progress::NoTarget(region.region.group),
         }
     }

@@ -12,6 +12,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn enforce_rules(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
+    clear_retired_rules(view, pass);
     if view.map.policy.rules.is_empty() {
         return;
     }
@@ -22,15 +23,7 @@ pub(super) fn enforce_rules(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
         }
         let (fit, mut voters) = (view.fit(region), region.voters.iter().copied());
         if fit.rule.replicas.is_some_and(|wanted| region.voters.len() > wanted) {
-            let needed = |store: &usize| {
-                let rest = fit.cost(&region.voters_without(*store));
-                let works = view.stores[*store].serves(region.region);
-                (works, fit.holds[*store], rest, Reverse(pass.fill(*store).to_bits()))
-            };
-            let from = voters.min_by_key(needed).expect("it has voters to spare");
-            if pass.tallies[from].outgoing < view.stores[from].limit {
-                pass.order(region, Action::Remove(view.stores[from].id));
-            }
+            remove_voter(view, pass, region);
         } else if let Some(from) = voters.find(|store| !fit.holds[*store]) {
             let mut staying = region.voters.clone();
             staying.retain(|store| fit.holds[*store]);
@@ -42,6 +35,37 @@ pub(super) fn enforce_rules(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
                 }
             }
         }
+    }
+}
+
+fn clear_retired_rules(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
+    for rule in &view.map.policy.retired {
+        let mut cleared = view.map.regions.is_whole();
+        let under = view.regions_under(&rule.prefix).iter();
+        for region in under.filter(|r| r.region.start.starts_with(&rule.prefix)) {
+            let spare = region.voters.len() > view.fit(region).voters();
+            let grows = region.is_changing() || matches!(region.claim.action, Some(Action::Add(_)));
+            cleared &= !spare && !grows;
+            if spare && pass.may_change(region, Free) {
+                remove_voter(view, pass, region);
+            }
+        }
+        pass.plan.forgotten.extend(cleared.then(|| rule.clone()));
+    }
+}
+
+/// Removes the one that is needed least.
+fn remove_voter(view: &ClusterView<'_>, pass: &mut Pass<'_>, region: &RegionView<'_>) {
+    let fit = view.fit(region);
+    let needed = |store: &usize| {
+        let rest = fit.cost(&region.voters_without(*store));
+        let works = view.stores[*store].serves(region.region);
+        let stays = fit.holds[*store] && !view.stores[*store].record.draining;
+        (works, stays, rest, Reverse(pass.fill(*store).to_bits()))
+    };
+    let from = region.voters.iter().copied().min_by_key(needed).expect("it has voters to spare");
+    if pass.tallies[from].outgoing < view.stores[from].limit {
+        pass.order(region, Action::Remove(view.stores[from].id));
     }
 }
 

@@ -213,6 +213,13 @@ impl<'a> ClusterView<'a> {
         self.regions[first..].iter().chain(&self.regions[..first])
     }
 
+    /// The regions that hold any key with `prefix`.
+    pub fn regions_under(&self, prefix: &[u8]) -> &[RegionView<'a>] {
+        let from = &self.regions[self.regions.partition_point(|r| !r.region.ends_after(prefix))..];
+        &from[..from
+            .partition_point(|r| r.region.start < *prefix || r.region.start.starts_with(prefix))]
+    }
+
     /// The region that ends where `right` begins.
     pub fn left_of(&self, right: &RegionView<'_>) -> Option<&RegionView<'a>> {
         let left = &self.regions[right.index.checked_sub(1)?];

@@ -11,7 +11,8 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, Version};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use flotilla_client::settled_status;
+use flotilla_client::{refer_to_stores, settled_status};
+use rand::seq::IteratorRandom;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +23,8 @@ use tonic::codegen::Service;
 const FORWARDED: &str = "flotilla-forwarded";
 /// How often a request that was passed on looks whether its leader still leads.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// So many addresses fit into the 8 KiB of metadata that gRPC clients take.
+const REFERRED_STORES_MAX: usize = 16;
 
 /// Whether every member answers for itself.
 fn is_local(path: &str) -> bool {
@@ -47,6 +50,7 @@ pub(crate) async fn to_leader(
         return next.run(request).await;
     }
     let grpc = is_grpc(request.headers());
+    let wants_routes = request.uri().path() == "/flotilla.kv.v1.Kv/Routes";
     let answer = match shared.leader().filter(|leader| *leader != shared.member) {
         Some(leader) if !request.headers().contains_key(FORWARDED) => {
             forward(&shared, leader, request).await
@@ -57,6 +61,7 @@ pub(crate) async fn to_leader(
         },
     };
     answer.unwrap_or_else(|status| match grpc {
+        true if wants_routes => shared.with_stores(status).into_http(),
         true => status.into_http(),
         false => {
             (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", status.message())).into_response()
@@ -97,6 +102,18 @@ async fn forward(
 }
 
 impl MemberState {
+    /// Adds some stores to `status`, so that a new client finds its routes without a leader.
+    fn with_stores(&self, mut status: Status) -> Status {
+        let stores = self.replicated.read(|map| {
+            let stores =
+                map.stores.iter().filter(|(id, r)| !r.lost && map.regions.replicas_on(**id) > 0);
+            let addresses = stores.map(|(_, record)| record.address.clone());
+            addresses.choose_multiple(&mut rand::rng(), REFERRED_STORES_MAX)
+        });
+        refer_to_stores(&mut status, &self.cluster.to_string(), &stores);
+        status
+    }
+
     /// The member that leads, as far as this one knows.
     pub(crate) fn leader(&self) -> Option<u64> {
         Some(member_of(self.replicated.view()?.leader?.store))

@@ -4,8 +4,10 @@
 use super::MemberState;
 use crate::config::{Address, MEMBERS_MAX};
 use crate::folder::MEMBERS_LEVEL;
+use crate::members::peers::greet;
 use crate::members::plan::{MemberView, next_changes};
 use crate::members::{GREETING_INTERVAL, member_of};
+use crate::observe::Liveness;
 use crate::pb::members_server::Members;
 use crate::pb::{Greeting, JoinResponse};
 use crate::state::Command;
@@ -16,6 +18,7 @@ use flotilla_client::pb::{
 };
 use flotilla_client::settled_status;
 use flotilla_raftstore::{Change, ChangeRefusal, GroupDesc, ReplicaId, ReplicaRole, StoreId};
+use futures::future::join_all;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -33,6 +36,18 @@ impl MemberState {
             PlacementMember { member, address, role, state, leader, level }
         };
         self.members().into_iter().map(row).collect()
+    }
+
+    /// Greets one that counts as up: a dead leader is succeeded before its last greeting is old.
+    async fn probe(&self, mut row: PlacementMember) -> PlacementMember {
+        if row.member != self.member
+            && row.state != "down"
+            && let Some(channel) = self.peers.channel(&row.address)
+            && greet(channel, self.greeting()).await.is_err()
+        {
+            (row.state, row.level) = ("down".to_owned(), 0);
+        }
+        row
     }
 
     /// Makes the changes that are due whenever this member leads; runs until it is aborted.
@@ -121,6 +136,13 @@ impl MemberState {
     async fn promote(&self, address: String) -> Result<MemberChange, Status> {
         let members = self.members_in(&*self.led_group()?);
         let found = members.iter().rfind(|view| view.address == address && view.greeting.is_some());
+        if found.is_none()
+            && let Some(store) = self.store_at(&address)
+        {
+            return Err(Status::failed_precondition(format!(
+                "{address} is store {store}: give the address of a `placement run`"
+            )));
+        }
         // Not a refusal: it may have been started a moment ago.
         let found = found.ok_or_else(|| {
             settled_status(format!(
@@ -134,6 +156,13 @@ impl MemberState {
             self.change_members(vec![Change::Promote(found.replica)]).await?;
         }
         Ok(MemberChange { member: found.member, address })
+    }
+
+    fn store_at(&self, address: &str) -> Option<StoreId> {
+        self.with_driver(|driver, map, now| {
+            let there = map.stores.iter().filter(|(_, record)| record.address == address);
+            there.map(|(id, _)| *id).find(|id| driver.observed.liveness(*id, now) == Liveness::Up)
+        })
     }
 
     async fn remove_member(&self, member: u64) -> Result<MemberChange, Status> {
@@ -187,7 +216,8 @@ impl PlacementMembers for MembersService {
         request: Request<ListMembersRequest>,
     ) -> Result<Response<ListMembersResponse>, Status> {
         super::kv::check_cluster(self.0.cluster, &request)?;
-        Ok(Response::new(ListMembersResponse { members: self.0.member_list() }))
+        let probes = self.0.member_list().into_iter().map(|row| self.0.probe(row));
+        Ok(Response::new(ListMembersResponse { members: join_all(probes).await }))
     }
 
     async fn add(

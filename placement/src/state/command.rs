@@ -140,6 +140,12 @@ pub enum Command {
         /// Its name.
         name: String,
     },
+    /// No region has the voters of a retired rule any more. From feature level 3 on, as all that
+    /// follow.
+    ForgetRule {
+        /// All of it.
+        rule: Rule,
+    },
 }
 
 /// The result of a command.

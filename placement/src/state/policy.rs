@@ -2,6 +2,7 @@
 
 use super::Rule;
 use crate::keys;
+use crate::regions::REPLICAS;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -119,6 +120,10 @@ impl Limit {
 pub struct Policy {
     /// By name. No two have the same prefix.
     pub rules: BTreeMap<String, Rule>,
+    /// Rules that were removed or replaced, while regions may still have their additional voters.
+    /// Voters that no rule has asked for are an operator's, and stay.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retired: Vec<Rule>,
     off: BTreeSet<Scheduler>,
     limits: BTreeMap<Limit, u64>,
 }
@@ -158,7 +163,15 @@ impl Policy {
         Ok(())
     }
 
-    pub(super) fn set_rule(&mut self, rule: Rule) -> Result<(), String> {
+    pub(super) fn retire(&mut self, rule: Rule) {
+        if rule.replicas > Some(REPLICAS) && !self.retired.contains(&rule) {
+            self.retired.insert(0, rule);
+            self.retired.truncate(RULES_MAX);
+        }
+    }
+
+    /// Returns the rule that it replaces.
+    pub(super) fn set_rule(&mut self, rule: Rule) -> Result<Option<Rule>, String> {
         rule.check()?;
         let others = || self.rules.values().filter(|other| other.name != rule.name);
         if let Some(Rule { name, .. }) = others().find(|other| other.prefix == rule.prefix) {
@@ -170,7 +183,6 @@ impl Policy {
         if others().count() >= RULES_MAX {
             return Err(format!("there are {RULES_MAX} rules, which is the limit: remove one"));
         }
-        self.rules.insert(rule.name.clone(), rule);
-        Ok(())
+        Ok(self.rules.insert(rule.name.clone(), rule))
     }
 }

@@ -67,6 +67,16 @@ impl Selector {
         let has = |s: &Selector| labels.get(&s.label).is_some_and(|value| s.values.contains(value));
         selectors.iter().all(|selector| has(selector) != selector.negated)
     }
+
+    /// What it names and none of the `stores` has. With `!=`, such a typo would choose all of them.
+    pub(crate) fn unknown<'a>(&self, stores: impl Iterator<Item = &'a Labels>) -> Option<String> {
+        let known: Vec<&String> = stores.filter_map(|labels| labels.get(&self.label)).collect();
+        if known.is_empty() {
+            return Some(format!("the label {}", self.label));
+        }
+        let value = self.values.iter().find(|value| self.negated && !known.contains(value))?;
+        Some(format!("{}={value}", self.label))
+    }
 }
 
 impl FromStr for Selector {
@@ -121,7 +131,7 @@ impl Rule {
         Some(self.prefix.clone()).filter(|start| !start.is_empty()).into_iter().chain(end)
     }
 
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         check_word("rule name", &self.name)?;
         check_count("bytes of prefix", self.prefix.len(), keys::KEY_BYTES_MAX)?;
         check_count("selectors", self.stores.len() + self.leaders.len(), LIST_MAX)?;

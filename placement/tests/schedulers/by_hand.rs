@@ -113,7 +113,7 @@ fn what_cannot_be_or_is_dangerous_is_refused() {
         (Request::Merge { region: 2 }, "split again", true),
         (Request::Merge { region: 3 }, "learner on store 4", false),
         (Request::SplitInto { region: 1, parts: 0 }, "2 to 256", false),
-        (Request::SplitAt { keys: vec!["".into()] }, "1 to 4096", false),
+        (Request::SplitAt { keys: vec!["".into()] }, "key: empty", false),
         (Request::SplitAt { keys: many }, "at most 255", false),
         (Request::SetLimit { limit: Limit::SplitKeys, value: Some(0) }, "split-keys = 0", false),
         (Request::RemoveRule { name: "r".into() }, "no rule", false),
@@ -125,4 +125,36 @@ fn what_cannot_be_or_is_dangerous_is_refused() {
     cluster.refuses(Request::RemoveStore { store: StoreId(2) }, "no majority without", true);
     cluster.refuses(Request::TransferLeader { region: 1, to: StoreId(3) }, "is down", false);
     cluster.refuses(Request::Merge { region: 2 }, "needs all replicas", false);
+}
+
+#[test]
+fn a_drain_removes_a_spare_voter_that_no_store_can_take() {
+    let mut cluster = settled(&[""; 4], 1);
+    cluster.put_on(1, &[1, 2, 3, 4]);
+    cluster.work();
+    cluster.ask(Request::Drain { store: StoreId(1) });
+    cluster.refuses(Request::Drain { store: StoreId(2) }, "add one first", true);
+    cluster.work();
+    assert_eq!(cluster.stores_of(1), [2, 3, 4]);
+}
+
+#[test]
+fn a_move_does_not_race_an_order_that_has_left() {
+    let mut cluster = settled(&[""; 5], 1);
+    cluster.stores.deaf = true;
+    cluster.ask(Request::Drain { store: StoreId(3) });
+    cluster.run(2);
+    cluster.refuses(move_voter(1, 2, 5), "region 1 is busy", false);
+}
+
+#[test]
+fn a_transfer_by_hand_goes_on_after_the_one_that_it_overtook() {
+    let mut cluster = settled(&[""; 3], 1);
+    cluster.stores.deaf = true;
+    let operator = cluster.ask(Request::TransferLeader { region: 1, to: StoreId(3) })[0];
+    cluster.run(1);
+    cluster.stores.deaf = false;
+    cluster.stores.change(1, |group| (group.leader, group.term) = (2, group.term + 1));
+    cluster.work();
+    assert_eq!(end(&cluster, operator).0, OperatorState::Done);
 }

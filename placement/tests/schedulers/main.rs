@@ -18,7 +18,7 @@ use flotilla_placement::driver::{Operator, OperatorState, Request, StoreSummary}
 use flotilla_placement::plan::{Action, Stats};
 use flotilla_placement::regions::Layout;
 use flotilla_placement::state::{Command, Limit, Region, Rule, Scheduler};
-use flotilla_raftstore::{ReplicaRole, StoreId};
+use flotilla_raftstore::{FEATURE_LEVEL, ReplicaRole, StoreId};
 use scenario::Scenario;
 use stores::{Group, Work, voter};
 
@@ -40,7 +40,7 @@ fn created(level: u32, labels: &[&str], regions: u32) -> Cluster {
 }
 
 fn settled(labels: &[&str], regions: u32) -> Cluster {
-    let mut cluster = created(2, labels, regions);
+    let mut cluster = created(FEATURE_LEVEL, labels, regions);
     cluster.work();
     cluster
 }

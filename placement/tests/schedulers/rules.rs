@@ -74,7 +74,7 @@ fn a_tenant_gets_its_stores_for_itself() {
         assert_eq!(cluster.stores_of(region), if start == "t/" { [4, 5, 6] } else { [1, 2, 3] });
     }
     cluster.refuses(Request::Move { region: 1, from: StoreId(1), to: StoreId(4) }, "rules", true);
-    cluster.refuses(label(1, "for=t"), "keys without a rule: 3 replicas asked, 2 stores", true);
+    cluster.refuses(label(1, "for=t"), "2 stores may hold them, since --exclusive", true);
     cluster.request(label(4, "for="), true).unwrap();
     cluster.work();
     assert!(cluster.driver.alerts()[0].contains("breaks the rule"));
@@ -106,6 +106,8 @@ fn rules_that_cannot_hold_are_refused() {
         (Rule { prefix: "p".into(), ..rule() }, "rule p has the prefix", false),
         (Rule { replicas: Some(1), ..rule() }, "the loss of one store", true),
         (Rule::default(), "rule name", false),
+        (Rule { leaders: select("zoen!=b"), ..rule() }, "no store has the label zoen", true),
+        (Rule { stores: select("zone!=bb"), ..rule() }, "no store has zone=bb", true),
     ] {
         cluster.refuses(Request::SetRule(rule), words, forceable);
     }
@@ -121,4 +123,26 @@ fn a_restart_changes_only_the_labels_whose_flag_has_changed() {
     cluster.stores.store(1).labels = parse_labels("zone=a,rack=2").unwrap();
     cluster.run(1);
     assert_eq!(Ok(cluster.summaries().remove(0).labels), parse_labels("zone=b,rack=2,disk=ssd"));
+}
+
+#[test]
+fn voters_go_with_the_rule_that_asked_for_them_and_those_added_by_hand_stay() {
+    let five = Rule { prefix: "v".into(), replicas: Some(5), ..rule() };
+    let unnumbered = Request::SetRule(Rule { replicas: None, ..five.clone() });
+    for request in [Request::RemoveRule { name: "r".into() }, unnumbered] {
+        let mut cluster = settled(&[""; 5], 1);
+        cluster.switch(Scheduler::Merge, false);
+        let voters = |cluster: &mut Cluster| {
+            cluster.run(700);
+            cluster.regions().iter().map(|region| region.replicas.len()).collect::<Vec<_>>()
+        };
+        cluster.ask(Request::SetRule(five.clone()));
+        assert_eq!(voters(&mut cluster), [3, 5, 3]);
+        cluster.put_on(1, &[1, 2, 3, 4]);
+        cluster.ask(request);
+        cluster.restart();
+        assert_eq!(voters(&mut cluster), [4, 3, 3]);
+        cluster.put_on(2, &[1, 2, 3, 4]);
+        assert_eq!(voters(&mut cluster), [4, 4, 3]);
+    }
 }

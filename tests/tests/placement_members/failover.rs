@@ -100,6 +100,9 @@ async fn no_data_request_fails_while_leaders_are_killed_or_all_members_are_down(
         members.process(leader).kill();
         members.leader_among(&all_but(leader));
         changes.push(killed.elapsed());
+        let listed = kv(&members.list(), &["--json", "placement", "members"]).json();
+        let is_up = |row: &&serde_json::Value| row["state"] == "up";
+        assert!(listed.iter().filter(is_up).all(|row| row["address"] != members.addresses[leader]));
         assert_eq!(kv(&members.list(), &["put", "new-client", "1"]).code, 0);
         wait_stores_heard(&members.list());
         members.process(leader).start();
@@ -116,6 +119,7 @@ async fn no_data_request_fails_while_leaders_are_killed_or_all_members_are_down(
 
     members.process(1).start();
     members.wait_unready(1, "no leader");
+    assert_eq!(kv(&members.list(), &["get", "new-client", "--timeout", "20s"]).out, "1\n");
     members.process(2).start();
     wait_stores_heard(&members.list());
 }

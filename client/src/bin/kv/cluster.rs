@@ -31,7 +31,7 @@ const OVERVIEW_TIMEOUT: Duration = Duration::from_millis(500);
 /// The stores, and sums over the regions.
 struct Summary {
     cluster: String,
-    stores: Vec<pb::Store>,
+    stores: Vec<pb::StoreDetail>,
     regions: u64,
     leaders: u64,
     alerts: Vec<String>,
@@ -41,13 +41,15 @@ struct Summary {
 async fn summary(client: &Client) -> Result<Summary, Failure> {
     if let Ok(overview) = client.with_timeout(OVERVIEW_TIMEOUT).scheduling().overview().await {
         let pb::Overview { cluster, stores, regions, alerts, .. } = overview;
-        let stores: Vec<_> = stores.into_iter().filter_map(|detail| detail.store).collect();
-        let leaders = stores.iter().map(|store| store.leaders).sum();
+        let leaders =
+            stores.iter().flat_map(|detail| &detail.store).map(|store| store.leaders).sum();
         return Ok(Summary { cluster, stores, regions, leaders, alerts });
     }
     let pb::RoutesResponse { cluster, stores, regions, .. } = client.routes().await?;
     let leaders = regions.iter().filter(|region| region.leader_store != 0).count() as u64;
     let alerts = Vec::from_iter(first_gap(&regions));
+    let detail = |store| pb::StoreDetail { store: Some(store), ..Default::default() };
+    let stores = stores.into_iter().map(detail).collect();
     Ok(Summary { cluster, stores, regions: regions.len() as u64, leaders, alerts })
 }
 
@@ -59,8 +61,20 @@ fn first_gap(regions: &[pb::Region]) -> Option<String> {
     Some(format!("regions are missing: no server that answers knows that of '{}'", bound(key)))
 }
 
+/// Explains the stores that are not up, and of which no warning speaks.
+fn needless(stores: &[pb::Store]) -> String {
+    let gone = stores.iter().filter(|s| ["down", "lost"].contains(&&*s.state) && s.replicas == 0);
+    match &gone.map(|store| store.store.to_string()).collect::<Vec<_>>()[..] {
+        [] => String::new(),
+        [one] => format!("; store {one} has no replica left, and is not needed"),
+        many => format!("; stores {} have no replica left, and are not needed", many.join(", ")),
+    }
+}
+
 pub async fn status(client: &Client, out: &mut Output) -> Result<(), Failure> {
     let Summary { cluster, stores, regions, leaders, alerts } = summary(client).await?;
+    let stores: Vec<_> = stores.into_iter().filter_map(|detail| detail.store).collect();
+    let needless = needless(&stores);
     let stores_up = stores.iter().filter(|store| store.state == "up").count();
     let (warnings, stores) = (warnings(&stores), stores.len());
     if out.json {
@@ -73,7 +87,7 @@ pub async fn status(client: &Client, out: &mut Output) -> Result<(), Failure> {
         }));
     }
     out.line(&format!("cluster  {cluster}"))?;
-    out.line(&format!("stores   {stores_up} of {stores} up"))?;
+    out.line(&format!("stores   {stores_up} of {stores} up{needless}"))?;
     out.line(&format!("regions  {leaders} of {regions} with a leader"))?;
     for alert in alerts.iter().filter(|alert| !warnings.contains(alert)) {
         out.line(&format!("alert    {}", printable(alert)))?;
@@ -153,24 +167,20 @@ fn print_regions(regions: &[pb::Region], out: &mut Output) -> Result<(), Failure
 
 pub async fn stores(client: &Client, out: &mut Output) -> Result<(), Failure> {
     let mut stores = summary(client).await?.stores;
-    stores.sort_by_key(|store| store.store);
+    stores.sort_by_key(|detail| detail.store.as_ref().map(|store| store.store));
     if out.json {
-        for store in &stores {
-            out.object(&json::store(store))?;
-        }
-        return Ok(());
+        return stores.iter().try_for_each(|detail| out.object(&json::listed_store(detail)));
     }
-    let mut table = table(&["STORE", "ADDRESS", "STATE", "LEADERS", "REPLICAS"]);
-    for store in stores {
+    let mut table = table(&["STORE", "ADDRESS", "STATE", "LEADERS", "REPLICAS", "LABELS"]);
+    for detail in stores {
+        let (state, store) = (tables::store_state(&detail), detail.store.unwrap_or_default());
         table.add_row([
             store.store.to_string(),
             store.address,
-            match store.unreachable.is_empty() {
-                true => store.state,
-                false => format!("{}, not reached", store.state),
-            },
+            state,
             store.leaders.to_string(),
             store.replicas.to_string(),
+            tables::labels(&detail.labels),
         ]);
     }
     out.table(&table)

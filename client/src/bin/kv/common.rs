@@ -91,7 +91,9 @@ impl FromStr for Setting {
         if number.is_some() || text == "default" {
             return Ok(Setting(number));
         }
-        Err("write a whole number, as in 1000 or 64MiB, or `default`")
+        Err(
+            "write a whole number, as in 1000 or 64MiB, or `default`; times are milliseconds: 2000 for 2s",
+        )
     }
 }
 

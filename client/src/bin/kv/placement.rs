@@ -60,7 +60,7 @@ pub async fn execute(
 }
 
 fn list(members: Vec<pb::PlacementMember>, out: &mut Output) -> Result<(), Failure> {
-    let mut rows = table(&["member", "address", "role", "state", "level"]);
+    let mut rows = table(&["MEMBER", "ADDRESS", "ROLE", "STATE", "LEVEL"]);
     for pb::PlacementMember { member, address, role, state, leader, level } in members {
         let level = (level > 0).then_some(level);
         if out.json {

@@ -25,7 +25,7 @@ pub struct RegionArgs {
 enum RegionCommand {
     /// Cut a region into parts of equal size, or any regions at keys
     #[command(
-        after_help = "Examples:\n  kv region split 7 --parts 4\n  kv region split --at orders/ users/"
+        after_help = "Examples:\n  kv region split 7 --parts 4\n  kv region split --at orders/,users/"
     )]
     Split {
         /// Its number, as `kv regions` shows it
@@ -34,8 +34,8 @@ enum RegionCommand {
         /// How many parts; fewer if it has too few keys
         #[arg(long, value_name = "N", default_value_t = 2)]
         parts: u32,
-        /// Keys at which regions are to begin
-        #[arg(long, value_name = "KEY", num_args = 1.., conflicts_with_all = ["region", "parts"])]
+        /// Keys at which regions are to begin; a comma in a key is \x2c
+        #[arg(long, value_name = "KEY,…", num_args = 1.., value_delimiter = ',', conflicts_with_all = ["region", "parts"])]
         at: Vec<String>,
     },
     /// Merge a region into its left neighbour; their replicas are brought together first

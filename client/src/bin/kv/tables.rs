@@ -53,17 +53,10 @@ pub fn stores(stores: &[pb::StoreDetail]) -> Cells {
     ];
     let rows = stores.iter().map(|detail| {
         let store = detail.store.clone().unwrap_or_default();
-        let states = [
-            Some(&*store.state),
-            detail.drain.as_ref().map(|d| if d.safe_to_stop { "drained" } else { "draining" }),
-            detail.slow.then_some("slow"),
-            detail.full.then_some("full"),
-            (!store.unreachable.is_empty()).then_some("not reached"),
-        ];
         [
             store.store.to_string(),
             store.address,
-            states.into_iter().flatten().collect::<Vec<_>>().join(", "),
+            store_state(detail),
             store.leaders.to_string(),
             store.replicas.to_string(),
             count(detail.reads_per_second),
@@ -74,6 +67,18 @@ pub fn stores(stores: &[pb::StoreDetail]) -> Cells {
         ]
     });
     Cells::new(header, rows)
+}
+
+pub fn store_state(detail: &pb::StoreDetail) -> String {
+    let store = detail.store.as_ref();
+    let states = [
+        store.map(|store| &*store.state),
+        detail.drain.as_ref().map(|d| if d.safe_to_stop { "drained" } else { "draining" }),
+        detail.slow.then_some("slow"),
+        detail.full.then_some("full"),
+        store.filter(|store| !store.unreachable.is_empty()).map(|_| "not reached"),
+    ];
+    states.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 pub fn busiest(regions: &[pb::RegionDetail]) -> Cells {

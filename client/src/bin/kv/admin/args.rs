@@ -63,7 +63,7 @@ Examples:
     /// Go on without stores that are lost for good: for groups that lost their majority
     #[command(after_help = "\
 Of each group the replica whose log ends last goes on alone, and new replicas begin on the other \
-stores that are left; more are added with `add-replica`. What only the lost stores had is lost, \
+stores that are left; placement adds voters up to three. What only the lost stores had is lost, \
 acknowledged or not: nobody can know how much. Placement (one of --placement must be a member of it) \
 turns the lost stores away from then on. Groups that still have a majority are not touched: take the \
 lost replicas out of them with `remove-replica`. Where the plan has no group that goes on no store is \
