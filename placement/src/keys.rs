@@ -54,6 +54,12 @@ pub fn display(key: &[u8]) -> String {
     text
 }
 
+/// The first key behind all that begin with `prefix`, if there is one.
+pub(crate) fn behind(prefix: &[u8]) -> Option<Bytes> {
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat().into())
+}
+
 /// Keys as hexadecimal digits: `#[serde(with = "hex")]`.
 pub mod hex {
     use bytes::Bytes;

@@ -6,6 +6,7 @@
 
 mod command;
 mod index;
+mod key_group;
 mod policy;
 mod region;
 mod rule;
@@ -13,6 +14,8 @@ mod store;
 
 pub use command::{Command, CommandResult};
 pub use index::Regions;
+pub(crate) use key_group::KeyGroup;
+pub use key_group::{Declaration, KeyGroups};
 pub use policy::{Limit, Policy, Scheduler};
 pub use region::{Epoch, MEMBERS_AS_CREATED, Region};
 pub use rule::{ISOLATION_LEVELS, Labels, Rule, Selector, VOTERS_MAX, check_labels, parse_labels};
@@ -149,6 +152,11 @@ impl ClusterMap {
             Command::RemoveRule { name } => {
                 let old = self.policy.rules.remove(&name);
                 self.retire(old);
+                CommandResult::Done
+            }
+            Command::SetKeyGroup { declaration } => self.policy.set_key_group(declaration).into(),
+            Command::RemoveKeyGroup { prefix } => {
+                self.policy.key_groups.remove(&prefix);
                 CommandResult::Done
             }
             Command::ForgetRule { rule } => {

@@ -24,6 +24,8 @@ use crate::pb::order_request::{
 use crate::pb::scheduling_client::SchedulingClient;
 use crate::{Error, Refusal, Result, pb};
 
+pub use crate::pb::KeyGroup;
+
 /// Pauses between two looks at running operators double from the first to the second.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
@@ -54,6 +56,24 @@ impl pb::Operator {
     }
 }
 
+impl KeyGroup {
+    /// All keys that begin with `prefix`.
+    pub fn prefix(prefix: impl Into<Bytes>) -> Self {
+        KeyGroup::family(prefix, "")
+    }
+
+    /// A group for each name between `prefix` and the next `delimiter`.
+    pub fn family(prefix: impl Into<Bytes>, delimiter: impl Into<Bytes>) -> Self {
+        KeyGroup { prefix: prefix.into(), delimiter: delimiter.into(), bytes_max: None }
+    }
+
+    /// Each group is kept whole up to so many bytes, instead of 256 MiB.
+    #[must_use]
+    pub fn size(self, bytes: u64) -> Self {
+        KeyGroup { bytes_max: Some(bytes), ..self }
+    }
+}
+
 impl Scheduling<'_> {
     /// The same with orders that are, or are not, taken though they are dangerous.
     #[must_use]
@@ -67,7 +87,7 @@ impl Scheduling<'_> {
         self.client.ask_placement(Effect::Reads, pb::OverviewRequest {}, ask).await
     }
 
-    /// Schedulers, limits and rules.
+    /// Schedulers, limits, rules and key groups.
     pub async fn policy(&self) -> Result<pb::Policy> {
         let ask = |to, request| async { service(to).get_policy(request).await };
         self.client.ask_placement(Effect::Reads, pb::PolicyRequest {}, ask).await
@@ -90,6 +110,7 @@ impl Scheduling<'_> {
             | Order::SetStoreLimit(_)
             | Order::Switch(_)
             | Order::SetLimit(_)
+            | Order::SetKeyGroup(_)
             | Order::SetRule(_) => Effect::Idempotent,
             // A read finds a member that answers: a silent one would leave the outcome unknown.
             _ => self.policy().await.map(|_| Effect::Once)?,
@@ -197,6 +218,49 @@ impl Scheduling<'_> {
         self.submit(Order::Drain(store)).await.map(drop)
     }
 
+    /// Keeps the keys of `group` in one region from now on, and waits, within the client's timeout,
+    /// until they are. [`Error::Unknown`] says why they are not; calling it again is always safe.
+    pub async fn add_key_group(&self, group: KeyGroup) -> Result<()> {
+        let deadline = tokio::time::Instant::now() + self.client.timeout();
+        self.submit(Order::SetKeyGroup(group.clone())).await?;
+        let mut step = "no answer in time".to_owned();
+        let wait = self.wait_until_whole(&group.prefix, |next| next.clone_into(&mut step));
+        let ended = tokio::time::timeout_at(deadline, wait).await;
+        ended.map_err(|_| not_whole(&step))?.map(drop)
+    }
+
+    /// Waits until the key groups that are declared with `prefix` are whole, and tells `progress`
+    /// what they wait for. Fails if one stays cut. The client's timeout holds for each look.
+    pub async fn wait_until_whole(
+        &self,
+        prefix: &[u8],
+        mut progress: impl FnMut(&str),
+    ) -> Result<pb::KeyGroupStatus> {
+        loop {
+            let status =
+                self.key_group(prefix).await.map_err(|error| not_whole(error.message()))?;
+            let status =
+                status.ok_or_else(|| Error::unknown("the key group was removed meanwhile"))?;
+            match &*status.state {
+                "whole" => return Ok(status),
+                "pending" => progress(&status.detail),
+                _ => return Err(not_whole(&status.detail)),
+            }
+            tokio::time::sleep(POLL_INTERVAL_MAX).await;
+        }
+    }
+
+    /// What is declared with exactly this prefix, and whether it is whole.
+    pub async fn key_group(&self, prefix: &[u8]) -> Result<Option<pb::KeyGroupStatus>> {
+        let mut all = self.policy().await?.key_groups.into_iter();
+        Ok(all.find(|status| status.group.as_ref().is_some_and(|group| group.prefix == prefix)))
+    }
+
+    /// Lets the keys that were declared with `prefix` be cut again.
+    pub async fn remove_key_group(&self, prefix: impl Into<Bytes>) -> Result<()> {
+        self.submit(Order::RemoveKeyGroup(prefix.into())).await.map(drop)
+    }
+
     /// Turns a scheduler on or off.
     pub async fn switch(&self, scheduler: &str, on: bool) -> Result<()> {
         self.submit(Order::Switch(Switch { scheduler: scheduler.to_owned(), on })).await.map(drop)
@@ -206,6 +270,10 @@ impl Scheduling<'_> {
     pub async fn set_limit(&self, limit: &str, value: Option<u64>) -> Result<()> {
         self.submit(Order::SetLimit(SetLimit { limit: limit.to_owned(), value })).await.map(drop)
     }
+}
+
+fn not_whole(why: &str) -> Error {
+    Error::unknown(format!("declared, but not whole yet: {why}"))
 }
 
 fn service(channel: Channel) -> SchedulingClient<Channel> {

@@ -9,6 +9,9 @@ use flotilla_raftstore::{
 };
 use std::sync::Arc;
 
+/// Of the keys in one heartbeat, before the last answer. Placement asks again for the rest.
+const FOUND_BYTES_MAX: usize = 1 << 20;
+
 /// What orders are carried out on.
 #[derive(Clone)]
 pub struct Executor {
@@ -26,11 +29,19 @@ impl Executor {
     }
 
     /// Carries out `splits`, which leave the keys to this store, and returns those for which there
-    /// are none. Blocks on the disk.
-    pub fn search(&self, splits: Vec<pb::Split>) -> Vec<pb::Split> {
+    /// are none, and the `questions` with their keys. Blocks on the disk.
+    pub fn search(&self, splits: Vec<pb::Split>, questions: Vec<pb::Split>) -> Vec<pb::Split> {
         let mut answers = Vec::new();
         for order in splits.into_iter().filter_map(|order| self.with_keys(order)) {
             if order.keys.is_empty() { answers.push(order) } else { self.split(&order) }
+        }
+        let mut bytes = 0;
+        for answer in questions.into_iter().filter_map(|order| self.with_keys(order)) {
+            bytes += answer.keys.iter().map(Bytes::len).sum::<usize>();
+            answers.push(answer);
+            if bytes > FOUND_BYTES_MAX {
+                break;
+            }
         }
         answers
     }

@@ -398,8 +398,8 @@ impl PlacementAgent {
             let (search, cut): (Vec<_>, _) =
                 response.splits.into_iter().partition(|order| order.keys.is_empty());
             cut.iter().for_each(|order| executor.split(order));
-            if !search.is_empty() && self.key_search.is_none() {
-                let split = move || executor.search(search);
+            if search.len() + response.find_keys.len() > 0 && self.key_search.is_none() {
+                let split = move || executor.search(search, response.find_keys);
                 self.key_search = Some(tokio::task::spawn_blocking(split));
             }
         }

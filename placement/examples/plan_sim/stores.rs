@@ -32,6 +32,7 @@ pub struct Store {
     pub describe: Vec<u64>,
     /// Placement has taken its last heartbeat.
     pub known: bool,
+    split_keys: Vec<pb::Split>,
     sequence: u64,
     group_max: u64,
 }
@@ -80,6 +81,11 @@ fn cut(region: &Region, part: u64, parts: u64) -> Bytes {
     let start = number(&region.start);
     let end = if region.end.is_empty() { u64::MAX } else { number(&region.end) };
     Bytes::copy_from_slice(&(start + (end - start) / parts * part).to_be_bytes())
+}
+
+fn equal_cuts(region: &Region, order: &pb::Split) -> Vec<Bytes> {
+    let parts = order.ids.len() as u64 + 1;
+    (1..parts).map(|part| cut(region, part, parts)).collect()
 }
 
 impl Stores {
@@ -141,6 +147,7 @@ impl Stores {
             capacity_bytes: store.capacity,
             available_bytes: store.capacity,
             group_max: store.group_max,
+            split_keys: std::mem::take(&mut store.split_keys),
             ..HeartbeatRequest::default()
         };
         if !store.known {
@@ -193,6 +200,10 @@ impl Stores {
         }
         response.repairs.into_iter().for_each(|order| self.change_members(order));
         response.splits.into_iter().for_each(|order| self.split(order));
+        for order in response.find_keys {
+            let keys = equal_cuts(&self.groups[&order.region].region, &order);
+            self.store(id).split_keys.push(pb::Split { keys, ..order });
+        }
         response.merges.into_iter().for_each(|order| self.freeze(order));
     }
 
@@ -241,14 +252,15 @@ impl Stores {
         if !self.has_epoch(order.region, order.epoch) {
             return;
         }
-        let (mut parent, parts) = (self.remove(order.region), order.ids.len() as u64 + 1);
+        let mut parent = self.remove(order.region);
+        let starts =
+            if order.keys.is_empty() { equal_cuts(&parent.region, &order) } else { order.keys };
+        let parts = starts.len() as u64 + 1;
         assert!(!parent.region.is_changing());
         let Stats { bytes, keys, reads_per_second, writes_per_second, .. } = &mut parent.stats;
         [bytes, keys, reads_per_second, writes_per_second].into_iter().for_each(|n| *n /= parts);
         parent.region.epoch.version += 1;
-        let equal = || (1..parts).map(|part| cut(&parent.region, part, parts)).collect();
-        let keys = if order.keys.is_empty() { equal() } else { order.keys };
-        for (id, start) in order.ids.into_iter().zip(keys).rev() {
+        for (id, start) in order.ids.into_iter().zip(starts).rev() {
             assert!(parent.region.start < start && parent.region.ends_after(&start));
             let epoch = Epoch { members: 1, ..parent.region.epoch };
             let region =

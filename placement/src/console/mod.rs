@@ -106,7 +106,9 @@ impl Scheduling for Console {
 
     async fn get_policy(&self, request: Request<pb::PolicyRequest>) -> Answer<pb::Policy> {
         self.admit(request)?;
-        Ok(Response::new(self.shared.replicated.read(|map| report::policy(&map.policy))))
+        Ok(Response::new(
+            self.shared.with_driver(|driver, map, _| report::policy(driver, &map.policy)),
+        ))
     }
 
     async fn submit(&self, request: Request<OrderRequest>) -> Answer<OrderResponse> {

@@ -1,7 +1,7 @@
 //! Orders of the public protocol as requests to the driver.
 
 use crate::driver::Request;
-use crate::state::{Rule, Selector};
+use crate::state::{Declaration, Rule, Selector};
 use flotilla_client::pb;
 use flotilla_client::pb::order_request::Order;
 use flotilla_raftstore::StoreId;
@@ -35,6 +35,11 @@ pub(super) fn parse(order: Option<Order>) -> Result<Request, String> {
         Order::SetLimit(set) => Request::SetLimit { limit: set.limit.parse()?, value: set.value },
         Order::SetRule(rule) => Request::SetRule(parse_rule(rule)?),
         Order::RemoveRule(name) => Request::RemoveRule { name },
+        Order::SetKeyGroup(pb::KeyGroup { prefix, delimiter, bytes_max }) => {
+            let bytes_max = bytes_max.unwrap_or(Declaration::BYTES_DEFAULT);
+            Request::SetKeyGroup(Declaration { prefix, delimiter, bytes_max })
+        }
+        Order::RemoveKeyGroup(prefix) => Request::RemoveKeyGroup { prefix },
     };
     request.check().map(|()| request)
 }

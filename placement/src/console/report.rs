@@ -1,8 +1,8 @@
 //! The driver's state in the messages of the public protocol.
 
 use crate::driver::{Driver, Operator, StoreSummary};
-use crate::plan::Stats;
-use crate::state::{ClusterMap, Limit, Policy, Region, Scheduler};
+use crate::plan::{Cohesion, Stats};
+use crate::state::{ClusterMap, Declaration, Limit, Policy, Region, Scheduler};
 use flotilla_client::pb;
 use flotilla_raftstore::Nanos;
 
@@ -102,7 +102,7 @@ pub(super) fn operator(operator: &Operator, now: Nanos) -> pb::Operator {
     }
 }
 
-pub(super) fn policy(policy: &Policy) -> pb::Policy {
+pub(super) fn policy(driver: &Driver, policy: &Policy) -> pb::Policy {
     let schedulers = Scheduler::ALL.map(|scheduler| pb::Scheduler {
         name: scheduler.name().to_owned(),
         on: policy.is_on(scheduler),
@@ -123,5 +123,21 @@ pub(super) fn policy(policy: &Policy) -> pb::Policy {
         isolate: rule.isolate.clone(),
         leaders: rule.leaders.iter().map(ToString::to_string).collect(),
     });
-    pb::Policy { schedulers: schedulers.into(), limits: limits.into(), rules: rules.collect() }
+    pb::Policy {
+        schedulers: schedulers.into(),
+        limits: limits.into(),
+        rules: rules.collect(),
+        key_groups: policy.key_groups.iter().map(|one| key_group(driver, one)).collect(),
+    }
+}
+
+fn key_group(driver: &Driver, declared: &Declaration) -> pb::KeyGroupStatus {
+    let (state, detail) = match driver.cohesion(declared) {
+        Cohesion::Whole => ("whole", String::new()),
+        Cohesion::Pending(step) => ("pending", step),
+        Cohesion::Cut(why) => ("cut", why),
+    };
+    let Declaration { prefix, delimiter, bytes_max } = declared.clone();
+    let group = Some(pb::KeyGroup { prefix, delimiter, bytes_max: Some(bytes_max) });
+    pb::KeyGroupStatus { group, state: state.to_owned(), detail }
 }

@@ -159,7 +159,7 @@ impl Driver {
             ..HeartbeatResponse::default()
         };
         for found in &heartbeat.split_keys {
-            self.operators.take_split_keys(found);
+            self.operators.take_split_keys(found, map);
         }
         self.operators.add_orders(store, map, &self.observed, now, &mut response);
         response
@@ -187,7 +187,7 @@ impl Driver {
             }
         }
         for (region, action, scheduler) in std::mem::take(&mut plan.orders) {
-            let operator = Operator::new(&map.regions[region], action, Some(scheduler), now);
+            let operator = Operator::new(map, &map.regions[region], action, Some(scheduler), now);
             self.operators.start(operator, &self.observed);
         }
         for (store, progress) in &plan.progress {

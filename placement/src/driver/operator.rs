@@ -70,12 +70,15 @@ pub struct Operator {
     pub(super) sent_in: Option<u64>,
     /// Where a split into equal parts cuts, if the leader has told.
     pub(super) found_keys: Option<Vec<Bytes>>,
+    /// It was started to cut a key group: one that is too large, or by force.
+    pub(super) cuts_key_group: bool,
 }
 
 pub(super) enum Order {
     Transfer(pb::TransferLeader),
     Members(pb::Repair),
     Split(pb::Split),
+    FindKeys(pb::Split),
     Merge(pb::Merge),
 }
 
@@ -93,6 +96,7 @@ const OTHER_RANGE: Step = Step::Cancel("the region was split or merged meanwhile
 
 impl Operator {
     pub(super) fn new(
+        map: &ClusterMap,
         region: &Region,
         action: Action,
         scheduler: Option<Scheduler>,
@@ -101,6 +105,7 @@ impl Operator {
         Operator {
             id: 0,
             region: region.region,
+            cuts_key_group: action.cuts(region, &map.policy.key_groups).is_some(),
             action,
             scheduler,
             state: OperatorState::Running,
@@ -261,7 +266,16 @@ impl Operator {
             _ => Vec::new(),
         };
         let (epoch, ids) = (Some(region.epoch.into()), self.ids.clone());
-        Step::Send(Order::Split(pb::Split { region: self.region, epoch, ids, keys }))
+        let order = pb::Split { region: self.region, epoch, ids, keys };
+        let groups = &map.policy.key_groups;
+        if self.cuts_key_group || !groups.overlap(region) {
+            return Step::Send(Order::Split(order));
+        }
+        // An order that has left may still be carried out, so its operator goes on; merges undo it.
+        if self.sent_in.is_none() && self.action.cuts(region, groups).is_some() {
+            return Step::Cancel("a key group was declared meanwhile");
+        }
+        Step::Send(if order.keys.is_empty() { Order::FindKeys(order) } else { Order::Split(order) })
     }
 
     fn merge(&self, right: Option<&Region>, left: u64, map: &ClusterMap) -> Step {

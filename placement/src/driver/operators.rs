@@ -95,6 +95,7 @@ impl Operators {
                     Order::Transfer(order) => response.transfers.push(order),
                     Order::Members(order) => response.repairs.push(order),
                     Order::Split(order) => response.splits.push(order),
+                    Order::FindKeys(order) => response.find_keys.push(order),
                     Order::Merge(order) => response.merges.push(order),
                 }
             }
@@ -102,9 +103,10 @@ impl Operators {
     }
 
     /// Takes the keys that a leader has found for a split into equal parts.
-    pub fn take_split_keys(&mut self, found: &pb::Split) {
+    pub fn take_split_keys(&mut self, found: &pb::Split, map: &ClusterMap) {
         if let Some(operator) = self.running.get_mut(&found.region).filter(|o| o.ids == found.ids) {
-            operator.found_keys = Some(found.keys.clone());
+            operator.found_keys =
+                Some(map.policy.key_groups.move_out(&operator.before, &found.keys));
         }
     }
 
@@ -167,6 +169,7 @@ impl Operators {
         let Some(operator) = self.running.get(&region) else { return };
         let undo = map.regions.get(region).and_then(|region| {
             Some(Operator::new(
+                map,
                 region,
                 Action::Remove(operator.joining(region)?),
                 operator.scheduler,
@@ -198,6 +201,11 @@ impl Operators {
         let Some(operator) = self.running.get_mut(&region) else { return };
         // A region with few keys has fewer parts than were asked for.
         operator.ids.retain(|id| map.regions.get(*id).is_some());
+        if operator.cuts_key_group && operator.scheduler.is_none() {
+            let until = Nanos(now.0 + map.policy.nanos(Limit::ManualHoldMs));
+            let hold = |part: &u64| ((*part, Aspect::Members, Restraint::Held), until);
+            self.restraints.extend(operator.ids.iter().map(hold));
+        }
         let hold = match operator.scheduler {
             None if !operator.action.changes_range() => map.policy.nanos(Limit::ManualHoldMs),
             Some(Scheduler::HotRegions) => HOT_HOLDS * map.policy.nanos(Limit::HotAfterMs),

@@ -5,8 +5,8 @@ use super::{Driver, Operator, OperatorState};
 use crate::convert::store_route;
 use crate::pb::StoreInfo;
 use crate::plan::view::ClusterView;
-use crate::plan::{Plan, Progress, Stats};
-use crate::state::{ClusterMap, Labels, Limit, Region, Scheduler};
+use crate::plan::{Cohesion, Plan, Progress, Stats};
+use crate::state::{ClusterMap, Declaration, Labels, Limit, Region, Scheduler};
 use flotilla_client::pb::{self, RoutesRequest, RoutesResponse};
 use flotilla_raftstore::{Nanos, ReplicaDesc, StoreId};
 use prost::Message;
@@ -126,6 +126,13 @@ impl Driver {
     #[must_use]
     pub fn alerts(&self) -> &[String] {
         &self.summary.alerts
+    }
+
+    /// Whether the key groups of `declared` were whole at the last pass.
+    #[must_use]
+    pub fn cohesion(&self, declared: &Declaration) -> Cohesion {
+        let known = self.plan.key_groups.get(declared).cloned();
+        known.unwrap_or_else(|| Cohesion::Pending("its regions are being checked".to_owned()))
     }
 
     /// The ids of the regions with the most requests, the busiest first.

@@ -1,7 +1,10 @@
 //! What a person can ask of the driver, and what comes of it.
 
 use crate::plan::PARTS_MAX;
-use crate::state::{Command, Labels, Limit, Rule, SCHEDULING_LEVEL, Scheduler, check_labels};
+use crate::state::{
+    Command, Declaration, KEY_GROUPS_LEVEL, Labels, Limit, Rule, SCHEDULING_LEVEL, Scheduler,
+    check_labels,
+};
 use bytes::Bytes;
 use flotilla_client::limits::check_key;
 use flotilla_raftstore::StoreId;
@@ -39,6 +42,10 @@ pub enum Request {
     SetRule(Rule),
     /// Removes a rule.
     RemoveRule { name: String },
+    /// Declares key groups, in the place of a declaration with the same prefix.
+    SetKeyGroup(Declaration),
+    /// Removes a declaration of key groups.
+    RemoveKeyGroup { prefix: Bytes },
 }
 
 impl Request {
@@ -56,6 +63,7 @@ impl Request {
             Request::SetStoreLimit { limit: Some(value), .. } => Limit::StoreMoves.check(*value),
             Request::SetLimit { limit, value: Some(value) } => limit.check(*value),
             Request::SetRule(rule) => rule.check(),
+            Request::SetKeyGroup(declaration) => declaration.check(),
             _ => Ok(()),
         }
     }
@@ -66,6 +74,9 @@ impl Request {
             Request::RemoveStore { .. }
             | Request::TransferLeader { .. }
             | Request::Cancel { .. } => 0,
+            Request::SetKeyGroup(_)
+            | Request::RemoveKeyGroup { .. }
+            | Request::Switch { scheduler: Scheduler::KeyGroups, .. } => KEY_GROUPS_LEVEL,
             _ => SCHEDULING_LEVEL,
         }
     }

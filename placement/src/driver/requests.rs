@@ -1,5 +1,5 @@
 //! What a person asks for: it becomes commands and operators, or is refused with the reason.
-//! Requests about stores and rules are checked in `store_requests.rs`.
+//! Requests about stores, rules and key groups are checked in `store_requests.rs`.
 
 use super::operator::is_created;
 use super::{Accepted, Driver, Operator, OperatorState, Refusal, Request};
@@ -55,7 +55,7 @@ impl Driver {
                 return Ok(accepted);
             }
             Request::SplitInto { region, parts } => {
-                return self.start(map, check.split_into(region, parts)?, now);
+                return self.start(map, vec![check.split(region, Action::SplitInto(parts))?], now);
             }
             Request::Merge { region } => return self.start(map, check.merge(region)?, now),
             Request::Move { region, from, to } => {
@@ -78,6 +78,10 @@ impl Driver {
             Request::SetLimit { limit, value } => Command::SetLimit { limit, value },
             Request::SetRule(rule) => check.set_rule(rule)?,
             Request::RemoveRule { name } => check.remove_rule(name)?,
+            Request::SetKeyGroup(declaration) => {
+                check.keeps_rules(Command::SetKeyGroup { declaration })?
+            }
+            Request::RemoveKeyGroup { prefix } => check.remove_key_group(prefix)?,
         };
         match command {
             Command::SetLimit { limit: limit @ Limit::HotLoad, value } => {
@@ -85,6 +89,7 @@ impl Driver {
             }
             Command::SetRule { .. }
             | Command::RemoveRule { .. }
+            | Command::SetKeyGroup { .. }
             | Command::SetLimit { limit: Limit::ManualHoldMs, .. }
             | Command::ChangeStore { change: StoreChange::Labels(_), .. } => {
                 self.operators.release_holds()
@@ -120,7 +125,7 @@ impl Driver {
                     None => {}
                 }
             }
-            new.push(Operator::new(&map.regions[region], action, None, now));
+            new.push(Operator::new(map, &map.regions[region], action, None, now));
         }
         for region in overtaken {
             self.operators.end(region, OperatorState::Cancelled, "overtaken by hand", now);
@@ -203,18 +208,23 @@ impl Check<'_> {
                 || format!("the region of '{}' is not known yet: try again", keys::display(&key));
             let region = self.map.regions.find(&key).ok_or_else(unknown)?;
             if region.start != key {
-                cuts.entry(self.thawed(region.region)?.region).or_default().insert(key);
+                cuts.entry(region.region).or_default().insert(key);
             }
         }
         if let Some((region, keys)) = cuts.iter().find(|(_, keys)| keys.len() >= PARTS_MAX) {
             let (count, most) = (keys.len(), PARTS_MAX - 1);
             return Err(format!("{count} keys in region {region}: at most {most} at once").into());
         }
-        Ok(cuts.into_iter().map(|(id, keys)| (id, Action::SplitAt(Vec::from_iter(keys)))).collect())
+        cuts.into_iter()
+            .map(|(id, keys)| self.split(id, Action::SplitAt(Vec::from_iter(keys))))
+            .collect()
     }
 
-    fn split_into(&self, id: u64, parts: usize) -> Result<Actions, Refusal> {
-        Ok(vec![(self.thawed(id)?.region, Action::SplitInto(parts))])
+    fn split(&self, id: u64, action: Action) -> Result<(u64, Action), Refusal> {
+        if let Some(group) = action.cuts(self.thawed(id)?, &self.map.policy.key_groups) {
+            self.object(format!("this cuts {group}, and transactions over it would be refused"))?;
+        }
+        Ok((id, action))
     }
 
     fn merge(&self, id: u64) -> Result<Actions, Refusal> {

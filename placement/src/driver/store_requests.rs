@@ -1,7 +1,8 @@
-//! Checks what a person asks for about stores and rules.
+//! Checks what a person asks for about stores, rules and key groups.
 
 use super::Refusal;
 use super::requests::Check;
+use crate::keys;
 use crate::observe::Liveness;
 use crate::plan::fit::Fit;
 use crate::plan::view::{StoreState, StoreView};
@@ -10,6 +11,7 @@ use crate::state::{
     ClusterMap, Command, CommandResult, Labels, Rule, Scheduler, Selector, StoreChange,
     check_labels,
 };
+use bytes::Bytes;
 use flotilla_raftstore::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -111,8 +113,16 @@ impl Check<'_> {
         self.keeps_rules(Command::RemoveRule { name })
     }
 
+    pub fn remove_key_group(&self, prefix: Bytes) -> Result<Command, Refusal> {
+        if self.map.policy.key_groups.iter().all(|declared| declared.prefix != prefix) {
+            let prefix = keys::display(&prefix);
+            return Err(format!("no key group '{prefix}' is declared: see `kv key-groups`").into());
+        }
+        Ok(Command::RemoveKeyGroup { prefix })
+    }
+
     /// Tries `command` on a copy, and objects if it leaves a rule without the stores that it needs.
-    fn keeps_rules(&self, command: Command) -> Result<Command, Refusal> {
+    pub fn keeps_rules(&self, command: Command) -> Result<Command, Refusal> {
         let mut after = self.map.without_regions();
         if let CommandResult::Refused { reason } = after.apply(command.clone()) {
             return Err(reason.into());

@@ -1,6 +1,7 @@
 //! What is to be done with a region. An action names its goal; `driver` finds the steps.
 
 use crate::keys;
+use crate::state::{KeyGroup, KeyGroups, Region};
 use bytes::Bytes;
 use flotilla_raftstore::StoreId;
 use std::fmt;
@@ -63,6 +64,19 @@ impl Action {
 
     pub(crate) fn changes_range(&self) -> bool {
         matches!(self, Action::SplitAt(_) | Action::SplitInto(_) | Action::MergeInto(_))
+    }
+
+    /// A key group that it cannot but cut.
+    pub(crate) fn cuts<'a>(
+        &'a self,
+        region: &'a Region,
+        groups: &KeyGroups,
+    ) -> Option<KeyGroup<'a>> {
+        match self {
+            Action::SplitAt(keys) => keys.iter().find_map(|key| groups.cut_by(key)),
+            Action::SplitInto(_) => groups.covering(region),
+            _ => None,
+        }
     }
 
     /// The number of regions that it creates.

@@ -9,6 +9,7 @@ mod action;
 mod drain;
 pub(crate) mod fit;
 mod hot;
+mod key_groups;
 mod leaders;
 mod pass;
 mod ranges;
@@ -18,6 +19,7 @@ mod rules;
 pub(crate) mod view;
 
 pub use action::{Action, PARTS_MAX};
+pub use key_groups::Cohesion;
 pub(crate) use pass::{Plan, Progress};
 pub use view::Stats;
 
@@ -29,6 +31,7 @@ use view::ClusterView;
 pub(crate) fn plan(view: &ClusterView<'_>) -> Plan {
     let mut pass = Pass::new(view);
     repair::survey(view, &mut pass);
+    key_groups::survey(view, &mut pass);
     for scheduler in Scheduler::ALL {
         let level = match scheduler {
             Scheduler::Leaders => 0,
@@ -43,6 +46,7 @@ pub(crate) fn plan(view: &ClusterView<'_>) -> Plan {
             Scheduler::Drain => drain::drain_stores,
             Scheduler::SlowStores => drain::relieve_slow_stores,
             Scheduler::Rules => rules::enforce_rules,
+            Scheduler::KeyGroups => key_groups::join_key_groups,
             Scheduler::Isolation => rules::isolate_replicas,
             Scheduler::LeaderZones => rules::prefer_leader_zones,
             Scheduler::Split => ranges::split_by_size,

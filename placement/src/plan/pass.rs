@@ -1,9 +1,9 @@
 //! One pass of the schedulers: the orders so far, and what each store has once they and the
 //! running operators are done.
 
-use super::Action;
 use super::view::{ClusterView, RegionView, Restraint, StoreState, Symptom};
-use crate::state::{Rule, Scheduler};
+use super::{Action, Cohesion};
+use crate::state::{Declaration, KeyGroup, Rule, Scheduler};
 use flotilla_raftstore::{GroupId, Nanos, ReplicaRole, StoreId};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +34,7 @@ pub(crate) struct Plan {
     pub symptoms: BTreeMap<Symptom, Nanos>,
     /// Retired rules that have left no voter behind.
     pub forgotten: Vec<Rule>,
+    pub key_groups: BTreeMap<Declaration, Cohesion>,
 }
 
 /// How the emptying of a store goes. Later variants need an operator more urgently.
@@ -75,6 +76,10 @@ pub(super) struct Pass<'a> {
     /// By store.
     pub tallies: Vec<Tally>,
     pub transfers_left: usize,
+    /// The regions that lie wholly in a key group which is too large to be kept whole.
+    pub oversized: BTreeSet<usize>,
+    /// The key groups that are cut, and not known to be too large.
+    pub to_join: Vec<KeyGroup<'a>>,
     /// The ready stores below their limit, by the bits of their fill, which sort as it does.
     open: BTreeSet<(u64, usize)>,
     /// By region: an order of this pass needs it.
@@ -90,6 +95,8 @@ impl<'a> Pass<'a> {
             plan: Plan::default(),
             tallies: vec![Tally::default(); view.stores.len()],
             transfers_left: TRANSFERS_MAX.max(view.regions.len() / REGIONS_PER_TRANSFER),
+            oversized: BTreeSet::new(),
+            to_join: Vec::new(),
             open: BTreeSet::new(),
             taken: vec![false; view.regions.len()],
             scheduler: Scheduler::Repair,
@@ -155,6 +162,11 @@ impl<'a> Pass<'a> {
     pub fn order_move(&mut self, region: &RegionView<'_>, from: usize, to: usize) {
         let stores = &self.view.stores;
         self.order(region, Action::Move { from: stores[from].id, to: stores[to].id });
+    }
+
+    pub fn order_merge(&mut self, left: &RegionView<'_>, right: &RegionView<'_>) {
+        self.reserve(left);
+        self.order(right, Action::MergeInto(left.region.region));
     }
 
     /// Does nothing while enough transfers are pending.

@@ -21,9 +21,10 @@ pub(super) fn split_by_size(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
             && stats.keys > 1
             && let Some(middle) = region.measured.map(|keys| &keys.by_size)
             && may_split(view, pass, region)
+            && !is_kept_whole(view, pass, region)
         {
             let parts = stats.bytes.div_ceil(bytes).max(stats.keys.div_ceil(keys));
-            let halves = split_at(region, middle).filter(|_| parts == 2);
+            let halves = split_at(view, region, middle).filter(|_| parts == 2);
             pass.order(region, halves.unwrap_or(Action::SplitInto(PARTS_MAX.min(parts as usize))));
         }
     }
@@ -37,16 +38,24 @@ pub(super) fn split_by_load(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
         if let Some(keys) = busy.measured
             && pass.lasts(Symptom::TooBusy { region, version }, policy.nanos(Limit::HotAfterMs))
             && may_split(view, pass, busy)
-            && let Some(action) = split_at(busy, &keys.by_load)
+            && !is_kept_whole(view, pass, busy)
+            && let Some(action) = split_at(view, busy, &keys.by_load)
         {
             pass.order(busy, action);
         }
     }
 }
 
-fn split_at(view: &RegionView<'_>, key: &[u8]) -> Option<Action> {
-    let inside = view.region.start < *key && view.region.ends_after(key);
-    inside.then(|| Action::SplitAt(vec![Bytes::copy_from_slice(key)]))
+fn is_kept_whole(view: &ClusterView<'_>, pass: &Pass<'_>, region: &RegionView<'_>) -> bool {
+    view.map.policy.key_groups.covering(region.region).is_some()
+        && !pass.oversized.contains(&region.index)
+}
+
+/// At `key`, or at a border of its key group if the region has one.
+fn split_at(view: &ClusterView<'_>, region: &RegionView<'_>, key: &[u8]) -> Option<Action> {
+    let wanted = region.region.splits_at(key).then(|| vec![Bytes::copy_from_slice(key)])?;
+    let moved = view.map.policy.key_groups.move_out(region.region, &wanted);
+    Some(Action::SplitAt(if moved.is_empty() { wanted } else { moved }))
 }
 
 pub(super) fn may_split(view: &ClusterView<'_>, pass: &Pass<'_>, region: &RegionView<'_>) -> bool {
@@ -71,19 +80,29 @@ pub(super) fn merge_neighbours(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
     for right in view.regions_in_turn().filter(|region| region.index > 0) {
         let left = &view.regions[right.index - 1];
         let (a, b) = (left.stats, right.stats);
-        let idle = |r: &RegionView<'_>| {
-            r.rested && r.measured.is_some() && !r.has_other_roles && pass.may_change(r, Free)
-        };
-        let reachable = |store: &usize| right.voters.contains(store) || pass.is_open(*store);
+        // The borders of an oversized key group tell its size.
+        let oversized = |region: &RegionView<'_>| pass.oversized.contains(&region.index);
         if (a.bytes + b.bytes <= bytes && a.keys + b.keys <= keys && a.load() + b.load() <= load)
-            && (idle(left) && idle(right) && leader_has_room(view, pass, right))
-            && (left.voters.len() == right.voters.len() && left.voters.iter().all(reachable))
-            && (view.map.is_automatic(right.region.region)
-                && !borders.contains(&right.region.start))
-            && (view.left_of(right).is_some() && view.is_healthy(left) && view.is_healthy(right))
+            && (left.rested && right.rested && oversized(left) == oversized(right))
+            && view.map.is_automatic(right.region.region)
+            && may_merge(view, pass, left, right)
+            && !borders.contains(&right.region.start)
         {
-            pass.reserve(left);
-            pass.order(right, Action::MergeInto(left.region.region));
+            pass.order_merge(left, right);
         }
     }
+}
+
+pub(super) fn may_merge(
+    view: &ClusterView<'_>,
+    pass: &Pass<'_>,
+    left: &RegionView<'_>,
+    right: &RegionView<'_>,
+) -> bool {
+    let idle =
+        |r: &RegionView<'_>| r.measured.is_some() && !r.has_other_roles && pass.may_change(r, Free);
+    let reachable = |store: &usize| right.voters.contains(store) || pass.is_open(*store);
+    (idle(left) && idle(right) && leader_has_room(view, pass, right))
+        && (left.voters.len() == right.voters.len() && left.voters.iter().all(reachable))
+        && (view.left_of(right).is_some() && view.is_healthy(left) && view.is_healthy(right))
 }

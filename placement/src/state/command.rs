@@ -1,8 +1,9 @@
 //! The commands that change the cluster map, and their results. Both go through the log as JSON.
 
-use super::{Limit, Region, Rule, Scheduler, StoreChange, StoreRecord, cluster_text};
+use super::{Declaration, Limit, Region, Rule, Scheduler, StoreChange, StoreRecord, cluster_text};
 use crate::regions::Layout;
 use crate::starts::Starts;
+use bytes::Bytes;
 use flotilla_raftstore::{ClusterId, StoreId};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -145,6 +146,17 @@ pub enum Command {
     ForgetRule {
         /// All of it.
         rule: Rule,
+    },
+    /// Declares key groups, in the place of a declaration with the same prefix.
+    SetKeyGroup {
+        /// All of it.
+        declaration: Declaration,
+    },
+    /// Removes a declaration of key groups.
+    RemoveKeyGroup {
+        /// Its prefix.
+        #[serde(with = "crate::keys::hex")]
+        prefix: Bytes,
     },
 }
 

@@ -1,6 +1,6 @@
-//! What operators have told the schedulers: which of them run, their limits, and the rules.
+//! What operators have told the schedulers: which of them run, their limits, rules and key groups.
 
-use super::Rule;
+use super::{Declaration, KeyGroups, Rule, is_default};
 use crate::keys;
 use crate::regions::REPLICAS;
 use serde::{Deserialize, Serialize};
@@ -55,6 +55,7 @@ named! {
         Drain "drain" "moves leaders, then replicas, off draining stores",
         SlowStores "slow-stores" "moves leaders off stores that are slow or not reached",
         Rules "rules" "cuts regions at the prefixes of rules, and moves replicas to their stores",
+        KeyGroups "key-groups" "merges the regions of a key group that is cut",
         Isolation "isolation" "spreads the replicas of a region over zones, racks and hosts",
         LeaderZones "leader-zones" "moves leaders to the stores that their rule prefers",
         Split "split" "splits regions with too many bytes or keys",
@@ -124,6 +125,9 @@ pub struct Policy {
     /// Voters that no rule has asked for are an operator's, and stay.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retired: Vec<Rule>,
+    /// No border of a rule cuts one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub key_groups: KeyGroups,
     off: BTreeSet<Scheduler>,
     limits: BTreeMap<Limit, u64>,
 }
@@ -163,6 +167,15 @@ impl Policy {
         Ok(())
     }
 
+    pub(super) fn set_key_group(&mut self, declaration: Declaration) -> Result<(), String> {
+        for Rule { name, prefix, .. } in self.rules.values() {
+            if let Some(group) = declaration.cut_by(prefix) {
+                return Err(format!("rule {name} cuts {group}: change or remove the rule first"));
+            }
+        }
+        self.key_groups.set(declaration)
+    }
+
     pub(super) fn retire(&mut self, rule: Rule) {
         if rule.replicas > Some(REPLICAS) && !self.retired.contains(&rule) {
             self.retired.insert(0, rule);
@@ -173,6 +186,11 @@ impl Policy {
     /// Returns the rule that it replaces.
     pub(super) fn set_rule(&mut self, rule: Rule) -> Result<Option<Rule>, String> {
         rule.check()?;
+        if let Some(group) = self.key_groups.cut_by(&rule.prefix) {
+            return Err(format!(
+                "the rule would cut {group}: give it that prefix, or remove the key group"
+            ));
+        }
         let others = || self.rules.values().filter(|other| other.name != rule.name);
         if let Some(Rule { name, .. }) = others().find(|other| other.prefix == rule.prefix) {
             let prefix = keys::display(&rule.prefix);

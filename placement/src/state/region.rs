@@ -55,6 +55,11 @@ impl Region {
         self.end.is_empty() || *key < *self.end
     }
 
+    /// Whether a split at `key` leaves two parts.
+    pub(crate) fn splits_at(&self, key: &[u8]) -> bool {
+        self.start < *key && self.ends_after(key)
+    }
+
     /// Whether a change of its members is in progress.
     #[must_use]
     pub fn is_changing(&self) -> bool {

@@ -126,8 +126,7 @@ pub struct Rule {
 impl Rule {
     /// The keys at which its range begins and ends, unless all keys do there.
     pub fn borders(&self) -> impl Iterator<Item = Bytes> {
-        let last = self.prefix.iter().rposition(|byte| *byte < u8::MAX);
-        let end = last.map(|at| [&self.prefix[..at], &[self.prefix[at] + 1]].concat().into());
+        let end = keys::behind(&self.prefix);
         Some(self.prefix.clone()).filter(|start| !start.is_empty()).into_iter().chain(end)
     }
 

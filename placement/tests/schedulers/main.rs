@@ -9,6 +9,7 @@ mod stores;
 
 mod balance;
 mod by_hand;
+mod key_groups;
 mod ranges;
 mod repair;
 mod rules;

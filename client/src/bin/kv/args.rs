@@ -8,6 +8,7 @@ use flotilla_client::settings::{all_given, given};
 use crate::admin::GroupCommand;
 use crate::cluster::RegionsArgs;
 use crate::common::{Common, at_least_one};
+use crate::key_groups::KeyGroupsCommand;
 use crate::metadata;
 use crate::placement::PlacementCommand;
 use crate::records::RecordCommand;
@@ -88,6 +89,12 @@ Example:
     Rules {
         #[command(subcommand)]
         command: Option<RulesCommand>,
+    },
+    /// Print the prefixes whose keys stay in one region, for transactions, or change them
+    #[command(after_help = "Example:\n  kv key-groups add offsets/ --delimiter /")]
+    KeyGroups {
+        #[command(subcommand)]
+        command: Option<KeyGroupsCommand>,
     },
     /// Watch stores, load, hot ranges, operators and alerts
     #[command(after_help = "Example:\n  kv top")]

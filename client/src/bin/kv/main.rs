@@ -10,6 +10,7 @@ mod cluster;
 mod common;
 mod failure;
 mod files;
+mod key_groups;
 mod load;
 mod metadata;
 mod output;
@@ -153,6 +154,9 @@ async fn dispatch(cli: &Cli, out: &mut Output) -> Result<(), Failure> {
         }
         Command::Rules { command } => {
             scheduling::rules(&connect().await?, common, command.as_ref(), out).await
+        }
+        Command::KeyGroups { command } => {
+            key_groups::execute(&connect().await?, common, command.as_ref(), out).await
         }
         Command::Top(args) => top::run(&connect().await?, args, out).await,
         Command::Stores => cluster::stores(&connect().await?, out).await,

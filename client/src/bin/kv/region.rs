@@ -16,7 +16,7 @@ pub struct RegionArgs {
     /// Return when the order is taken; `kv operators` shows how it goes on
     #[arg(long, global = true)]
     no_wait: bool,
-    /// Even if it is dangerous, or against a rule
+    /// Even if it is dangerous, or against a rule or key group
     #[arg(long, global = true)]
     force: bool,
 }

@@ -135,6 +135,14 @@ pub fn rules(rules: &[pb::Rule]) -> Cells {
     Cells::new(&["RULE", "PREFIX", "REPLICAS", "STORES", "ISOLATE", "LEADERS"], rows)
 }
 
+pub fn key_groups(groups: &[pb::KeyGroupStatus]) -> Cells {
+    let rows = groups.iter().cloned().map(|pb::KeyGroupStatus { group, state, detail }| {
+        let group = group.unwrap_or_default();
+        [bound(&group.prefix), bound(&group.delimiter), size(group.bytes_max()), state, detail]
+    });
+    Cells::new(&["PREFIX", "DELIMITER", "SIZE", "STATE", "DETAIL"], rows)
+}
+
 pub fn labels(labels: &BTreeMap<String, String>) -> String {
     labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",")
 }
