@@ -19,6 +19,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const UNKNOWN_PEERS_MAX: usize = 64;
+/// For so long the child of a split expects to win its first election.
+const FIRST_ELECTION_TICKS: u64 = 3;
 
 pub(crate) struct Core {
     pub(super) raw: RawNode<ReplicaStorage>,
@@ -82,6 +84,11 @@ impl Core {
 
     pub(super) fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
+    }
+
+    /// Whether it has campaigned as soon as it was created, as the child of a split does.
+    pub(crate) fn is_about_to_lead(&self) -> bool {
+        self.raw.raft.state == StateRole::Candidate && self.ticks < FIRST_ELECTION_TICKS
     }
 
     /// The leader, as far as it is known.

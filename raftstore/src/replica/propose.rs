@@ -113,6 +113,11 @@ impl ProposalQueue {
         if self.queued.is_empty() || (batch && leads && self.may_batch_more()) {
             return None;
         }
+        // Refused, all that a split has turned away would come again and again, and slow the
+        // election down.
+        if core.is_about_to_lead() {
+            return None;
+        }
         let mut rest = std::mem::take(&mut self.queued);
         if let Err(error) = core.check_may_propose() {
             self.bytes -= bytes_of(&rest);

@@ -1,12 +1,13 @@
-//! What a candidate does with a commit that is far ahead of its own.
+//! What a candidate does with commands, and with a commit that is far ahead of its own.
 
 use super::promise_tests::{GROUP, OVER, Voter, message};
 use super::*;
 use crate::commands::pack;
-use crate::error::LogError;
+use crate::completion::Reply;
+use crate::error::{Error, LogError};
 use crate::log::{GroupWrite, MemoryLog};
 use crate::members::GroupDesc;
-use crate::message::ShardMessage;
+use crate::message::{Request, ShardMessage};
 use crate::status::Role;
 use crate::types::{EntryKind, HardState, LogEntry, ReplicaId};
 use bytes::Bytes;
@@ -92,5 +93,23 @@ fn a_candidate_does_not_read_all_that_it_missed_at_once() {
         let (role, read) = hears_of_commit(entries, bytes);
         assert_eq!(role, Role::Follower);
         assert!(read < ROUND_MAX, "{read} bytes of {entries} entries");
+    }
+}
+
+#[test]
+fn the_child_of_a_split_keeps_commands_for_a_moment_until_it_is_elected() {
+    for elected in [true, false] {
+        let mut voter = Voter::following();
+        voter.shard.touch(GROUP, |replica| replica.campaign_once_created());
+        let ((reply, outcome), command) = (Reply::pending(), Bytes::from("put"));
+        let propose = Request::Propose { group: GROUP, command, takes_away: false, reply };
+        voter.work(vec![ShardMessage::Requests(vec![propose])]);
+        if elected {
+            voter.hear(message(MessageType::MsgRequestVoteResponse, 2, 6));
+        }
+        (0..3).for_each(|_| drop(voter.work(vec![ShardMessage::Tick])));
+        let refused = (!elected).then_some(Err(Error::NotLeader { group: GROUP, leader: None }));
+        assert_eq!(outcome.wait(Default::default()), refused);
+        assert_eq!(voter.shard.statuses()[0].last_index, if elected { 2 } else { 0 });
     }
 }

@@ -147,7 +147,8 @@ impl Shard {
 
         // 10. What the shard has noted of the replica, to decide without accessing it, is true
         //     again.
-        let (interest, queued) = (replica.notify_interest(), replica.proposals.has_queued());
+        let interest = replica.notify_interest();
+        let queued = replica.proposals.has_queued() && !replica.core.is_about_to_lead();
         let before = std::mem::replace(&mut live.notify_interest, interest);
         self.proposal_scheduler
             .update_in_flight(before.has_uncommitted_entry, interest.has_uncommitted_entry);
