@@ -47,7 +47,7 @@ fn sized(mib: u64) -> Stats {
 fn splits_by_size_keys_and_load_go_around_a_group() {
     let busy = Stats { writes_per_second: 400_000, ..sized(1) };
     for stats in [sized(500), sized(3_000), Stats { keys: 5_000_000, ..sized(1) }, busy] {
-        let mut cluster = cut_at("f i");
+        let mut cluster = cut_at("f5 i");
         cluster.ask(declare("g", 4_000));
         cluster.restart();
         for _ in 0..3 {

@@ -1,4 +1,5 @@
 //! The API against real processes.
 
 mod client;
+mod key_groups;
 mod watch;
