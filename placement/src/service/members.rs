@@ -94,11 +94,7 @@ impl MemberState {
             Err(ChangeRefusal::NoVoter) => {
                 Err(Status::failed_precondition("it is the last voter: add another member first"))
             }
-            Err(ChangeRefusal::QuorumLost { voters, live }) => {
-                Err(Status::failed_precondition(format!(
-                    "of {voters} voters only {live} would be up, no quorum: start or remove those that are down first"
-                )))
-            }
+            Err(ChangeRefusal::QuorumLost { voters, live }) => Err(no_quorum(voters, live)),
             Err(ChangeRefusal::Pending { .. }) => {
                 Err(settled_status("another change of the members is under way"))
             }
@@ -173,10 +169,25 @@ impl MemberState {
         }
         let members = self.members_in(&*self.led_group()?);
         if let Some(present) = members.iter().find(|view| view.member == member) {
+            // Raft takes a voter for live until an election timeout after its end.
+            let stays =
+                |id| id != member && members.iter().any(|m| m.member == id && m.role.votes());
+            let voters = self.member_list().into_iter().filter(|row| stays(row.member));
+            let voters = join_all(voters.map(|row| self.probe(row))).await;
+            let live = voters.iter().filter(|row| row.state != "down").count();
+            if !voters.is_empty() && live * 2 <= voters.len() {
+                return Err(no_quorum(voters.len(), live));
+            }
             self.change_members(vec![Change::Remove(present.replica)]).await?;
         }
         Ok(MemberChange { member, address })
     }
+}
+
+fn no_quorum(voters: usize, live: usize) -> Status {
+    Status::failed_precondition(format!(
+        "of {voters} voters only {live} would be up, no quorum: start or remove those that are down first"
+    ))
 }
 
 fn check_room(members: &[MemberView], address: &str) -> Result<(), Status> {
