@@ -184,7 +184,7 @@ async fn a_cluster_of_the_last_release_grows_to_three_members_under_load() {
     wait_stores_heard(&members.list());
     members.process(0).set_release(Some(programs));
     members.process(0).start();
-    members.wait_exit(0, 1, "format 3");
+    members.wait_exit(0, 1, "format 4");
     println!("{:?}", load.stop_and_check(&client).await);
 }
 
