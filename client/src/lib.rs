@@ -65,6 +65,8 @@ mod api;
 #[doc(hidden)]
 pub mod bench;
 pub mod blocking;
+#[doc(hidden)]
+pub mod command;
 mod compat;
 mod connection;
 mod consistency;

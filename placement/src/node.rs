@@ -21,6 +21,7 @@ use crate::replicated::ReplicatedMap;
 use crate::server::connections::Connections;
 use crate::server::describe;
 use crate::server::folder::FolderError;
+use crate::server::gateway;
 use crate::server::health::{Health, Phase};
 use crate::server::http_pages;
 use crate::server::router::ServerRouter;
@@ -190,7 +191,7 @@ impl Node {
             let status = status::json(&*own.upgrade()?);
             Some(flotilla_raftstore::durable::replace(&file, UNFINISHED, status.as_bytes()))
         });
-        router.set_routes(routes(&health, &shared));
+        router.set_routes(routes(settings, &health, &shared));
         let own = Arc::clone(&shared);
         health.serve_while(move || own.check_serving().map_err(|reason| reason.to_string()));
         let tasks = vec![
@@ -324,7 +325,7 @@ fn member_state(
     })
 }
 
-fn routes(health: &Health, shared: &Arc<MemberState>) -> Routes {
+fn routes(settings: &Settings, health: &Health, shared: &Arc<MemberState>) -> Routes {
     // A heartbeat may name all regions of a store.
     let placement = PlacementServer::new(PlacementService(Arc::clone(shared)))
         .max_decoding_message_size(64 << 20);
@@ -332,6 +333,7 @@ fn routes(health: &Health, shared: &Arc<MemberState>) -> Routes {
     let (status, metrics) = (Arc::clone(shared), Arc::clone(shared));
     let pages = http_pages(health, move || status::json(&status), move || metrics.metrics_text());
     let members = MembersService(Arc::clone(shared));
+    let addresses = settings.members.iter().chain([&settings.advertise_addr]);
     crate::console::routes(pages, shared)
         .add_service(health.service())
         .add_service(placement)
@@ -342,5 +344,6 @@ fn routes(health: &Health, shared: &Arc<MemberState>) -> Routes {
         .add_service(shared.peers.transport.service())
         .into_axum_router()
         .route_layer(axum::middleware::from_fn_with_state(Arc::clone(shared), to_leader))
+        .merge(gateway::routes(health, shared.cluster.to_string(), addresses))
         .into()
 }

@@ -234,6 +234,11 @@ impl Client {
         &self.inner.router
     }
 
+    /// The id of the cluster that it belongs to.
+    pub fn cluster_id(&self) -> &str {
+        self.inner.router.context.cluster.get().map_or("", String::as_str)
+    }
+
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.inner.router.seeds().to_vec()
     }

@@ -13,7 +13,7 @@ use crate::metrics::Metrics;
 use crate::placement_agent::StartStatus;
 use crate::service::{self, ClientStreams, WatchService};
 use crate::status::StatusSource;
-use flotilla_placement::server::http_pages;
+use flotilla_placement::server::{gateway, http_pages};
 use flotilla_raftstore::transport::grpc::GrpcTransport;
 use flotilla_raftstore::{DiskGauge, SnapshotDir, Store, StoreBuilder, SystemClock};
 use prometheus::Registry;
@@ -136,6 +136,9 @@ impl RunningStore {
         let metrics = Arc::new(Metrics::new(registries).expect("names of metrics are valid"));
         let status = self.status(server);
         let pages = http_pages(&server.health, move || status.json(), move || metrics.text());
+        let addresses = self.settings.placement.iter().chain([&self.settings.advertise]);
+        let pages =
+            pages.merge(gateway::routes(&server.health, self.member.cluster.clone(), addresses));
         let kv = service::kv_service(
             self.store.clone(),
             Arc::clone(&self.machine),

@@ -113,6 +113,12 @@ impl Health {
         }
     }
 
+    /// Waits until the server begins to stop.
+    pub(super) async fn stopping(&self) {
+        // Cannot fail: this holds the sender.
+        let _ = self.0.state.subscribe().wait_for(|state| state.phase == Phase::Stopping).await;
+    }
+
     /// `/livez`, `/readyz` and `/healthz`.
     pub fn pages(&self) -> Router {
         let ready = || {

@@ -4,11 +4,12 @@
 //!   file that SIGUSR2 asks for.
 //! - One port serves gRPC and HTTP/1.1. `connections` accepts as many as the process has file descriptors for. `router`
 //!   answers from the start of the process on: with health pages and refusals until the server takes requests.
-//!   `health` has the phase of a server, and reports it to probes.
+//!   `health` has the phase of a server, and reports it to probes. `gateway` is the JSON API.
 
 pub mod connections;
 pub mod describe;
 pub mod folder;
+pub mod gateway;
 pub mod health;
 pub mod process;
 pub mod router;

@@ -5,9 +5,10 @@
 //! ends at its deadline, and its connection counts as busy until the last byte of the response.
 
 use super::connections::{ActiveCall, Connection, ConnectionHandle};
+use super::gateway::{self, Answer};
 use super::health::Health;
 use axum::extract::Request as HttpRequest;
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Version, header};
 use axum::response::{IntoResponse, Response as HttpResponse};
 use bytes::Bytes;
 use flotilla_client::settled_status;
@@ -94,7 +95,41 @@ fn refuse(health: &Health, request: &HttpRequest) -> HttpResponse {
     if is_grpc(request.headers()) {
         return health.refusal().into_http();
     }
+    if request.uri().path().starts_with(gateway::PREFIX) {
+        return Answer::error("unavailable", &health.state().text).into_response();
+    }
     (StatusCode::SERVICE_UNAVAILABLE, health.state().text + "\n").into_response()
+}
+
+/// Browsers name the page's origin in every POST. None of ours sends one, and any other page could
+/// otherwise write to a server that only its visitor reaches: as JSON, or as gRPC over HTTP/1.1.
+fn is_from_web_page(request: &Request<Body>) -> bool {
+    request.headers().contains_key(header::ORIGIN)
+        && !request.method().is_safe()
+        && !(request.version() == Version::HTTP_2 && is_grpc(request.headers()))
+}
+
+/// The answer to a request that reaches no route.
+fn turn_away(
+    request: &Request<Body>,
+    connection: Option<&ConnectionHandle>,
+) -> Option<HttpResponse> {
+    if is_from_web_page(request) {
+        let answer =
+            Answer::error("invalid", "the request has an Origin: web pages have no access");
+        return Some(answer.with_status(StatusCode::FORBIDDEN).into_response());
+    }
+    let connection = connection.filter(|connection| connection.is_over_limit())?;
+    let busy = "all connections of this server are busy";
+    let refusal = match request.uri().path() {
+        path if path.starts_with(CLIENT_SERVICES) => settled_status(busy).into_http(),
+        path if path.starts_with(gateway::PREFIX) => {
+            ([(header::CONNECTION, "close")], Answer::error("busy", busy)).into_response()
+        }
+        _ => return None,
+    };
+    connection.record_rejection();
+    Some(refusal)
 }
 
 impl Service<Request<Body>> for ServerRouter {
@@ -108,12 +143,8 @@ impl Service<Request<Body>> for ServerRouter {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let connection = request.extensions().get::<ConnectionHandle>();
-        if let Some(connection) = connection.filter(|connection| connection.is_over_limit())
-            && request.uri().path().starts_with(CLIENT_SERVICES)
-        {
-            connection.record_rejection();
-            let refusal = settled_status("all connections of this server are busy");
-            return Box::pin(std::future::ready(Ok(refusal.into_http())));
+        if let Some(refusal) = turn_away(&request, connection) {
+            return Box::pin(std::future::ready(Ok(refusal.map(Body::new))));
         }
         let call = connection.map(ConnectionHandle::call);
         let limit = grpc_timeout(request.headers());

@@ -1,5 +1,6 @@
 //! The API against real processes.
 
+mod cli;
 mod client;
 mod key_groups;
 mod watch;

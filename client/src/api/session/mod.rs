@@ -247,7 +247,7 @@ impl Drop for Shared {
 
 impl std::fmt::Debug for Session {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "Session({:016x}, {:?})", self.id(), self.state())
+        write!(formatter, "Session({}, {:?})", self.id(), self.state())
     }
 }
 

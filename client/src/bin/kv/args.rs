@@ -1,17 +1,22 @@
 //! The command line: flags, arguments, help texts.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use flotilla_client::settings::{all_given, given};
 
 use crate::admin::GroupCommand;
+use crate::backup::{dump, load};
 use crate::cluster::RegionsArgs;
-use crate::common::{Common, at_least_one};
+use crate::common::Common;
+use crate::connect::ClientArgs;
+use crate::data::DataCommand;
 use crate::key_groups::KeyGroupsCommand;
+use crate::lock::{self, LockArgs};
 use crate::metadata;
 use crate::placement::PlacementCommand;
-use crate::records::RecordCommand;
 use crate::region::RegionArgs;
 use crate::scheduling::{OperatorsArgs, RulesCommand, SchedulersCommand};
 use crate::store::StoreCommand;
@@ -24,8 +29,10 @@ use crate::top::TopArgs;
 pub struct Cli {
     #[command(flatten)]
     pub common: Common,
+    #[command(flatten)]
+    pub client: ClientArgs,
     #[command(subcommand)]
-    pub command: Command,
+    pub command: Mode,
 }
 
 const EXIT_CODES: &str = "\
@@ -36,7 +43,7 @@ Exit codes:
   0  done (deleting an absent key too)
   1  not found
   2  wrong usage (an empty or too long key or value too), or an input file that cannot be read
-  3  refused, not applied
+  3  refused, not applied; or a condition has failed
   4  outcome unknown: sent, no answer in time; read before writing again
   5  not reachable in time: never sent, or a read without an answer
 
@@ -44,22 +51,41 @@ Example:
   kv --placement 127.0.0.1:7100 put greeting hello && kv get greeting";
 
 #[derive(Subcommand, Debug)]
+pub enum Mode {
+    #[command(flatten)]
+    Command(Box<Command>),
+    /// Type commands, with history and completion, over one connection
+    #[command(after_help = "\
+Tab completes commands, flags and keys; Ctrl-C ends a command, `exit` or Ctrl-D the shell. A line
+that begins with a blank stays out of the history. From a pipe it runs until a command fails; an
+absent key is no failure.
+
+Examples:
+  kv shell
+  echo 'put a 1; add a 2; get a' | kv shell")]
+    Shell(ShellArgs),
+    /// Print the script that completes kv's commands and flags
+    #[command(after_help = "\
+Examples:
+  source <(kv completions bash)
+  kv completions zsh > \"${fpath[1]}/_kv\"
+  kv completions fish > ~/.config/fish/completions/kv.fish")]
+    Completions { shell: clap_complete::Shell },
+}
+
+#[derive(Subcommand, Debug)]
 pub enum Command {
     #[command(flatten)]
-    Records(RecordCommand),
-    /// Put every record of JSON-lines files, as `dump` or `scan --json` writes them
-    #[command(after_help = "\
-Each line is an object with `key` or `key_b64` and `value` or `value_b64`; other fields are
-ignored. Files may be in UTF-8 or UTF-16, as Windows saves them. Records of one key are put in the
-order of their lines. After the first error no further line is started; the lines before it may be
-put or not, and loading again is always allowed.
-
-Example:
-  kv dump > backup.jsonl && kv load backup.jsonl")]
-    Load(Load),
-    /// Print the records of a range (default: all) as JSON lines for `load`
-    #[command(after_help = "Example:\n  kv dump user/ user0 > users.jsonl")]
-    Dump(Range),
+    Data(DataCommand),
+    /// Run a command while holding a lock, and end it when the lock is lost
+    #[command(after_help = lock::HELP)]
+    Lock(LockArgs),
+    /// Restore a backup, or put every record of JSON-lines files
+    #[command(after_help = load::HELP)]
+    Load(load::Load),
+    /// Write a backup, or print the records of a range (default: all) as JSON lines
+    #[command(after_help = dump::HELP)]
+    Dump(dump::Dump),
     /// Write the metadata files of another system as records
     #[command(after_help = metadata::args::IMPORT_HELP)]
     Import(metadata::args::Import),
@@ -121,30 +147,58 @@ pub enum AdminCommand {
 }
 
 #[derive(Args, Debug)]
-pub struct Range {
-    /// First key; none = from the first of all
-    #[arg(allow_negative_numbers = true)]
-    pub start: Option<String>,
-    /// The key before which to stop; none = to the end
-    #[arg(allow_negative_numbers = true)]
-    pub end: Option<String>,
+pub struct ShellArgs {
+    /// The file of the history [default: flotilla/history in $XDG_STATE_HOME or ~/.local/state]
+    #[arg(long, value_name = "PATH", env = "FLOTILLA_HISTORY")]
+    pub history: Option<PathBuf>,
 }
 
-#[derive(Args, Debug)]
-pub struct Load {
-    /// Files of JSON lines; `-` is standard input
-    #[arg(required = true, value_name = "FILE")]
-    pub files: Vec<PathBuf>,
-    /// Puts in flight at most
-    #[arg(long, value_name = "N", default_value_t = 256, value_parser = at_least_one)]
-    pub in_flight: usize,
+impl Command {
+    /// Whether it takes over signals or the terminal for the rest of the process.
+    pub fn needs_own_process(&self) -> bool {
+        match self {
+            Command::Data(command) => command.holds_session(),
+            Command::Lock(args) => !args.holder,
+            Command::Top(args) => !args.once,
+            _ => false,
+        }
+    }
+}
+
+/// For a value such as `-param` clap reports only `-p`, and it takes `-hello` for a request for
+/// help. The first error would name the wrong argument, and the second would end with exit code 0
+/// and nothing done.
+pub fn with_whole_argument(
+    error: clap::Error,
+    arguments: impl Iterator<Item = OsString>,
+) -> clap::Error {
+    let letter = match (error.kind(), error.get(ContextKind::InvalidArg)) {
+        (ErrorKind::UnknownArgument, Some(ContextValue::String(start)))
+            if start.starts_with('-') && !start.starts_with("--") =>
+        {
+            start.clone()
+        }
+        (ErrorKind::DisplayHelp, _) => "-h".to_owned(),
+        (ErrorKind::DisplayVersion, _) => "-V".to_owned(),
+        _ => return error,
+    };
+    let mut arguments = arguments.map(|argument| argument.to_string_lossy().into_owned());
+    let Some(whole) = arguments.find(|argument| argument.starts_with(&letter)) else {
+        return error;
+    };
+    if whole == letter {
+        return error;
+    }
+    let tip = format!("to pass '{whole}' as a value, use '-- {whole}'").into();
+    let mut error = clap::Error::new(ErrorKind::UnknownArgument).with_cmd(&Cli::command());
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
+    error.insert(ContextKind::InvalidArg, ContextValue::String(whole));
+    error
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use clap::CommandFactory;
 
     use super::*;
 

@@ -1,22 +1,27 @@
 //! The flags of every subcommand, and how they are read.
 
+use std::ffi::OsString;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use flotilla_client::{Addresses, escape};
+use flotilla_client::limits::TTL_MS;
+use flotilla_client::{Addresses, KeyRange, escape};
 
 use crate::failure::Failure;
 
+const HEADING: &str = "Options of every command";
+
 /// Flags of every subcommand.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub struct Common {
     /// Addresses of placement members or stores of one cluster, separated by commas
     #[arg(
         long,
         global = true,
+        help_heading = HEADING,
         value_name = "HOST:PORT,…",
         env = "FLOTILLA_PLACEMENT",
         default_value = "127.0.0.1:7100"
@@ -25,19 +30,19 @@ pub struct Common {
 
     /// The cluster that is meant, as `kv status` prints it: servers of others are passed over.
     /// Without it addresses that lead to two clusters are refused
-    #[arg(long, global = true, value_name = "ID", env = "FLOTILLA_CLUSTER_ID")]
+    #[arg(long, global = true, help_heading = HEADING, value_name = "ID", env = "FLOTILLA_CLUSTER_ID")]
     pub cluster_id: Option<String>,
 
     /// Print JSON: one object a line on standard output, errors as an object on standard error
-    #[arg(long, global = true, env = "FLOTILLA_JSON", value_parser = clap::builder::FalseyValueParser::new())]
+    #[arg(long, global = true, help_heading = HEADING, env = "FLOTILLA_JSON", value_parser = clap::builder::FalseyValueParser::new())]
     pub json: bool,
 
     /// Take and print keys and values in hexadecimal
-    #[arg(long, global = true, env = "FLOTILLA_HEX", value_parser = clap::builder::FalseyValueParser::new())]
+    #[arg(long, global = true, help_heading = HEADING, env = "FLOTILLA_HEX", value_parser = clap::builder::FalseyValueParser::new())]
     pub hex: bool,
 
     /// Take keys and values as typed: a backslash is a backslash
-    #[arg(long, global = true, env = "FLOTILLA_RAW",
+    #[arg(long, global = true, help_heading = HEADING, env = "FLOTILLA_RAW",
           value_parser = clap::builder::FalseyValueParser::new())]
     pub raw: bool,
 
@@ -45,24 +50,38 @@ pub struct Common {
     #[arg(
         long,
         global = true,
+        help_heading = HEADING,
         value_name = "TIME",
         env = "FLOTILLA_TIMEOUT",
         default_value = "5s",
         value_parser = parse_timeout
     )]
     pub timeout: Duration,
+
+    /// A VALUE that is a dash is one, and not standard input.
+    #[arg(skip = has_dash_as_text(std::env::args_os()))]
+    pub dash_is_text: bool,
+}
+
+/// Whether a single dash comes after `--`, where it has no special meaning.
+fn has_dash_as_text(mut arguments: impl Iterator<Item = OsString>) -> bool {
+    arguments.any(|argument| argument == "--") && arguments.any(|argument| argument == "-")
 }
 
 impl Common {
     /// A key or value of the command line as bytes.
     pub fn bytes(&self, text: &str) -> Result<Bytes, Failure> {
+        self.decode(text).map_err(Failure::Usage)
+    }
+
+    pub fn decode(&self, text: &str) -> Result<Bytes, String> {
         let bytes = match (self.hex, self.raw) {
             (true, true) => Err("--raw and --hex exclude each other".to_owned()),
             (true, _) => escape::from_hex(text),
             (_, true) => Ok(text.as_bytes().to_vec()),
             _ => escape::unescape(text),
         };
-        bytes.map(Bytes::from).map_err(Failure::Usage)
+        bytes.map(Bytes::from)
     }
 
     /// Whether `text` has escapes that [`bytes`](Self::bytes) replaces.
@@ -73,6 +92,17 @@ impl Common {
     /// A bound of a range; none means no bound, which is empty on the wire.
     pub fn bound(&self, text: Option<&str>) -> Result<Bytes, Failure> {
         text.map_or(Ok(Bytes::new()), |text| self.bytes(text))
+    }
+
+    /// From `start` to `end`, or the keys that have `start` as their prefix.
+    pub fn range(
+        &self,
+        start: Option<&str>,
+        end: Option<&str>,
+        prefix: bool,
+    ) -> Result<KeyRange, Failure> {
+        let (start, end) = (self.bound(start)?, self.bound(end)?);
+        Ok(if prefix { KeyRange::prefix(start) } else { KeyRange::new(start, end) })
     }
 }
 
@@ -114,15 +144,24 @@ pub fn at_least_one(text: &str) -> Result<usize, String> {
     }
 }
 
-fn parse_timeout(text: &str) -> Result<Duration, String> {
+pub fn parse_time(text: &str) -> Result<Duration, String> {
     let text = text.trim();
-    let timeout = match text.parse::<f64>() {
-        Ok(seconds) => Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?,
-        Err(_) => humantime::parse_duration(text).map_err(|error| error.to_string())?,
-    };
-    match timeout {
+    match text.parse::<f64>() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string()),
+        Err(_) => humantime::parse_duration(text).map_err(|error| error.to_string()),
+    }
+}
+
+pub fn parse_ttl(text: &str) -> Result<Duration, String> {
+    let ttl = parse_time(text)?;
+    let allowed = u64::try_from(ttl.as_millis()).is_ok_and(|ms| TTL_MS.contains(&ms));
+    if allowed { Ok(ttl) } else { Err("a time to live is 1s to 365days".to_owned()) }
+}
+
+pub fn parse_timeout(text: &str) -> Result<Duration, String> {
+    match parse_time(text)? {
         Duration::ZERO => Err("must be longer than nothing".to_owned()),
-        _ if timeout > TIMEOUT_MAX => Err("must be at most a day".to_owned()),
+        timeout if timeout > TIMEOUT_MAX => Err("must be at most a day".to_owned()),
         timeout => Ok(timeout),
     }
 }
@@ -142,6 +181,17 @@ mod tests {
         assert_eq!(parse_timeout("0.5"), Ok(Duration::from_millis(500)));
         for bad in ["", "0", "-1", "soon", "1e99", "inf", "nan", "2 days"] {
             assert!(parse_timeout(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn dash_after_double_dash_is_a_value() {
+        let has = |line: &str| has_dash_as_text(line.split(' ').map(OsString::from));
+        for line in ["kv put k -- -", "kv put -- k -", "kv -- put k -"] {
+            assert!(has(line), "{line}");
+        }
+        for line in ["kv put k -", "kv put k - --", "kv put k -- -x"] {
+            assert!(!has(line), "{line}");
         }
     }
 }

@@ -15,6 +15,11 @@ pub fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
     }
 }
 
+/// `None` for standard input, pipes and devices, which can be read only once.
+pub fn regular(path: &Path) -> Option<fs::Metadata> {
+    fs::metadata(path).ok().filter(|found| found.is_file() && path != Path::new(STDIO))
+}
+
 /// Replaces the file through a temporary one, so that it stays unchanged when the disk is full. A
 /// device or a pipe is written directly.
 pub fn write_atomically(path: &Path, contents: &[u8]) -> io::Result<()> {

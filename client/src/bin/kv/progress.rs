@@ -4,7 +4,17 @@
 use std::io::Write;
 
 use flotilla_client::escape::printable;
-use indicatif::ProgressBar;
+use indicatif::{ProgressBar, ProgressStyle};
+
+/// A bar for work of this length, or a spinner. It is seen only on a terminal, until it is dropped.
+pub fn bar(length: Option<u64>, hidden: bool) -> ProgressBar {
+    let (bar, template) = match length {
+        _ if hidden => return ProgressBar::hidden(),
+        Some(length) => (ProgressBar::new(length), "{msg} {wide_bar} {percent}%, {eta} left"),
+        None => (ProgressBar::no_length(), "{msg} {spinner} {bytes}"),
+    };
+    bar.with_style(ProgressStyle::with_template(template).expect("the template is valid"))
+}
 
 /// Its line is cleared when it is dropped.
 pub struct Progress(Option<ProgressBar>);

@@ -25,7 +25,7 @@ const ROWS_MAX: usize = 10;
 pub struct TopArgs {
     /// Print plain tables and end; so it does without a terminal, and one object with --json
     #[arg(long)]
-    once: bool,
+    pub once: bool,
 }
 
 pub async fn run(client: &Client, args: &TopArgs, out: &mut Output) -> Result<(), Failure> {

@@ -1,0 +1,10 @@
+//! `dump` and `load`: records as JSON lines, and backups.
+//!
+//! A plain dump has one line for each record and nothing else, since scripts count, filter and compare
+//! them. A backup has further lines (`format`), by which `load` keeps revisions growing and notices
+//! damage. A killed dump goes on by what it has written, a killed load by its `bookmark`.
+
+mod bookmark;
+pub mod dump;
+mod format;
+pub mod load;

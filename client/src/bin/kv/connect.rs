@@ -1,0 +1,75 @@
+//! The client's settings as flags, and the one connection of a run.
+
+use std::time::Duration;
+
+use clap::Args;
+use clap::builder::FalseyValueParser;
+use flotilla_client::{Address, Client};
+use tokio::sync::OnceCell;
+
+use crate::common::{Common, parse_timeout};
+
+const HEADING: &str = "Client settings";
+
+#[derive(Args, Debug)]
+pub struct ClientArgs {
+    /// Let the stores of --placement pass requests on, where the others cannot be reached
+    #[arg(long, global = true, help_heading = HEADING, env = "FLOTILLA_FORWARD",
+          value_parser = FalseyValueParser::new())]
+    forward: bool,
+
+    /// Follower and stale reads prefer the stores with this label `zone`
+    #[arg(long, global = true, help_heading = HEADING, env = "FLOTILLA_ZONE")]
+    zone: Option<String>,
+
+    /// A read without an answer after this time is also sent to another replica
+    #[arg(long, global = true, help_heading = HEADING, env = "FLOTILLA_HEDGE_AFTER",
+          value_name = "TIME", value_parser = parse_timeout)]
+    hedge_after: Option<Duration>,
+
+    /// Retries a second that an overloaded cluster gets
+    #[arg(long, global = true, help_heading = HEADING, env = "FLOTILLA_RETRY_BUDGET", value_name = "N")]
+    retry_budget: Option<u32>,
+
+    /// Do not repeat a transaction whose answer is lost: one write less, and exit code 4 then
+    #[arg(long, global = true, help_heading = HEADING, env = "FLOTILLA_NO_EXACTLY_ONCE",
+          value_parser = FalseyValueParser::new())]
+    no_exactly_once: bool,
+}
+
+/// Connects when it is first asked to, so that wrong input is reported without a cluster.
+pub struct Connector<'a> {
+    args: &'a ClientArgs,
+    client: OnceCell<Client>,
+}
+
+impl<'a> Connector<'a> {
+    pub fn new(args: &'a ClientArgs) -> Self {
+        Connector { args, client: OnceCell::new() }
+    }
+
+    pub async fn client(&self, common: &Common) -> flotilla_client::Result<Client> {
+        let client = self.client.get_or_try_init(|| self.connect(common)).await?;
+        Ok(client.with_timeout(common.timeout))
+    }
+
+    async fn connect(&self, common: &Common) -> flotilla_client::Result<Client> {
+        let args = self.args;
+        let mut builder = Client::builder().timeout(common.timeout);
+        builder = builder.forward(args.forward).exactly_once(!args.no_exactly_once);
+        if let Some(cluster) = &common.cluster_id {
+            builder = builder.cluster(cluster);
+        }
+        if let Some(zone) = &args.zone {
+            builder = builder.zone(zone);
+        }
+        if let Some(time) = args.hedge_after {
+            builder = builder.hedge_after(time);
+        }
+        if let Some(retries) = args.retry_budget {
+            builder = builder.retry_budget(retries);
+        }
+        let addresses: Vec<&str> = common.placement.iter().flatten().map(Address::as_str).collect();
+        builder.connect(&addresses).await
+    }
+}

@@ -1,0 +1,46 @@
+//! Signals as a stream.
+
+use futures::stream::{self, BoxStream, SelectAll, StreamExt};
+use rustix::process::Signal;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::failure::Failure;
+
+/// Those that ask a program to end.
+pub const STOP: [Signal; 3] = [Signal::INT, Signal::TERM, Signal::HUP];
+
+pub struct Signals(SelectAll<BoxStream<'static, Signal>>);
+
+impl Signals {
+    /// From now on `wanted` no longer end the process. One that is ignored, as by `nohup`, stays so.
+    pub fn listen(wanted: &[Signal]) -> Result<Signals, Failure> {
+        let ignored = ignored_mask().unwrap_or(0);
+        let mut streams = SelectAll::new();
+        for &kind in wanted.iter().filter(|kind| ignored >> (kind.as_raw() - 1) & 1 == 0) {
+            let mut received = signal(SignalKind::from_raw(kind.as_raw()))
+                .map_err(|error| Failure::Usage(format!("cannot listen for signals: {error}")))?;
+            streams.push(
+                stream::poll_fn(move |cx| received.poll_recv(cx)).map(move |()| kind).boxed(),
+            );
+        }
+        Ok(Signals(streams))
+    }
+
+    pub async fn next(&mut self) -> Signal {
+        match self.0.next().await {
+            Some(signal) => signal,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+fn ignored_mask() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    u64::from_str_radix(mask.trim(), 16).ok()
+}
+
+/// The exit code that a shell reports for a program which this signal has ended.
+pub fn exit_code(signal: i32) -> u8 {
+    128 + signal as u8
+}

@@ -1,0 +1,210 @@
+//! An operation with one reply, and how a client runs it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::reply::{Found, Reply};
+use crate::api::counter;
+use crate::limits::{Checked, check_key, check_range, check_txn};
+use crate::operation::{OpResponse, Operation};
+use crate::pb::op::Kind;
+use crate::{Client, Error, Expected, KeyRange, KvError, KvResult, Op, Txn, Written, pb};
+
+#[derive(Debug)]
+pub enum Call {
+    Get(Bytes, Option<Expected>),
+    Contains(Bytes),
+    Write(Box<Write>),
+    PutMany(Vec<(Bytes, Bytes)>),
+    DeleteMany(Vec<Bytes>),
+    /// Only with `force` if it has no start or no end, which an unset variable could have caused.
+    DeleteRange {
+        range: KeyRange,
+        force: bool,
+    },
+    Txn(pb::Txn),
+    NextSequence(Bytes, i64),
+    LatestSequence(Bytes),
+    ResetSequence(Bytes),
+    /// Nobody renews it.
+    OpenSession(Duration, KeyRange),
+    /// In all of a range, or wherever it lives.
+    RenewSession(u64, Option<KeyRange>),
+    EndSession(u64, KeyRange),
+    LockHolder(Bytes),
+}
+
+/// A put, delete, append or add of one key.
+#[derive(Debug)]
+pub struct Write {
+    pub op: pb::Op,
+    pub expected: Option<Expected>,
+    pub lifetime: Option<Lifetime>,
+}
+
+/// What a written record ends with.
+#[derive(Clone, Copy, Debug)]
+pub enum Lifetime {
+    Ttl(Duration),
+    Session(u64),
+}
+
+pub fn session_id(text: &str) -> Result<u64, &'static str> {
+    let id = text.trim().parse().ok().filter(|id| *id != 0);
+    id.ok_or("a session's id is a number above 0, as `kv session open` prints it")
+}
+
+impl Lifetime {
+    pub fn attach(self, txn: impl Into<Txn>) -> pb::Txn {
+        match self {
+            Lifetime::Ttl(ttl) => txn.into().time_to_live(ttl).into(),
+            Lifetime::Session(id) => txn.into().session(id).into(),
+        }
+    }
+}
+
+impl Call {
+    /// Finds wrong input without a cluster.
+    pub fn check(&self) -> Checked {
+        match self {
+            Call::Get(key, _) | Call::Contains(key) => check_key("key", key),
+            Call::Write(write) => write.check(),
+            Call::DeleteRange { range, force: false }
+                if range.start.is_empty() || range.end.is_empty() =>
+            {
+                Err("the range has no start or no end: to delete so much, add the flag `force`"
+                    .into())
+            }
+            Call::DeleteRange { range, .. } => check_range(&range.start, &range.end),
+            Call::Txn(txn) => {
+                check_txn(txn).map_err(|error| match error.strip_prefix("otherwise[") {
+                    Some(rest) => format!("else[{rest}"),
+                    None => error.replacen("conditions[", "if[", 1),
+                })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub async fn run(self, client: &Client) -> KvResult<Reply> {
+        Ok(match self {
+            Call::Get(key, expected) => match (Found::read(client, key).await?, expected) {
+                (found, Some(expected)) if !found.is(&expected) => Reply::Conflict(found, expected),
+                (found, _) => Reply::Found(found),
+            },
+            Call::Contains(key) => Reply::Contains(client.contains(key).await?),
+            Call::Write(write) => write.run(client).await?,
+            Call::PutMany(records) => {
+                let count = records.len() as u64;
+                client.put_list(records).await?;
+                Reply::Count("written", count)
+            }
+            Call::DeleteMany(keys) => Reply::Count("deleted", client.delete_list(keys).await?),
+            Call::DeleteRange { range, .. } => {
+                Reply::Count("deleted", client.delete_range(range.start, range.end).await?)
+            }
+            Call::Txn(txn) => {
+                let result = client.txn(txn.clone()).await?;
+                Reply::Txn(if result.succeeded { txn.then } else { txn.otherwise }, result)
+            }
+            Call::NextSequence(name, step) => Reply::Step(client.next_sequence(name, step).await?),
+            Call::LatestSequence(name) => Reply::Latest(client.latest_sequence(name).await?),
+            Call::ResetSequence(name) => {
+                client.reset_sequence(name).await.map(|()| Reply::Latest(0))?
+            }
+            Call::OpenSession(ttl, range) => {
+                let session = client.session(ttl)?;
+                session.join(range).await?;
+                Reply::Session(session.detach(), ttl)
+            }
+            Call::RenewSession(id, range) => {
+                Reply::Count("regions", renew(client, id, range).await?)
+            }
+            Call::EndSession(id, range) => {
+                Reply::Count("deleted", client.end_session(id, range).await?.unwrap_or(0))
+            }
+            Call::LockHolder(name) => Reply::Holder(client.lock_holder(name).await?),
+        })
+    }
+}
+
+async fn renew(client: &Client, id: u64, range: Option<KeyRange>) -> KvResult<u64> {
+    let renewal = client.renew_session(id, range.clone().unwrap_or_default()).await?;
+    if range.is_none() || renewal.missing == 0 {
+        return Ok(renewal.renewed as u64);
+    }
+    let message = format!(
+        "the session is missing in {} regions of the range: end it, and open a new one",
+        renewal.missing
+    );
+    Err(KvError::SessionExpired { message })
+}
+
+impl Found {
+    pub async fn read(client: &Client, key: Bytes) -> KvResult<Found> {
+        let get = Operation::Get { key: key.clone(), consistency: client.consistency() };
+        let OpResponse::Got { region, revision, record } =
+            client.execute(get, client.timeout()).await?
+        else {
+            return Err(Error::unavailable("the answer of another operation").into());
+        };
+        Ok(Found { key, record: record.found.then(|| record.into()), region, revision })
+    }
+
+    fn is(&self, expected: &Expected) -> bool {
+        let record = self.record.as_ref();
+        match expected {
+            Expected::Absent => record.is_none(),
+            Expected::Exists => record.is_some(),
+            Expected::Revision(revision) => record.map_or(0, |r| r.mod_revision) == *revision,
+            Expected::Value(value) => record.is_some_and(|record| record.value == value),
+        }
+    }
+}
+
+impl Write {
+    fn txn(&self) -> pb::Txn {
+        let op = pb::Op { ephemeral: self.lifetime.is_some(), ..self.op.clone() };
+        let mut txn = Txn::from(pb::Txn { then: vec![op], ..pb::Txn::default() });
+        if let Some(expected) = &self.expected {
+            txn =
+                txn.when(expected.at(self.op.key.clone())).otherwise(Op::get(self.op.key.clone()));
+        }
+        match self.lifetime {
+            Some(lifetime) => lifetime.attach(txn),
+            None => txn.into(),
+        }
+    }
+
+    /// Its errors do not mention the transaction, which the user has not written.
+    fn check(&self) -> Checked {
+        check_txn(&self.txn()).map_err(|error| match error.split_once("[0].") {
+            Some((_, field)) => field.to_owned(),
+            None => error,
+        })
+    }
+
+    async fn run(self, client: &Client) -> KvResult<Reply> {
+        let is_blind = self.expected.is_none() && self.lifetime.is_none() && !self.op.previous;
+        let (kind, key) = (self.op.kind(), self.op.key.clone());
+        let result = match kind {
+            Kind::Put if is_blind => {
+                return Ok(Reply::Written(client.put(key, self.op.value).await?));
+            }
+            Kind::Delete if is_blind => return Ok(Reply::Written(client.delete(key).await?)),
+            _ => client.txn(self.txn()).await?,
+        };
+        let (region, revision) = (result.region, result.revision);
+        let (written, record) = (Written { region, revision }, result.record(0).cloned());
+        if let Some(expected) = self.expected.filter(|_| !result.succeeded) {
+            return Ok(Reply::Conflict(Found { key, record, region, revision }, expected));
+        }
+        Ok(match (kind, record) {
+            (Kind::Add, record) => Reply::Sum(written, counter(record.as_ref())?),
+            (Kind::PutSequential, Some(record)) => Reply::Created(written, record.key),
+            (_, record) if self.op.previous => Reply::Replaced(written, record),
+            _ => Reply::Written(written),
+        })
+    }
+}

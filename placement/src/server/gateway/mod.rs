@@ -1,0 +1,177 @@
+//! The JSON API over HTTP (docs/http.md): `POST /v1/OPERATION` for any key, through a client of the
+//! cluster inside this process. It keeps no state, so that any server answers any request.
+//!
+//! 1. The network thread admits a request and reads its body.
+//! 2. The rest runs on a thread of the gateway's own, since the network thread may also run the Raft
+//!    groups: `request` reads the JSON, `execute` calls the client, `watch` streams changes.
+//! 3. `response` chooses the status. A request counts against the limits until its answer is sent.
+//!
+//! Thread and client are made for the first request.
+
+mod execute;
+mod request;
+mod response;
+mod watch;
+
+use super::health::{Health, Phase};
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::any;
+use flotilla_client::{Address, Client};
+use futures::StreamExt;
+use request::Operation;
+pub(super) use response::Answer;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+/// What the paths of all operations begin with.
+pub(crate) const PREFIX: &str = "/v1/";
+/// The largest transaction fits, in base64.
+const BODY_BYTES_MAX: usize = 6 << 20;
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Requests at a time; others wait for [`ADMISSION_TIMEOUT`].
+const CALLS_MAX: usize = 64;
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Watches and waits for locks. They are counted apart, so that they never keep a renewal out.
+const WAITING_MAX: usize = 256;
+
+struct Gateway {
+    health: Health,
+    cluster: String,
+    addresses: Vec<String>,
+    runtime: OnceCell<Runtime>,
+    client: OnceCell<Client>,
+    calls: Arc<Semaphore>,
+    waiting: Arc<Semaphore>,
+}
+
+/// The routes below `/v1/`, for the cluster of this id, whose routes one of `addresses` knows.
+pub fn routes<'a>(
+    health: &Health,
+    cluster: String,
+    addresses: impl Iterator<Item = &'a Address>,
+) -> Router {
+    let gateway = Gateway {
+        health: health.clone(),
+        cluster,
+        addresses: addresses.map(Address::to_string).collect(),
+        runtime: OnceCell::new(),
+        client: OnceCell::new(),
+        calls: Arc::new(Semaphore::new(CALLS_MAX)),
+        waiting: Arc::new(Semaphore::new(WAITING_MAX)),
+    };
+    let router = Router::new().route(PREFIX, any(handle));
+    router.route("/v1/{*operation}", any(handle)).with_state(Arc::new(gateway))
+}
+
+async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Result<Response, Answer> {
+    let reader = request::reader(&request.uri().path()[PREFIX.len()..])?;
+    gateway.check(&request)?;
+    let permit = timeout(ADMISSION_TIMEOUT, Arc::clone(&gateway.calls).acquire_owned()).await;
+    let Ok(Ok(permit)) = permit else { return Err(busy(CALLS_MAX, "requests")) };
+    let body = timeout(BODY_TIMEOUT, read(request.into_body())).await.map_err(|_| {
+        let message = format!("the body was not complete within {BODY_TIMEOUT:?}");
+        Answer::error("invalid", &message).with_status(StatusCode::REQUEST_TIMEOUT)
+    })??;
+    let start = async || {
+        Builder::new_multi_thread().worker_threads(1).thread_name("http").enable_all().build()
+    };
+    let runtime = gateway.runtime.get_or_try_init(start).await;
+    let runtime = runtime.map_err(|error| Answer::error("unavailable", &error.to_string()))?;
+    // Ends the task when the caller has gone away.
+    let mut task = JoinSet::new();
+    task.spawn_on(Arc::clone(&gateway).serve(reader, body, permit), runtime.handle());
+    let served = task.join_next().await.and_then(Result::ok);
+    served.ok_or_else(|| Answer::error("unknown", "the server has given the request up"))?
+}
+
+impl Gateway {
+    fn check(&self, request: &Request) -> Result<(), Answer> {
+        let invalid = |message: &str| Answer::error("invalid", message);
+        if request.method() != Method::POST {
+            let message = "use POST with a JSON object, as in: curl -d '{\"key\":\"a\"}' …/v1/get";
+            return Err(invalid(message).with_status(StatusCode::METHOD_NOT_ALLOWED));
+        }
+        if request.uri().query().is_some() {
+            return Err(invalid("the URL has a query: all fields belong into the JSON body"));
+        }
+        let named = request.headers().get("flotilla-cluster");
+        if named.is_some_and(|id| !id.as_bytes().eq_ignore_ascii_case(self.cluster.as_bytes())) {
+            let message = format!("flotilla-cluster: this server is of cluster {}", self.cluster);
+            return Err(invalid(&message).with_status(StatusCode::MISDIRECTED_REQUEST));
+        }
+        if self.health.state().phase == Phase::Stopping { Err(Answer::closed()) } else { Ok(()) }
+    }
+
+    async fn serve(
+        self: Arc<Self>,
+        reader: request::Reader,
+        body: Vec<u8>,
+        mut permit: OwnedSemaphorePermit,
+    ) -> Result<Response, Answer> {
+        let request =
+            request::parse(reader, &body).map_err(|why| Answer::error("invalid", &why))?;
+        drop(body);
+        if request.operation.waits() {
+            let waiting = Arc::clone(&self.waiting).try_acquire_owned();
+            permit = waiting.map_err(|_| busy(WAITING_MAX, "watches and waits for locks"))?;
+        }
+        let client = self.client(request.timeout).await?.with_consistency(request.consistency);
+        let answer = match request.operation {
+            Operation::Watch(start) => {
+                return watch::stream(&client, start, self.health.clone(), permit).await;
+            }
+            Operation::Call(call) => call.run(&client).await?.into(),
+            Operation::GetMany(keys) => execute::get_many(&client, keys, request.timeout).await?,
+            Operation::Scan(scan) => execute::scan(&client, scan, request.timeout).await?,
+            Operation::Acquire(lock) => execute::acquire(&client, lock, &self.health).await?,
+            Operation::Renew(held) => execute::renew(&client, held).await?,
+            Operation::Release(held) => execute::release(&client, held).await?,
+        };
+        Ok(answer.holding(permit).into_response())
+    }
+
+    async fn client(&self, limit: Duration) -> Result<Client, Answer> {
+        let builder = Client::builder().cluster(&self.cluster);
+        let connect = self.client.get_or_try_init(|| builder.connect(&self.addresses));
+        match timeout(limit, connect).await {
+            Ok(client) => Ok(client?.with_timeout(limit)),
+            Err(_) => Err(Answer::error("unavailable", "this server knows no routes yet")),
+        }
+    }
+}
+
+impl Drop for Gateway {
+    /// Dropping a runtime would block a network thread.
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+async fn read(body: Body) -> Result<Vec<u8>, Answer> {
+    let (mut chunks, mut bytes) = (body.into_data_stream(), Vec::new());
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| Answer::error("invalid", &format!("body: {error}")))?;
+        if bytes.len() + chunk.len() > BODY_BYTES_MAX {
+            let message = format!("the body has more than {BODY_BYTES_MAX} bytes");
+            return Err(
+                Answer::error("invalid", &message).with_status(StatusCode::PAYLOAD_TOO_LARGE)
+            );
+        }
+        bytes.extend_from_slice(&chunk);
+    }
+    Ok(bytes)
+}
+
+fn busy(limit: usize, what: &str) -> Answer {
+    Answer::error("busy", &format!("this server has {limit} {what}: try later, or another server"))
+}
