@@ -111,6 +111,7 @@ impl Reader {
     pub fn pin(&self, region: u64) -> Result<RegionView<'_>, ReadError> {
         let meta = self.state_machine.region(region).ok_or(ReadError::NoRegion)?;
         let engine = self.state_machine.engine();
+        engine.hurry();
         engine.sync()?;
         let view = engine.pin(meta.group)?;
         // As in `open`.

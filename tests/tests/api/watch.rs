@@ -1,6 +1,7 @@
 //! Watches, snapshots and scans on real processes.
 
 use bytes::Bytes;
+use flotilla_client::limits::SUBSCRIBES_MAX;
 use flotilla_client::pb::watch_client::WatchClient;
 use flotilla_client::pb::{self, Region};
 use flotilla_client::watch::{Changes, Keys, WatchError, Watcher};
@@ -8,14 +9,13 @@ use flotilla_client::{Client, Consistency, Error, Op, Scanner, Txn};
 use flotilla_tests::cluster::{Cluster, Options};
 use flotilla_tests::playground::http_get;
 use flotilla_tests::process::released;
+use futures::future::try_join_all;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// One cluster at a time.
-static SERIAL: Mutex<()> = Mutex::const_new(());
 const WAIT_MAX: Duration = Duration::from_secs(90);
 /// Each has two counters, which one transaction raises together.
 const PAIRS: [&str; 3] = ["w/a", "w/m", "w/x"];
@@ -94,7 +94,6 @@ async fn follow(client: Client, mut watcher: Watcher, resumes: bool, seen: watch
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_see_every_change_once_through_failures_and_reshaping() {
-    let _guard = SERIAL.lock().await;
     let (mut cluster, client) = start(3, "").await;
     let (mut tasks, mut watchers) = (tokio::task::JoinSet::new(), Vec::new());
     let follower = client.with_consistency(Consistency::Follower);
@@ -163,7 +162,6 @@ async fn watchers_see_every_change_once_through_failures_and_reshaping() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_replicas_have_the_history_and_a_lonely_one_is_not_silent() {
-    let _guard = SERIAL.lock().await;
     let (mut cluster, client) = start(3, "").await;
     let before = client.get("key").await.unwrap().revision;
     client.put("key", "1").await.unwrap();
@@ -221,8 +219,7 @@ async fn other_replicas_have_the_history_and_a_lonely_one_is_not_silent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_watcher_is_told_and_goes_on_from_a_snapshot() {
-    const RECORDS: usize = 48;
-    let _guard = SERIAL.lock().await;
+    const RECORDS: usize = 72;
     let (_cluster, client) = start(1, "[watch]\nhistory_bytes_max = 8000000").await;
     let watch = async || client.watch(Keys::prefix("big/")).await.unwrap();
     let (mut fast, mut late, mut slow) = (watch().await, watch().await, watch().await);
@@ -247,7 +244,7 @@ async fn a_slow_watcher_is_told_and_goes_on_from_a_snapshot() {
     let mut pages = vec![snapshot.page().await.unwrap().unwrap()];
     assert!(matches!(snapshot.watch().await, Err(Error::Invalid { .. })));
     client.delete(key(RECORDS - 1)).await.unwrap();
-    split(&client, "big/30").await;
+    split(&client, "big/70").await;
     while let Some(page) = snapshot.page().await.unwrap() {
         assert!(!page.first && page.revision == pages[0].revision);
         pages.push(page);
@@ -262,9 +259,66 @@ async fn a_slow_watcher_is_told_and_goes_on_from_a_snapshot() {
     let deleted = next(&mut snapshot.watch().await.unwrap()).await.unwrap().events.remove(0);
     assert_eq!((deleted.key, deleted.value), (key(RECORDS - 1).into(), None));
 
+    // Readers that stall hold all slots for large snapshots, until they go.
+    let mut stalled: Vec<_> = (0..4).map(|_| client.snapshot(Keys::all())).collect();
+    for snapshot in &mut stalled {
+        snapshot.page().await.unwrap();
+    }
+    let mut fifth = client.with_timeout(Duration::from_millis(500)).snapshot(Keys::all());
+    insist(async || {
+        Some(fifth.page().await.map(drop).unwrap_err()).filter(|e| e.kind() == "busy").ok_or("late")
+    })
+    .await;
+    assert!(client.snapshot(Keys::key(key(0))).page().await.unwrap().unwrap().last);
+    drop(stalled);
+    client.snapshot(Keys::all()).page().await.unwrap();
+
     // Pages end within regions, too.
     let found = keys_of(&mut client.prefix_scanner("big/").reverse()).await;
     assert_eq!(found, (0..RECORDS - 1).rev().map(key).collect::<String>());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn thousands_of_watchers_get_their_own_changes_and_leave_nothing_behind() {
+    let (cluster, client) = start(1, "").await;
+    let key = |number: usize| format!("{:03}", number % 300);
+    let all = (0..3_000).map(|number| client.watch(Keys::key(key(number))));
+    let mut watchers = try_join_all(all).await.unwrap();
+    for border in ["100", "200"] {
+        split(&client, border).await;
+        try_join_all((0..300).map(|number| client.put(key(number), border))).await.unwrap();
+        let all = try_join_all(watchers.iter_mut().map(next)).await.unwrap();
+        for (number, changes) in all.into_iter().enumerate() {
+            let seen: Vec<_> =
+                changes.events.into_iter().map(|event| (event.key, event.value)).collect();
+            assert_eq!(seen, [(key(number).into(), Some(border.into()))]);
+        }
+    }
+    let address = cluster.store_address(0);
+    for left in [1_000, 0] {
+        watchers.truncate(left);
+        let line = format!("flotilla_watch_subscriptions {left}\n");
+        insist(async || http_get(&address, "/metrics").1.find(&line).ok_or(&line)).await;
+    }
+
+    let mut service = WatchClient::connect(format!("http://{address}")).await.unwrap();
+    for (count, code) in
+        [(SUBSCRIBES_MAX, None), (SUBSCRIBES_MAX + 1, Some(tonic::Code::InvalidArgument))]
+    {
+        let request =
+            pb::WatchRequest { subscribe: vec![Default::default(); count], cancel: vec![9] };
+        let mut stream =
+            service.changes(futures::stream::iter([request])).await.unwrap().into_inner();
+        let is_heartbeat =
+            |message: &Option<pb::WatchResponse>| *message == Some(Default::default());
+        let answer = insist(async || {
+            Some(stream.message().await)
+                .filter(|m| !m.as_ref().is_ok_and(is_heartbeat))
+                .ok_or("silent")
+        })
+        .await;
+        assert_eq!(answer.err().map(|status| status.code()), code);
+    }
 }
 
 async fn keys_of(scanner: &mut Scanner) -> String {
@@ -277,7 +331,6 @@ async fn keys_of(scanner: &mut Scanner) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scans_and_snapshots_go_on_through_splits_and_merges() {
-    let _guard = SERIAL.lock().await;
     let (_cluster, client) = start(1, "").await;
     for key in 'a'..='h' {
         client.put(key.to_string(), "value").await.unwrap();
@@ -326,7 +379,7 @@ async fn a_released_store_is_found_too_old() {
     let Some(programs) = released("c878e3a") else {
         return println!("not run: the released programs are not built (make unit does)");
     };
-    let (_guard, release) = (SERIAL.lock().await, Some(&*programs.leak()));
+    let release = Some(&*programs.leak());
     let cluster =
         Cluster::start(Options { stores: 1, regions: 1, release, ..Options::default() }).await;
     let client = cluster.client().await.with_timeout(WAIT_MAX);

@@ -2,6 +2,7 @@
 //! the token moves only with what that is given.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -233,7 +234,9 @@ impl Watcher {
     fn clear(&mut self, start: &Bytes, end: &Bytes) {
         let first =
             self.parts.range(..=start.clone()).next_back().expect("a part has it").0.clone();
-        let old: Vec<_> = self.parts.extract_if(first.., |key, _| is_before(key, end)).collect();
+        let last = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.clone()) };
+        let old: Vec<_> =
+            self.parts.extract_if((Bound::Included(first), last), |_, _| true).collect();
         for (key, part) in old {
             if key < start {
                 self.parts.insert(key, Part::new(start.clone()));

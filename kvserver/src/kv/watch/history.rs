@@ -13,10 +13,11 @@ use flotilla_raftstore::planted;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Blocks double up to this size, so that a quiet region takes little and a busy one seldom allocates.
+/// Blocks double up to one part in so many of their history, so that a compaction takes only old changes.
+const BLOCK_SHARE: usize = 8;
 const BLOCK_BYTES_MAX: usize = 32 << 10;
-/// With more, the oldest are forgotten.
-const RUNS_MAX: usize = 32;
+/// With more, the oldest are forgotten. A split and a merge at a new key double them.
+const RUNS_MAX: usize = 128;
 
 pub(super) struct History {
     /// Never empty. The last one has all keys of the region, and gets its changes.
@@ -74,7 +75,8 @@ impl History {
             return 0;
         }
         let doubled = blocks.back().map_or(0, |block| 2 * block.items.len());
-        let mut items = Vec::with_capacity(doubled.min(BLOCK_BYTES_MAX).max(journal.len()));
+        let share = BLOCK_BYTES_MAX.min(self.bytes / BLOCK_SHARE);
+        let mut items = Vec::with_capacity(doubled.min(share).max(journal.len()));
         items.extend_from_slice(journal);
         let bytes = items.capacity();
         blocks.push_back(Arc::new(Block { items, revision }));
