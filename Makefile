@@ -33,6 +33,8 @@ BENCH_OUT ?= bench-results
 ## COMPARE_FLAGS: for bench-compare: COMPARE_FLAGS="--old DIR --rows one-put --pairs 31"
 COMPARE_FLAGS ?=
 
+## API_FLAGS: for bench-api: API_FLAGS="--rows writes,watch --in-flight 4096 --alone"
+API_FLAGS ?=
 ## PLAN_SIM_FLAGS: for plan-sim: PLAN_SIM_FLAGS="--stores 100 --regions 100000"
 PLAN_SIM_FLAGS ?=
 ## INSIDE_FLAGS: for inside: INSIDE_FLAGS="--storage memory"
@@ -54,7 +56,7 @@ PROFILE_FLAGS ?=
 ## BUDGET_FLAGS: for budget: BUDGET_FLAGS="--rows unary-puts-512 --seconds 20"
 BUDGET_FLAGS ?=
 
-.PHONY: bench bench-full bench-peers bench-compare bench-report idle move restart active grow plan-sim powercuts inside microbench counts counts-update profile budget
+.PHONY: bench bench-full build-peers bench-api bench-peers bench-compare bench-report idle move restart active grow plan-sim powercuts inside microbench counts counts-update profile budget
 .PHONY: deps deps-build announce build demo examples test fmt seams clippy doc configuration unit released sweep sim mutants clean help
 
 deps: ## install what a build and the tests need and is missing (without root: say how)
@@ -132,10 +134,15 @@ bench: build ## the published rows and latencies, side by side with ours (at mos
 bench-full: build ## every row three times, median, page and plots (28 minutes)
 	$(BIN)/throughput table --suite full --repeats 3 --seconds 6 --warmup 2 --out $(BENCH_OUT)/full $(BENCH_FLAGS)
 
-bench-peers: deps-build announce ## the same load on etcd and Dragonboat, which it builds with Go (8 minutes)
+build-peers: deps-build announce
 	@scripts/deps-peers '$(BIN)/peers'
 	cargo build $(CARGO_FLAGS) --workspace --bins --features flotilla-benches/peers
 	@scripts/built-from '$(BIN)'
+
+bench-api: build-peers ## transactions, watches, scans and sessions, beside etcd (6 minutes)
+	$(BIN)/bench api $(API_FLAGS)
+
+bench-peers: build-peers ## the same load on etcd and Dragonboat, which it builds with Go (8 minutes)
 	$(BIN)/throughput peers --repeats 3 --seconds 4 --warmup 1 --out $(BENCH_OUT)/peers $(BENCH_FLAGS)
 
 bench-compare: released build ## these servers and those of the earlier release in turns, 15 pairs a row (12 minutes)

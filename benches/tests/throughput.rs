@@ -45,6 +45,16 @@ fn a_row_is_measured_and_written_as_json() {
 }
 
 #[test]
+fn every_row_of_the_api_is_measured() {
+    let line = "api --alone --seconds 1 --passes 1 --in-flight 8 --scale 1";
+    let output = Command::new(env!("CARGO_BIN_EXE_bench")).args(line.split(' ')).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    for part in ["compare-and-set", "100 watchers", "scan of 10000", ", 0 lost"] {
+        assert!(text(&output.stdout).contains(part), "{}", text(&output.stdout));
+    }
+}
+
+#[test]
 fn two_builds_are_compared_in_pairs() {
     let bench = std::path::Path::new(env!("CARGO_BIN_EXE_bench"));
     let compare = |old| {

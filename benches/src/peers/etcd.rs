@@ -88,6 +88,19 @@ impl Cluster {
         }
     }
 
+    /// The endpoint of the node that leads.
+    pub async fn leader(&self) -> Result<&str, Error> {
+        for endpoint in &self.endpoints {
+            let status = async { Client::connect([endpoint], None).await?.status().await }.await;
+            if status.is_ok_and(|status| {
+                status.header().is_some_and(|own| own.member_id() == status.leader())
+            }) {
+                return Ok(endpoint);
+            }
+        }
+        Err(Error::Cluster("etcd has no leader".to_owned()))
+    }
+
     /// The folder with its data.
     #[must_use]
     pub fn dir(&self) -> &Path {

@@ -1,9 +1,10 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
-//! linked. Each but `compare` and `grow` can also be started by its own name (`../alias.rs`).
+//! linked. Each but `api`, `compare` and `grow` can also be started by its own name (`../alias.rs`).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
 
 mod active;
+mod api;
 mod budget;
 mod compare;
 mod counts;
@@ -34,6 +35,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[command(name = "bench", display_name = "", no_binary_name = true)]
 enum Cli {
     Active(active::Cli),
+    Api(api::Cli),
     Budget(budget::Cli),
     Compare(compare::Cli),
     Counts(counts::Cli),
@@ -52,6 +54,7 @@ fn main() -> ExitCode {
     let mut name = arguments.peek().map(|name| name.display().to_string()).unwrap_or_default();
     let result = match Cli::parse_from(arguments) {
         Cli::Active(cli) => block_on(or_interrupted(active::run(&cli))),
+        Cli::Api(cli) => block_on(or_interrupted(api::run(&cli))),
         Cli::Budget(cli) => block_on(or_interrupted(budget::run(&cli))),
         Cli::Compare(cli) => block_on(or_interrupted(compare::run(&cli))),
         Cli::Counts(cli) => counts::run(&cli),
