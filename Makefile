@@ -22,6 +22,8 @@ SCENARIO ?=
 LEDGER ?=
 ## MUTANTS: for mutants: MUTANTS="lease snapshot", only bugs whose names contain one of these
 MUTANTS ?=
+## PYTEST_FLAGS: for python: PYTEST_FLAGS="-k watch"
+PYTEST_FLAGS ?=
 # Fresh seeds in `make test`, for so many seconds.
 SIM_SECONDS ?= 60
 # The earlier release that tests run beside this one.
@@ -79,7 +81,7 @@ demo: build ## a cluster of processes on real metadata, with a kill -9 (at most 
 examples: build ## a replicated counter and a commit log of three processes each, with kill -9
 	cargo test $(CARGO_FLAGS) --workspace --test examples -- --nocapture --test-threads 1
 
-test: deps fmt seams build clippy doc unit sweep ## everything that must hold before a push
+test: deps fmt seams build clippy doc unit python sweep ## everything that must hold before a push
 	@echo 'make test: all passed'
 
 fmt: ## check the formatting
@@ -100,6 +102,10 @@ configuration: deps-build announce ## write docs/configuration.md anew from the 
 # The end-to-end tests start the programs that `build` made.
 unit: deps released build ## unit, doc and end-to-end tests
 	cargo test $(CARGO_FLAGS) --workspace
+
+.PHONY: python
+python: deps build ## the Python client: installation, ruff, mypy, tests against real clusters (1 minute)
+	FLOTILLA_BIN='$(abspath $(BIN))' scripts/python '$(CARGO_TARGET_DIR)/python' $(PYTEST_FLAGS)
 
 # A cluster is upgraded from these programs. Built first: `build` puts its own in their place.
 released: deps-build announce

@@ -1,0 +1,241 @@
+"""The handle that a program holds."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import islice
+
+from . import op, when
+from ._lock import Lock
+from ._retry import Repeat, call
+from ._router import Router
+from ._scan import scan
+from ._session import Session
+from ._snapshot import Snapshot, now, snapshot
+from ._token import Token
+from ._txn import Executor, TxnResult, new_session_id
+from ._watch import Watch
+from .errors import ConflictError, NotAppliedError, UnknownOutcomeError
+from .proto import kv_pb2 as pb
+from .records import Data, Range, Record, check_number, to_bytes, to_key, to_record, to_ttl_ms
+
+ABSENT = 0
+"""As `if_revision`: the key must have no record."""
+
+_ALL = Range()
+_DELETE_PAGE = 1000
+
+
+class Client:
+    """A connection to a cluster, for any number of threads. It connects at the first call.
+
+    Reads are linearizable. A call that fails raises NotAppliedError or, only if it writes,
+    UnknownOutcomeError. With `if_revision` it raises ConflictError unless that is the record's
+    `mod_revision`.
+
+    Args:
+        addresses: HOST:PORT of placement members or stores, in a list or separated by commas.
+        cluster_id: Servers of other clusters are never used. By default that of the addresses.
+        timeout: Seconds for a call with all its retries, unless it has a `timeout` of its own.
+    """
+
+    def __init__(
+        self, addresses: str | Sequence[str], *, cluster_id: str | None = None, timeout: float = 5.0
+    ) -> None:
+        seeds = addresses.split(",") if isinstance(addresses, str) else addresses
+        self._router = Router([address.strip() for address in seeds], cluster_id)
+        self._executor = Executor(self._router, timeout)
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Ends its sessions, locks and watches, and closes its connections."""
+        self._executor.close()
+
+    @property
+    def cluster_id(self) -> str | None:
+        """The cluster's id, once it is known."""
+        return self._router.cluster
+
+    def get(
+        self, key: Data, *, if_revision: int | None = None, timeout: float | None = None
+    ) -> Record | None:
+        """The key's record, if it has one."""
+        key = to_key(key)
+        request = pb.Request(gets=pb.Gets(keys=[key]))
+        (found,) = call(self._router, key, request, self._executor.deadline(timeout))[1].records
+        record = to_record(found) if found.found else None
+        if if_revision not in (None, record.mod_revision if record else ABSENT):
+            raise _conflict(key, if_revision, record)
+        return record
+
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        if_revision: int | None = None,
+        ttl: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Sets a key, for `ttl` seconds or for good, and returns the record's revision.
+
+        Without `if_revision` and `ttl` it is a plain put, which is not repeated when its answer
+        is lost. Otherwise it is a transaction, which is.
+        """
+        put = op.put(key, value, ephemeral=ttl is not None)
+        if if_revision is None and ttl is None:
+            return self._write(pb.Write(key=put.key, value=put.value), timeout)
+        session = None
+        if ttl is not None:
+            session = pb.Session(
+                id=new_session_id(), ttl_ms=to_ttl_ms(ttl), start=put.key, end=put.key + b"\0"
+            )
+        return self._write_if(pb.Txn(then=[put], session=session), if_revision, timeout)
+
+    def delete(
+        self, key: Data, *, if_revision: int | None = None, timeout: float | None = None
+    ) -> int:
+        """Deletes a key, and returns the region's revision. It is repeated like `put`."""
+        key = to_key(key)
+        if if_revision is None:
+            return self._write(pb.Write(key=key), timeout)
+        return self._write_if(pb.Txn(then=[op.delete(key)]), if_revision, timeout)
+
+    def delete_range(self, keys: Range, *, timeout: float | None = None) -> int:
+        """Deletes a range and counts its records. Each page is atomic and has the timeout."""
+        deleted = 0
+        rest: Range | None = _range(keys)
+        while rest:
+            page = pb.Op(kind=pb.Op.DELETE, key=rest.start, end=rest.end, limit=_DELETE_PAGE)
+            try:
+                (result,) = self.txn(then=[page], timeout=timeout).results
+            except NotAppliedError as error:
+                if deleted:
+                    raise UnknownOutcomeError(f"deleted only up to {rest.start!r}") from error
+                raise
+            deleted += result.deleted
+            rest = rest.after(result.next)
+        return deleted
+
+    def scan(
+        self,
+        keys: Range = _ALL,
+        *,
+        reverse: bool = False,
+        keys_only: bool = False,
+        limit: int | None = None,
+        page_size: int = 1000,
+        timeout: float | None = None,
+    ) -> Iterator[Record]:
+        """The records of a range in key order. Each page is of one moment and has the timeout."""
+        check_number("limit", limit or 0, 0, sys.maxsize)
+        check_number("page_size", page_size, 1, 2**32 - 1)
+        size = min(page_size, limit or page_size)
+        page = pb.Scan(limit=size, reverse=reverse, keys_only=keys_only)
+        records = scan(self._router, _range(keys), page, lambda: self._executor.deadline(timeout))
+        return islice(records, limit)
+
+    def txn(
+        self,
+        when: Iterable[pb.Condition] = (),
+        then: Iterable[pb.Op] = (),
+        otherwise: Iterable[pb.Op] = (),
+        *,
+        timeout: float | None = None,
+    ) -> TxnResult:
+        """Runs `then` if all conditions hold, else `otherwise`: atomically and exactly once.
+
+        The modules `when` and `op` make the parts. Keys of two regions raise CrossRegionError.
+        """
+        txn = pb.Txn(conditions=when, then=then, otherwise=otherwise)
+        return self._executor.run(txn, self._executor.deadline(timeout))
+
+    def add(self, key: Data, amount: int = 1, *, timeout: float | None = None) -> int:
+        """Adds to a counter, which begins at 0, and returns the sum."""
+        (result,) = self.txn(then=[op.add(key, amount)], timeout=timeout).results
+        return int(result.records[0].value)
+
+    def next_sequence(self, name: Data, step: int = 1, *, timeout: float | None = None) -> range:
+        """The next `step` numbers of a sequence, which nobody else gets. It begins at 0."""
+        check_number("step", step, 1, 2**63 - 1)
+        end = self.add(_sequence_key(name), step, timeout=timeout)
+        return range(end - step, end)
+
+    def latest_sequence(self, name: Data, *, timeout: float | None = None) -> int:
+        """Where the next step of a sequence begins."""
+        record = self.get(_sequence_key(name), timeout=timeout)
+        return int(record.value) if record else 0
+
+    def reset_sequence(self, name: Data, *, timeout: float | None = None) -> None:
+        """Lets a sequence begin at 0 again."""
+        self.txn(then=[op.delete(_sequence_key(name))], timeout=timeout)
+
+    def session(self, ttl: float = 10.0) -> Session:
+        """Opens a session, whose records outlive this process by about `ttl` seconds."""
+        return Session(self._executor, ttl)
+
+    def lock(self, name: Data, *, ttl: float = 10.0, context: Data = b"") -> Lock:
+        """A lock, not acquired yet. Others see `context`; a dead holder keeps it `ttl` seconds."""
+        return Lock(self._executor, name, ttl, context)
+
+    def watch(
+        self,
+        keys: Data | Range,
+        *,
+        after: str | None = None,
+        keys_only: bool = False,
+        timeout: float | None = None,
+    ) -> Watch:
+        """The changes of a key or range: from now, or after a token of a watch or snapshot."""
+        keys, deadline = Range.of(keys), self._executor.deadline(timeout)
+        if after is None:
+            token = now(self._router, keys, deadline)
+        else:
+            self._router.route(keys.start, deadline)  # learns the cluster's id
+            token = Token.parse(after, keys, self.cluster_id)
+        watch = Watch(self._router, replace(token, keys_only=keys_only or token.keys_only))
+        self._executor.adopt(watch)
+        return watch
+
+    def snapshot(
+        self, keys: Data | Range, *, keys_only: bool = False, timeout: float | None = None
+    ) -> Snapshot:
+        """All records of a range, those of each region of one moment, and a token to watch from."""
+        return snapshot(self._router, Range.of(keys), keys_only, self._executor.deadline(timeout))
+
+    def _write(self, write: pb.Write, timeout: float | None) -> int:
+        request = pb.Request(writes=pb.WriteBatch(writes=[write]).SerializeToString())
+        deadline = self._executor.deadline(timeout)
+        return call(self._router, write.key, request, deadline, Repeat.NEVER)[1].revision
+
+    def _write_if(self, txn: pb.Txn, revision: int | None, timeout: float | None) -> int:
+        key = txn.then[0].key
+        if revision is not None:
+            txn.conditions.append(when.mod_revision(key, "==", revision))
+            txn.otherwise.append(op.get(key))
+        result = self._executor.run(txn, self._executor.deadline(timeout))
+        if not result:
+            raise _conflict(key, revision, result.results[0].record)
+        return result.revision
+
+
+def _range(keys: Range) -> Range:
+    if not isinstance(keys, Range):
+        raise TypeError(f"keys: {keys!r}, must be prefix(...) or Range(start, end)")
+    return keys
+
+
+def _sequence_key(name: Data) -> bytes:
+    return to_bytes("name", name, 1) + b"#seq"
+
+
+def _conflict(key: bytes, expected: int | None, current: Record | None) -> ConflictError:
+    found = f"has revision {current.mod_revision}" if current else "is absent"
+    return ConflictError(f"{key!r} {found}, expected {expected or 'no record'}", current)

@@ -1,0 +1,32 @@
+"""The time that a call has: for each attempt, for the pauses between them, and in all."""
+
+import random
+import time
+
+_ATTEMPT_FIRST = 1.0
+_PAUSE_FIRST = 0.01
+_PAUSE_MAX = 0.3
+
+
+class Deadline:
+    """Belongs to one call, and so to one thread."""
+
+    def __init__(self, seconds: float) -> None:
+        self._end = time.monotonic() + seconds
+        self._attempt = _ATTEMPT_FIRST
+        self._pause = _PAUSE_FIRST
+
+    def left(self) -> float:
+        return max(0.0, self._end - time.monotonic())
+
+    def attempt(self) -> float:
+        """How long to wait for one server, so that a silent one leaves time for others."""
+        return min(self._attempt, self.left())
+
+    def attempt_timed_out(self) -> None:
+        """The server may only be slow, so the next one gets longer."""
+        self._attempt *= 2
+
+    def back_off(self) -> None:
+        time.sleep(min(random.uniform(self._pause / 2, self._pause), self.left()))
+        self._pause = min(self._pause * 2, _PAUSE_MAX)

@@ -1,0 +1,158 @@
+"""A distributed lock: an ephemeral record that waiters and holder watch."""
+
+from __future__ import annotations
+
+import math
+import threading
+from contextlib import ExitStack, suppress
+
+from . import op, when
+from ._deadline import Deadline
+from ._session import Session
+from ._token import Token
+from ._txn import Executor
+from ._watch import Watch
+from .errors import CompactedError, InvalidError, LockLostError, UnavailableError
+from .proto import kv_pb2 as pb
+from .records import Data, Range, Record, to_bytes, to_key, to_ttl_ms
+
+# The holder is told when only this share of the lease is left: before anybody else has the lock.
+_MARGIN = 0.15
+_CHECK_SECONDS = 0.25
+
+
+class Lock:
+    """Used like `threading.RLock`: it belongs to a thread, which may acquire it again.
+
+    Attributes:
+        token: The fencing token of the last acquisition, greater than all of this lock before.
+        lost: Set unless the lock is certainly held. So it tells the holder when the record has been
+            removed, or when the lease is about to run out because renewals fail.
+    """
+
+    def __init__(self, executor: Executor, name: Data, ttl: float, context: Data) -> None:
+        self.token = 0
+        self.lost = threading.Event()
+        self.lost.set()
+        self._executor = executor
+        self._key = to_key(to_bytes("name", name, 1) + b"#lock")
+        self._ttl = to_ttl_ms(ttl) / 1000
+        self._context = to_bytes("context", context)
+        self._local = threading.RLock()
+        self._owner: threading.Thread | None = None
+        self._holds: list[Session] = []  # the same one, once for each acquisition
+        self._telling = threading.Lock()
+
+    def __enter__(self) -> Lock:
+        self.acquire()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    @property
+    def fence(self) -> pb.Condition:
+        """Holds only while this acquisition has the lock: for transactions in the lock's region."""
+        if not self.token:
+            raise RuntimeError("a lock has no fence before it is acquired")
+        return when.create_revision(self._key, "==", self.token)
+
+    def holder(self) -> Record | None:
+        """The lock's record: `value` is the holder's context, `create_revision` its token."""
+        return self._read(self._executor.deadline())[0]
+
+    def acquire(self, *, timeout: float | None = None) -> bool:
+        """Takes the lock. False if others hold it for `timeout` seconds, which may be 0."""
+        deadline = Deadline(math.inf if timeout is None else timeout)
+        if not self._local.acquire(timeout=min(deadline.left(), threading.TIMEOUT_MAX)):
+            return False
+        with ExitStack() as undo:
+            undo.callback(self._local.release)
+            if self._holds and self.lost.is_set():
+                raise LockLostError(f"{self._key!r} is lost: release it before acquiring it again")
+            while (session := self._holds[0] if self._holds else self._try()) is None:
+                if not self._await_free(deadline):
+                    return False
+            self._holds.append(session)
+            self._owner = threading.current_thread()
+            undo.pop_all()
+        return True
+
+    def release(self) -> None:
+        """Undoes one `acquire`. Raises LockLostError if the lock was not held to the end."""
+        if self._owner is not threading.current_thread():
+            raise RuntimeError("cannot release a lock that this thread does not hold")
+        session = self._holds.pop()
+        try:
+            if self._holds:
+                return
+            self._owner = None
+            self.lost.set()
+            mine = [self.fence, when.session(self._key, "==", session.id)]
+            txn = pb.Txn(conditions=mine, then=[op.delete(self._key)])
+            with session:
+                if session.ended.is_set() or not self._executor.run(txn, self._executor.deadline()):
+                    raise LockLostError(f"{self._key!r} was lost: others may have held it since")
+        finally:
+            self._local.release()
+
+    def _try(self) -> Session | None:
+        # Whatever goes wrong, the end of the session takes the record along.
+        with ExitStack() as undo:
+            session = undo.enter_context(Session(self._executor, self._ttl, Range.of(self._key)))
+            put = op.put(self._key, self._context, ephemeral=True)
+            result = session.txn([when.absent(self._key)], [put])
+            if not result:
+                return None
+            # An acquisition that has waited for an election may have used up its lease.
+            deadline = self._executor.deadline()
+            while self._safe_for(session) <= 0:
+                if session.ended.is_set() or not deadline.left():
+                    raise UnavailableError(f"the lease of {self._key!r} was not renewed in time")
+                deadline.back_off()
+            with self._telling:
+                self.token = result.revision
+                self.lost.clear()
+            threading.Thread(
+                target=self._guard, args=(session, self.token), name="flotilla-lock", daemon=True
+            ).start()
+            undo.pop_all()
+        return session
+
+    def _await_free(self, deadline: Deadline) -> bool:
+        while deadline.left():
+            with suppress(CompactedError, UnavailableError):
+                record, revision = self._read(self._executor.deadline())
+                if record is None:
+                    return True
+                with self._watch(revision) as watch:
+                    watch.poll(deadline.left())
+        return False
+
+    def _guard(self, session: Session, token: int) -> None:
+        """Runs for as long as the lock is certainly held."""
+        try:
+            while (left := self._safe_for(session)) > 0:
+                # InvalidError: the client was closed, and with it the session.
+                with suppress(CompactedError, UnavailableError, InvalidError):
+                    record, revision = self._read(Deadline(left))
+                    if record is None or record.create_revision != token:
+                        return
+                    with self._watch(revision) as watch:
+                        while (left := self._safe_for(session)) > 0:
+                            if watch.poll(min(left, _CHECK_SECONDS)):
+                                break
+        finally:
+            with self._telling:
+                if self.token == token:
+                    self.lost.set()
+
+    def _safe_for(self, session: Session) -> float:
+        return session.remaining() - self._ttl * _MARGIN
+
+    def _read(self, deadline: Deadline) -> tuple[Record | None, int]:
+        result = self._executor.run(pb.Txn(then=[op.get(self._key)]), deadline)
+        return result.results[0].record, result.revision
+
+    def _watch(self, revision: int) -> Watch:
+        return Watch(self._executor.router, Token.at(Range.of(self._key), revision, keys_only=True))

@@ -1,0 +1,142 @@
+"""One request, from its first attempt to one of the three outcomes."""
+
+from collections.abc import Callable
+from enum import Enum, auto
+
+import grpc
+
+from . import errors
+from ._deadline import Deadline
+from ._router import Route, Router, trailers
+from .proto import kv_pb2 as pb
+from .proto.kv_pb2_grpc import KvStub
+from .records import Range
+
+# An error that says where to go is followed without a pause, so many times a call.
+_REDIRECTS_MAX = 3
+_FAILURES_PER_LOOK_UP = 3
+
+
+class Repeat(Enum):
+    """Whether a request may be sent again after an attempt of unknown outcome."""
+
+    FREELY = auto()  # reads, and what does no harm twice
+    NEVER = auto()  # plain writes: a late duplicate could undo a newer write
+    REMEMBERED = auto()  # transactions with Once
+
+
+class TicketExpiredError(errors.UnavailableError):
+    """The session of a Once is gone, and no attempt was applied."""
+
+
+def call(
+    router: Router,
+    key: bytes,
+    request: pb.Request | Callable[[Range], pb.Request],
+    deadline: Deadline,
+    repeat: Repeat = Repeat.FREELY,
+) -> tuple[Range, pb.Response]:
+    """Has the key's region serve a request, and returns the region's keys with the response.
+
+    A request that depends on the region's keys is passed as a function of them.
+    """
+    in_doubt = False
+    failures = 0
+    why = "no time was left"
+    try:
+        while deadline.left():
+            route = router.route(key, deadline)
+            store = route.store
+            message = request(route.keys) if callable(request) else request
+            message.region = route.region.region
+            message.epoch.CopyFrom(route.region.epoch)
+            response = _attempt(router, store, message, deadline, repeat)
+            answer = response.results[0] if response.results else response
+            if not answer.HasField("error"):
+                return route.keys, response
+            error = answer.error
+            why = error.message
+            if response.results and error.kind == pb.Error.REFUSED and error.reason:
+                in_doubt = False  # such a refusal is remembered, so it holds for all attempts
+            raise_if_final(error)
+            if error.kind == pb.Error.UNKNOWN or error.kind not in pb.Error.Kind.values():
+                in_doubt = repeat is not Repeat.FREELY
+            redirected = redirect(router, route, store, error)
+            if in_doubt and repeat is Repeat.NEVER:
+                break
+            failures += 1
+            if not redirected or failures > _REDIRECTS_MAX:
+                deadline.back_off()
+            if failures % _FAILURES_PER_LOOK_UP == 0 and error.kind != pb.Error.BUSY:
+                router.look_up(key, deadline)
+    except errors.NotAppliedError as refusal:
+        if not in_doubt:
+            raise
+        why = str(refusal)
+    if in_doubt:
+        raise errors.UnknownOutcomeError(f"the write at {key!r} may or may not be applied: {why}")
+    raise errors.UnavailableError(f"no store served {key!r} in time, nothing was applied: {why}")
+
+
+def redirect(router: Router, route: Route, store: int, error: pb.Error) -> bool:
+    """Corrects the routes after a store's error. True if that has said where to go."""
+    router.learn(error.regions)
+    if error.leader.store not in (0, store):
+        if error.leader.address:
+            router.addresses[error.leader.store] = error.leader.address
+        route.store = error.leader.store
+        return True
+    if error.kind not in (pb.Error.BUSY, pb.Error.DISK_FULL):
+        route.pass_over(store)
+    return router.cached(route.keys.start) is not route
+
+
+def _attempt(
+    router: Router, store: int, request: pb.Request, deadline: Deadline, repeat: Repeat
+) -> pb.Response:
+    """Sends once. A failed call comes back as the error that asks for the same treatment."""
+    address = router.addresses.get(store)
+    if address is None:
+        return _failed(pb.Error.CLOSED, f"the address of store {store} is not known")
+    stub = KvStub(router.channel(address))
+    timeout = deadline.left() if repeat is Repeat.NEVER else deadline.attempt()
+    try:
+        response = stub.Call(request, timeout=timeout, metadata=router.metadata())
+    except grpc.RpcError as failure:
+        router.note_silent(address)
+        if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+            deadline.attempt_timed_out()
+        kind = pb.Error.CLOSED if _not_accepted(failure) else pb.Error.UNKNOWN
+        return _failed(kind, f"{address}: {failure.details()}")
+    skipped = len(response.results) != len(request.txns) or response.reverse != request.scan.reverse
+    if skipped and not response.HasField("error"):
+        return _failed(pb.Error.REFUSED, f"the store at {address} is too old for this: upgrade it")
+    return response
+
+
+def _failed(kind: "pb.Error.Kind.ValueType", message: str) -> pb.Response:
+    return pb.Response(error=pb.Error(kind=kind, message=message))
+
+
+def _not_accepted(failure: grpc.RpcError) -> bool:
+    return (
+        "flotilla-settled" in trailers(failure)
+        or failure.code() in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.UNIMPLEMENTED)
+        # Only this text tells that gRPC had no connection. Should it change, such a write counts
+        # as unknown, which is safe.
+        or (failure.details() or "").startswith("failed to connect to all addresses")
+    )
+
+
+def raise_if_final(error: pb.Error) -> None:
+    match error.kind, error.reason:
+        case pb.Error.INVALID, _:
+            raise errors.InvalidError(error.message)
+        case pb.Error.REFUSED, pb.Error.CROSS_REGION:
+            raise errors.CrossRegionError(error.message, tuple(error.keys))
+        case pb.Error.REFUSED, pb.Error.SESSION_EXPIRED:
+            raise errors.SessionExpiredError(error.message)
+        case pb.Error.REFUSED, _:
+            raise errors.RefusedError(error.message)
+        case pb.Error.UNKNOWN, pb.Error.SESSION_EXPIRED | pb.Error.SEQUENCE_FORGOTTEN:
+            raise TicketExpiredError(error.message)

@@ -1,0 +1,81 @@
+"""What a watch begins from: the records of a range with their token, or only the token."""
+
+from typing import NamedTuple
+
+import grpc
+
+from ._deadline import Deadline
+from ._retry import call, raise_if_final, redirect
+from ._router import Router
+from ._token import Token
+from .errors import UnavailableError
+from .proto import kv_pb2 as pb
+from .proto.watch_pb2 import RangeSnapshotRequest
+from .proto.watch_pb2_grpc import WatchStub
+from .records import Range, Record, to_record
+
+
+class Snapshot(NamedTuple):
+    """The records of a range, and the token after which a watch has exactly what came later."""
+
+    records: list[Record]
+    token: str
+
+
+def now(router: Router, keys: Range, deadline: Deadline) -> Token:
+    """The present revision of each region."""
+    revisions = {}
+    rest: Range | None = keys
+    while rest:
+        scan = pb.Scan(start=rest.start, end=rest.end, limit=1, keys_only=True)
+        region, response = call(router, rest.start, pb.Request(scan=scan), deadline)
+        revisions[rest.start] = response.revision
+        rest = rest.after(region.end)
+    return Token(keys, revisions)
+
+
+def snapshot(router: Router, keys: Range, keys_only: bool, deadline: Deadline) -> Snapshot:
+    records, revisions = [], {}
+    rest: Range | None = keys
+    while rest:
+        route = router.route(rest.start, deadline)
+        store = route.store
+        request = RangeSnapshotRequest(
+            region=route.region.region,
+            epoch=route.region.epoch,
+            start=rest.start,
+            end=rest.end,
+            keys_only=keys_only,
+        )
+        answer = _read(router, store, request, deadline)
+        if isinstance(answer, pb.Error):
+            raise_if_final(answer)
+            redirected = redirect(router, route, store, answer)
+            deadline.back_off()
+            if not deadline.left():
+                raise UnavailableError(f"no snapshot of {rest} in time: {answer.message}")
+            if not redirected:
+                router.look_up(rest.start, deadline)
+        else:
+            revisions[rest.start], found = answer
+            records += found
+            rest = rest.after(route.keys.end)
+    return Snapshot(records, Token(keys, revisions, keys_only).text(router.cluster))
+
+
+def _read(
+    router: Router, store: int, request: RangeSnapshotRequest, deadline: Deadline
+) -> tuple[int, list[Record]] | pb.Error:
+    records: list[Record] = []
+    if address := router.addresses.get(store):
+        stub = WatchStub(router.channel(address))
+        try:
+            for page in stub.Snapshot(request, timeout=deadline.left(), metadata=router.metadata()):
+                if page.HasField("error"):
+                    return page.error
+                records += map(to_record, page.records)
+                if not page.more:
+                    return page.revision, records
+        except grpc.RpcError as failure:
+            return pb.Error(message=f"{address}: {failure.code().name} {failure.details()}")
+    return pb.Error(message=f"store {store} has sent no whole snapshot")

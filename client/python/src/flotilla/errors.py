@@ -1,0 +1,60 @@
+"""The three outcomes: a call returns, raises NotAppliedError, or raises UnknownOutcomeError."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from .records import Record
+
+
+class FlotillaError(Exception):
+    """The base of all errors of this package."""
+
+
+class UnknownOutcomeError(FlotillaError):
+    """The write may have been applied, or may still be. Read before you write again."""
+
+
+class NotAppliedError(FlotillaError):
+    """Nothing was changed, and nothing will be."""
+
+
+class InvalidError(NotAppliedError, ValueError):
+    """The request is wrong in itself, so repeating it does not help."""
+
+
+class UnavailableError(NotAppliedError):
+    """No store served the request in time. It may be repeated."""
+
+
+class RefusedError(NotAppliedError):
+    """The request is impossible with the data as it is, such as adding to what is no number."""
+
+
+class ConflictError(RefusedError):
+    """The record does not have the expected revision. `current` is what is there."""
+
+    def __init__(self, message: str, current: Record | None = None) -> None:
+        super().__init__(message)
+        self.current = current
+
+
+class CrossRegionError(RefusedError):
+    """The two `keys` of a transaction are in different regions."""
+
+    def __init__(self, message: str, keys: tuple[bytes, ...] = ()) -> None:
+        super().__init__(message)
+        self.keys = keys
+
+
+class SessionExpiredError(RefusedError):
+    """The session is over. Open a new one."""
+
+
+class LockLostError(RefusedError):
+    """The lock was gone when its holder released it."""
+
+
+class CompactedError(RefusedError):
+    """No replica has the next changes of a watch any more. Go on from `Client.snapshot`."""

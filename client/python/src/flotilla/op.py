@@ -1,0 +1,46 @@
+"""The operations of a transaction.
+
+With `ephemeral` a record ends with the session whose `txn` writes it. With `previous` the result
+has the records that were there.
+"""
+
+from .proto.kv_pb2 import Op
+from .records import Data, Range, check_number, to_bytes, to_key
+
+
+def get(keys: Data | Range, *, keys_only: bool = False) -> Op:
+    """Reads a key or a range."""
+    if isinstance(keys, Range):
+        return Op(kind=Op.GET, key=keys.start, end=keys.end, keys_only=keys_only)
+    return Op(kind=Op.GET, key=to_key(keys), keys_only=keys_only)
+
+
+def put(key: Data, value: Data, *, ephemeral: bool = False, previous: bool = False) -> Op:
+    """Sets a key."""
+    value = to_bytes("value", value)
+    return Op(kind=Op.PUT, key=to_key(key), value=value, ephemeral=ephemeral, previous=previous)
+
+
+def put_sequential(prefix: Data, value: Data, *, ephemeral: bool = False) -> Op:
+    """Puts under the prefix followed by the revision in 20 digits. The result has that key."""
+    value = to_bytes("value", value)
+    return Op(kind=Op.PUT_SEQUENTIAL, key=to_key(prefix), value=value, ephemeral=ephemeral)
+
+
+def delete(keys: Data | Range, *, previous: bool = False) -> Op:
+    """Deletes a key or a range."""
+    if isinstance(keys, Range):
+        return Op(kind=Op.DELETE, key=keys.start, end=keys.end, previous=previous)
+    return Op(kind=Op.DELETE, key=to_key(keys), previous=previous)
+
+
+def append(key: Data, value: Data, separator: Data = b"") -> Op:
+    """Appends to a value, after the separator if the record exists."""
+    value, separator = to_bytes("value", value), to_bytes("separator", separator)
+    return Op(kind=Op.APPEND, key=to_key(key), value=value, separator=separator)
+
+
+def add(key: Data, amount: int = 1) -> Op:
+    """Adds to a counter, a signed 64-bit number in decimal digits. The result has the sum."""
+    check_number("amount", amount, -(2**63), 2**63 - 1)
+    return Op(kind=Op.ADD, key=to_key(key), number=amount)

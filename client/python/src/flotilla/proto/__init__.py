@@ -1,0 +1,1 @@
+"""The messages and stubs that the build generates from the proto files."""

@@ -1,0 +1,156 @@
+"""A cluster of real processes on the loopback, from the programs in $FLOTILLA_BIN."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import time
+from base64 import b64decode
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from flotilla import Client, op
+
+# Only a test that fails waits so long.
+PATIENCE = 60.0
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
+        assert time.monotonic() < deadline, "the condition never held"
+        time.sleep(0.1)
+
+
+def write(kv: Client, key: str | bytes, value: str | bytes = "") -> int:
+    """A put that no change of leader makes unknown."""
+    return kv.txn(then=[op.put(key, value)]).revision
+
+
+def read(kv: Client, key: str | bytes) -> bytes | None:
+    record = kv.get(key)
+    return record.value if record else None
+
+
+def program(name: str) -> str:
+    return str(Path(os.environ["FLOTILLA_BIN"], name))
+
+
+class Cluster:
+    """Placement and its stores, each known by its address."""
+
+    def __init__(self, folder: Path, stores: int) -> None:
+        self._folder = folder
+        self._reserved: list[socket.socket] = []
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.placement = self.reserve()
+        self.stores = [self.reserve() for _ in range(stores)]
+
+    def reserve(self) -> str:
+        """An address that nobody else gets, even while no server listens there."""
+        holder = socket.socket()
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        self._reserved.append(holder)
+        return f"127.0.0.1:{holder.getsockname()[1]}"
+
+    @contextmanager
+    def running(self) -> Iterator["Cluster"]:
+        try:
+            for address in [self.placement, *self.stores]:
+                self._start(address)
+            self._await_ready()
+            # Regions and leaders change when a test says so.
+            self.kv("schedulers", "off", "leaders", "hot-regions", "slow-stores", "load-split")
+            yield self
+        finally:
+            for address in list(self._processes):
+                self._kill(address)
+            for holder in self._reserved:
+                holder.close()
+
+    @contextmanager
+    def killed(self, address: str) -> Iterator[None]:
+        """Kills a process with SIGKILL, and starts it again afterwards."""
+        self._kill(address)
+        try:
+            yield
+        finally:
+            self._start(address)
+            self._await_ready()
+
+    @contextmanager
+    def paused(self, address: str) -> Iterator[None]:
+        """Its connections stay open, and nothing answers."""
+        self._processes[address].send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._processes[address].send_signal(signal.SIGCONT)
+            self._await_ready()
+
+    def command(self, *arguments: str) -> list[str]:
+        return [program("kv"), "--placement", self.placement, "--timeout", "30s", *arguments]
+
+    def kv(self, *arguments: str) -> list[Any]:
+        """The JSON lines of a command, which is repeated while the cluster is not ready for it."""
+        deadline = time.monotonic() + PATIENCE
+        while True:
+            run = subprocess.run(self.command("--json", *arguments), capture_output=True)
+            if run.returncode == 0:
+                return [json.loads(line) for line in run.stdout.splitlines()]
+            assert run.returncode > 2, run.stderr
+            assert time.monotonic() < deadline, run.stderr
+            time.sleep(0.2)
+
+    def region(self, key: str) -> Any:
+        return self.kv("regions", "--key", key)[0]
+
+    def leader(self, key: str) -> str:
+        addresses = {store["store"]: store["address"] for store in self.kv("stores")}
+        for _ in range(int(PATIENCE * 10)):
+            if store := self.region(key)["leader_store"]:
+                return str(addresses[store])
+            time.sleep(0.1)
+        raise AssertionError(f"{key} has no leader")
+
+    def split(self, *keys: str) -> None:
+        self.kv("region", "split", "--at", *keys)
+
+    def merge(self, key: str) -> None:
+        """Removes the border at this key."""
+
+        def merged() -> bool:
+            region = self.region(key)
+            if b64decode(region["start_b64"]) != key.encode():
+                return True
+            command = self.command("region", "merge", str(region["region"]))
+            return subprocess.run(command).returncode == 0
+
+        until(merged)
+
+    def _start(self, address: str) -> None:
+        name = address.rpartition(":")[2]
+        if address == self.placement:
+            command = [program("placement"), "run", "--regions=1", f"--stores={len(self.stores)}"]
+        else:
+            command = [program("kvserver"), "run", "--placement", self.placement]
+        command += ["--addr", address, "--dir", str(self._folder / name)]
+        with (self._folder / f"{name}.log").open("ab") as log:
+            self._processes[address] = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def _kill(self, address: str) -> None:
+        process = self._processes.pop(address)
+        process.kill()
+        process.wait()
+
+    def _await_ready(self) -> None:
+        def ready() -> bool:
+            (status,) = self.kv("status")
+            led = 0 < status["regions"] == status["leaders"]
+            return bool(led and status["stores_up"] == len(self.stores))
+
+        until(ready)

@@ -1,0 +1,54 @@
+"""Loses chosen requests and answers between the clients of a test and the real stores."""
+
+from collections.abc import Callable
+from typing import Any
+
+import grpc
+
+from flotilla.proto.kv_pb2 import Request
+
+
+class Network(grpc.UnaryUnaryClientInterceptor):
+    """`loses_answer` is asked only about requests that a store has served."""
+
+    def __init__(self) -> None:
+        self.loses_request: Callable[[Request], object] = lambda _: False
+        self.loses_answer: Callable[[Request], object] = lambda _: False
+
+    def intercept_unary_unary(
+        self, continuation: Any, client_call_details: Any, request: Any
+    ) -> Any:
+        if not isinstance(request, Request):
+            return continuation(client_call_details, request)
+        if self.loses_request(request):
+            raise _ResetError
+        outcome = continuation(client_call_details, request)
+        if not outcome.result().HasField("error") and self.loses_answer(request):
+            raise _ResetError
+        return outcome
+
+    def lose_next_answer(self, meanwhile: Callable[[Request], object]) -> None:
+        """That of the next exactly-once transaction."""
+
+        def loses(request: Request) -> bool:
+            if is_once(request):
+                self.loses_answer = lambda _: False
+                meanwhile(request)
+            return is_once(request)
+
+        self.loses_answer = loses
+
+
+def is_once(request: Request) -> bool:
+    return any(txn.HasField("once") for txn in request.txns)
+
+
+class _ResetError(grpc.RpcError):
+    def code(self) -> grpc.StatusCode:
+        return grpc.StatusCode.UNAVAILABLE
+
+    def details(self) -> str:
+        return "connection reset"
+
+    def trailing_metadata(self) -> tuple[()]:
+        return ()
