@@ -79,7 +79,8 @@ impl Txn {
             }
         }
         let (id, ttl_ms, end) = (new_session_id(), ttl_ms(ttl), KeyRange::key(last).end);
-        self.0.session = Some(Box::new(pb::Session { id, ttl_ms, start, end, ticket: 0 }));
+        self.0.session =
+            Some(Box::new(pb::Session { id, ttl_ms, start, end, ticket: 0, transient: true }));
         self
     }
 }

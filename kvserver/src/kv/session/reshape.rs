@@ -3,8 +3,7 @@
 use super::REGION_BYTES_MAX;
 use super::table::{self, AllSessions};
 use crate::kv::engine::moves::is_before;
-use crate::kv::engine::{Column, GroupChanges, Pair};
-use crate::kv::keys;
+use crate::kv::engine::{GroupChanges, Pair};
 use crate::kv::overlay::Current;
 use crate::kv::region::RegionMeta;
 use flotilla_raftstore::{Fatal, GroupId, planted};
@@ -54,9 +53,7 @@ fn part(all: &AllSessions, region: &RegionMeta) -> Vec<Pair> {
 }
 
 fn take(current: &mut Current<'_>, group: GroupId) -> Result<AllSessions, Fatal> {
-    let (start, end) = keys::sessions(group);
-    let stored: Vec<Pair> =
-        current.range(Column::System, &start, &end).collect::<Result<_, _>>()?;
+    let stored = table::stored_now(current, group)?;
     let all = AllSessions::decode(&stored)?;
     stored.into_iter().for_each(|(key, _)| current.overlay.set_system(key, None));
     Ok(all)

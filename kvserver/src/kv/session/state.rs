@@ -34,7 +34,10 @@ pub(crate) struct SessionState {
     #[prost(message, repeated, tag = "8")]
     results: Vec<Remembered>,
     #[prost(uint64, tag = "9")]
-    result_bytes: u64,
+    pub(super) result_bytes: u64,
+    /// It may end with its last record.
+    #[prost(bool, tag = "10")]
+    pub(crate) transient: bool,
 }
 
 /// Keys for which the session has held since the join that gave `ticket`.
@@ -148,6 +151,10 @@ impl SessionState {
         self.result_bytes -= self.results.drain(..count).map(|result| result.bytes()).sum::<u64>();
     }
 
+    pub(super) fn forget_all(&mut self) {
+        self.forget_below(self.results.last().map_or(0, |last| last.sequence.saturating_add(1)));
+    }
+
     pub(crate) fn recall(&self, sequence: u64) -> Recall {
         let forgotten = sequence < self.lowest;
         planted!("forgotten_sequence_applied", let forgotten = false);
@@ -185,6 +192,7 @@ impl SessionState {
         (!spans.is_empty()).then(|| SessionState {
             ttl_ms: self.ttl_ms,
             used_at: self.used_at,
+            transient: self.transient,
             spans,
             keys: 0,
             key_bytes: 0,
@@ -203,6 +211,7 @@ impl SessionState {
             spans,
             lowest,
             results,
+            transient,
             used_at: _,
             keys: _,
             key_bytes: _,
@@ -210,6 +219,7 @@ impl SessionState {
             result_bytes: _,
         } = other;
         self.ttl_ms = self.ttl_ms.max(ttl_ms);
+        self.transient |= transient;
         self.spans.extend(spans);
         self.sort_spans();
         planted!("merge_drops_results", let results = Vec::new());

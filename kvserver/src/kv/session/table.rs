@@ -9,11 +9,14 @@
 //! Blind writes do not know whose record they replace. So the record says which session it belongs to,
 //! and a noted key is only the place to look.
 
-use super::{KEYS_MAX, SessionState, Use, Uses};
+use super::{
+    KEYS_MAX, REGION_BYTES_MAX, REGION_KEY_BYTES_MAX, RESULT_BYTES_MAX, SessionState, Use, Uses,
+};
 use crate::kv::engine::{Change, Column, KeyRange, Pair, View};
 use crate::kv::keys;
 use crate::kv::overlay::{self, Current, Overlay};
 use bytes::Bytes;
+use flotilla_client::pb;
 use flotilla_raftstore::{Fatal, GroupId, planted};
 use prost::Message;
 use std::collections::BTreeMap;
@@ -23,6 +26,8 @@ const PREFIX_BYTES: usize = keys::GROUP_BYTES + 1;
 const SESSION_KEY_BYTES: usize = PREFIX_BYTES + 8;
 /// Noted keys are compared with the records whenever they have doubled, from this many on.
 const CHECK_KEYS_MIN: u64 = 64;
+/// A transient session with more keys waits for its expiry: each write would have to look at them all.
+const TRANSIENT_KEYS_MAX: u64 = 8;
 
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Totals {
@@ -31,7 +36,22 @@ pub(crate) struct Totals {
     pub(super) ticket: u64,
     /// Of all sessions.
     #[prost(fixed64, tag = "2")]
-    pub(crate) bytes: u64,
+    bytes: u64,
+    /// The part of them that is remembered results.
+    #[prost(fixed64, tag = "3")]
+    result_bytes: u64,
+}
+
+impl Totals {
+    fn add(&mut self, state: &SessionState) {
+        self.bytes += state.bytes();
+        self.result_bytes += state.result_bytes;
+    }
+
+    fn remove(&mut self, state: Option<&SessionState>) {
+        self.bytes -= state.map_or(0, SessionState::bytes);
+        self.result_bytes -= state.map_or(0, |state| state.result_bytes);
+    }
 }
 
 /// The sessions that one log entry works with: each is decoded and written once for all its commands.
@@ -93,20 +113,68 @@ impl SessionTable {
     /// Changes a session that [`Self::get`] was asked for, or creates it. That counts as a use.
     pub(crate) fn edit<T>(&mut self, id: u64, edit: impl FnOnce(&mut SessionState) -> T) -> T {
         let (state, changed) = self.open.get_mut(&id).expect("it was looked up");
-        self.totals.bytes -= state.as_ref().map_or(0, SessionState::bytes);
+        self.totals.remove(state.as_ref());
         let state = state.get_or_insert_default();
         (state.used_at, *changed) = (self.index, true);
         let result = edit(state);
-        self.totals.bytes += state.bytes();
+        self.totals.add(state);
         result
     }
 
+    /// Whether the region has room for more ephemeral records.
+    pub(crate) fn takes_keys(&self) -> bool {
+        self.totals.bytes - self.totals.result_bytes < REGION_KEY_BYTES_MAX
+    }
+
+    /// A client that has stopped writing never says that it has its last results. So a full region
+    /// forgets half of all results, those of the sessions that were idle longest.
+    pub(crate) fn make_room(&mut self, current: &mut Current<'_>) -> Result<(), Fatal> {
+        let Totals { bytes, result_bytes, .. } = self.totals;
+        if bytes < REGION_BYTES_MAX || result_bytes < RESULT_BYTES_MAX {
+            return Ok(());
+        }
+        let stored = AllSessions::decode(&stored_now(current, self.group)?)?;
+        for (id, (state, _)) in
+            stored.sessions.into_iter().filter(|(_, (state, _))| state.result_bytes > 0)
+        {
+            self.open.entry(id).or_insert((Some(state), false));
+        }
+        let mut by_age: Vec<_> = self
+            .open
+            .values_mut()
+            .filter_map(|(state, changed)| Some((state.as_mut()?, changed)))
+            .collect();
+        by_age.sort_by_key(|(state, _)| state.used_at);
+        for (state, changed) in by_age {
+            if state.result_bytes > 0 && self.totals.result_bytes > result_bytes / 2 {
+                self.totals.remove(Some(state));
+                state.forget_all();
+                self.totals.add(state);
+                // The leases take every change for a use.
+                (state.used_at, *changed) = (self.index, true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a transient session that has no record left.
+    pub(crate) fn end_if_empty(&mut self, current: &mut Current<'_>, id: u64) -> Result<(), Fatal> {
+        let is_transient = self
+            .get(current, id)?
+            .is_some_and(|state| state.transient && state.keys <= TRANSIENT_KEYS_MAX);
+        if is_transient && self.own_keys(current, id)?.is_empty() {
+            self.end(current, id, &mut 0)?;
+        }
+        Ok(())
+    }
+
     /// Returns the ticket.
-    pub(crate) fn join(&mut self, id: u64, ttl_ms: u64, range: &KeyRange) -> u64 {
+    pub(crate) fn join(&mut self, session: &pb::Session, range: &KeyRange) -> u64 {
         self.totals.ticket += 1;
         let ticket = self.totals.ticket;
-        self.edit(id, |state| {
-            state.ttl_ms = state.ttl_ms.max(ttl_ms);
+        self.edit(session.id, |state| {
+            state.transient |= session.transient && state.span_count() == 0;
+            state.ttl_ms = state.ttl_ms.max(session.ttl_ms);
             state.cover(range, ticket);
         });
         ticket
@@ -121,8 +189,8 @@ impl SessionTable {
     ) -> Result<(bool, usize), Fatal> {
         let (noted, checked) =
             self.get(current, id)?.map_or((0, 0), |state| (state.keys, state.keys_checked));
-        if noted == 0 || noted + count <= checked.saturating_mul(2).clamp(CHECK_KEYS_MIN, KEYS_MAX)
-        {
+        let is_due = noted + count > checked.saturating_mul(2).clamp(CHECK_KEYS_MIN, KEYS_MAX);
+        if noted == 0 || (!is_due && self.takes_keys()) {
             return Ok((count <= KEYS_MAX, 0));
         }
         let own = self.own_keys(current, id)?;
@@ -152,15 +220,14 @@ impl SessionTable {
         revision: &mut u64,
     ) -> Result<usize, Fatal> {
         let Some(state) = self.get(current, id)? else { return Ok(0) };
-        let (bytes, has_keys) = (state.bytes(), state.keys > 0);
-        let own = if has_keys { self.own_keys(current, id)? } else { Vec::new() };
+        let own = if state.keys > 0 { self.own_keys(current, id)? } else { Vec::new() };
         *revision += u64::from(!own.is_empty());
         for record in &own {
             current.overlay.set_system(key(self.group, id, record), None);
             current.overlay.delete(record.clone(), *revision);
         }
-        self.totals.bytes -= bytes;
-        self.open.insert(id, (None, true));
+        let ended = self.open.insert(id, (None, true));
+        self.totals.remove(ended.and_then(|(state, _)| state).as_ref());
         Ok(own.len())
     }
 
@@ -211,10 +278,11 @@ impl AllSessions {
 
     /// Counts keys and bytes anew.
     pub(super) fn encode(self, group: GroupId) -> Vec<Pair> {
-        let (mut stored, mut totals) = (Vec::new(), Totals { bytes: 0, ..self.totals });
+        let (mut stored, mut totals) =
+            (Vec::new(), Totals { bytes: 0, result_bytes: 0, ..self.totals });
         for (id, (mut state, noted)) in self.sessions {
             state.recount_keys(&noted);
-            totals.bytes += state.bytes();
+            totals.add(&state);
             stored.push((key(group, id, b""), encode(&state)));
             stored.extend(noted.iter().map(|record| (key(group, id, record), Bytes::new())));
         }
@@ -239,6 +307,12 @@ pub(crate) fn stored(view: &dyn View, group: GroupId) -> Result<Vec<Pair>, Fatal
         Some(_) => overlay::range(view, Column::System, &start, &end).collect(),
         None => Ok(Vec::new()),
     }
+}
+
+/// The same in the middle of an apply.
+pub(super) fn stored_now(current: &mut Current<'_>, group: GroupId) -> Result<Vec<Pair>, Fatal> {
+    let (start, end) = keys::sessions(group);
+    current.range(Column::System, &start, &end).collect()
 }
 
 /// The changes that store these.

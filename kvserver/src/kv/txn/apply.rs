@@ -7,9 +7,7 @@ use crate::kv::engine::KeyRange;
 use crate::kv::engine::moves::{contains, intersection};
 use crate::kv::overlay::Current;
 use crate::kv::region::RegionMeta;
-use crate::kv::session::{
-    Expiry, REGION_BYTES_MAX, REGION_KEY_BYTES_MAX, Recall, SPANS_MAX, SessionTable,
-};
+use crate::kv::session::{Expiry, REGION_BYTES_MAX, Recall, SPANS_MAX, SessionTable};
 use bytes::{Bytes, BytesMut};
 use flotilla_client::pb::error::{Kind, Reason};
 use flotilla_client::pb::{self, op};
@@ -35,6 +33,7 @@ impl Applier<'_> {
         term: u64,
         answer: &mut BytesMut,
     ) -> Result<(), Fatal> {
+        self.sessions.make_room(&mut self.current)?;
         let mut cost = Cost::default();
         for txn in &command.txns {
             let result = match self.once(txn, &mut cost) {
@@ -125,6 +124,9 @@ impl Applier<'_> {
         if let Some(session) = &txn.session {
             result.joined = self.use_session(session, first, &writes, cost)?.map(Box::new);
         }
+        let mut owners: Vec<u64> =
+            writes.iter().filter_map(|slot| slot.owner_before.filter(|id| *id != 0)).collect();
+        owners.extend(txn.session.as_ref().filter(|_| writes.is_empty()).map(|session| session.id));
         for Slot { key, record, .. } in writes {
             match record {
                 Some(record) => self.current.overlay.put(key, &record),
@@ -132,6 +134,10 @@ impl Applier<'_> {
             }
         }
         *self.revision = result.revision;
+        for id in owners.into_iter().filter(|id| txn.once.is_none_or(|once| once.session != *id)) {
+            self.sessions.end_if_empty(&mut self.current, id)?;
+            cost.records += 1;
+        }
         Ok(result)
     }
 
@@ -159,7 +165,7 @@ impl Applier<'_> {
         }
         self.check_room(id, joins.as_ref(), gained.len(), cost)?;
         let joined = joins.map(|range| {
-            let ticket = self.sessions.join(id, session.ttl_ms, &range);
+            let ticket = self.sessions.join(session, &range);
             pb::Joined { start: range.0, end: range.1, ticket }
         });
         self.sessions.edit(id, |_| ());
@@ -189,11 +195,11 @@ impl Applier<'_> {
         if keys == 0 {
             return Ok(());
         }
-        if bytes >= REGION_KEY_BYTES_MAX {
-            return Err(Limit::RegionKeys.into());
-        }
         let (has_room, read) = self.sessions.has_room(&mut self.current, id, keys as u64)?;
         cost.records += read;
+        if !self.sessions.takes_keys() {
+            return Err(Limit::RegionKeys.into());
+        }
         if has_room { Ok(()) } else { Err(Limit::Keys.into()) }
     }
 

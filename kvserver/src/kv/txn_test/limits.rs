@@ -74,7 +74,9 @@ fn a_session_joins_a_bounded_number_of_ranges() {
     let join = |n| {
         let (start, end) = (format!("{n:05}").into(), format!("{n:05}x").into());
         Txn {
-            session: Some(pb::Session { id: 7, ttl_ms: 1_000, start, end, ticket: 0 }.into()),
+            session: Some(
+                pb::Session { id: 7, ttl_ms: 1_000, start, end, ..Default::default() }.into(),
+            ),
             ..Txn::default()
         }
     };
@@ -86,12 +88,50 @@ fn a_session_joins_a_bounded_number_of_ranges() {
 }
 
 #[test]
-fn a_region_full_of_sessions_refuses_more_until_it_is_split() {
+fn a_region_full_of_sessions_refuses_more_until_records_go_or_it_is_split() {
     let store = Store::new(None);
     store.join(7, b"");
     let fill = |n| store.run(under(7, (0..1_000).map(|key| ephemeral(format!("{n}{key:04000}")))));
     assert_eq!((0..9).find(|n| says(&fill(*n)).contains("split it")), Some(7));
     assert_eq!(store.refusal(increment("a", 1, 1, 1)), None);
+    store.run(everything(Kind::Delete, 1_000));
+    assert_eq!([7, 8].map(|n| fill(n).error.is_some()), [false, true]);
     store.split(2, "4");
-    assert_eq!(fill(7).error, None);
+    assert_eq!(fill(8).error, None);
+}
+
+#[test]
+fn results_of_idle_clients_make_room_for_new_ones() {
+    let store = Store::new(None);
+    store.run(txn([put("a", vec![0; VALUE_BYTES_MAX])]));
+    let get = |session| Txn {
+        once: Some(pb::Once { session, ticket: session, sequence: 1, lowest: 1 }),
+        ..txn([op(Kind::Get, "a")])
+    };
+    for session in 1..=34 {
+        store.join(session, b"");
+        assert_eq!(store.refusal(get(session)), None);
+    }
+    assert_eq!(
+        [1, 30].map(|session| store.refusal(get(session))),
+        [Some(Reason::SequenceForgotten), None]
+    );
+}
+
+#[test]
+fn a_key_that_gets_a_new_time_to_live_holds_one_session() {
+    let store = Store::new(None);
+    store.machine.on_leader_start(FIRST, 1);
+    let sessions_after = |id, ops| {
+        let session = pb::Session { id, ttl_ms: 1_000, transient: true, ..Default::default() };
+        assert_eq!(
+            store.refusal(Txn { session: Some(session.into()), then: ops, ..Txn::default() }),
+            None
+        );
+        store.machine.leases().count()
+    };
+    assert_eq!(sessions_after(1, vec![ephemeral("a"), ephemeral("b")]), 1);
+    assert_eq!([2, 3].map(|id| sessions_after(id, vec![ephemeral("a")])), [2, 2]);
+    assert_eq!(sessions_after(4, vec![ephemeral("b")]), 2);
+    assert_eq!((sessions_after(5, vec![op(Kind::Get, "a")]), store.records().len()), (2, 2));
 }
