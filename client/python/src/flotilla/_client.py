@@ -95,7 +95,11 @@ class Client:
         session = None
         if ttl is not None:
             session = pb.Session(
-                id=new_session_id(), ttl_ms=to_ttl_ms(ttl), start=put.key, end=put.key + b"\0"
+                id=new_session_id(),
+                ttl_ms=to_ttl_ms(ttl),
+                start=put.key,
+                end=put.key + b"\0",
+                transient=True,
             )
         return self._write_if(pb.Txn(then=[put], session=session), if_revision, timeout)
 
