@@ -29,9 +29,9 @@ use crate::signals::{STOP, Signals, exit_code};
 
 pub const HELP: &str = "\
 COMMAND finds the fencing token, which is greater than that of every earlier holder, in
-FLOTILLA_LOCK_TOKEN. Signals are passed on to it. If the lock is lost or kv is killed, it and all that
-it has started get SIGTERM, and SIGKILL a tenth of --ttl later, before the lease runs out. So does
-what it leaves running when it ends.
+FLOTILLA_LOCK_TOKEN. Signals are passed on to it. If the lock is lost or kv is killed, it and all
+that it has started get SIGTERM, and SIGKILL a tenth of --ttl later, before the lease runs out. So
+does what it leaves running when it ends.
 
 The exit code is that of COMMAND; 3 if the lock was not got, 4 if it was lost, 126 or 127 if COMMAND
 could not be started.
