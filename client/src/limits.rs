@@ -35,13 +35,13 @@ pub type Checked = Result<(), String>;
 pub fn check_txns(txns: &[pb::Txn]) -> Checked {
     at_most("txns", txns.len(), "transactions", TXNS_MAX)?;
     each("txns", txns, check_parts)?;
-    at_most("txns", txns.iter().map(Message::encoded_len).sum(), "bytes", BATCH_BYTES_MAX)
+    at_most("txns", txns.iter().map(txn_bytes).sum(), "bytes", BATCH_BYTES_MAX)
 }
 
 /// Checks one transaction.
 pub fn check_txn(txn: &pb::Txn) -> Checked {
     check_parts(txn)?;
-    at_most("transaction", txn.encoded_len(), "bytes", BATCH_BYTES_MAX)
+    at_most("transaction", txn_bytes(txn), "bytes", BATCH_BYTES_MAX)
 }
 
 /// Checks a renewal of sessions.
@@ -96,6 +96,11 @@ pub fn check_range(start: &[u8], end: &[u8]) -> Checked {
     Err(format!(
         "end: '{end}' is not behind the start '{start}'; the range ends before its end key"
     ))
+}
+
+/// Without `once`, which the client adds after its check.
+fn txn_bytes(txn: &pb::Txn) -> usize {
+    txn.encoded_len() - txn.once.map_or(0, |once| 2 + once.encoded_len())
 }
 
 fn check_parts(txn: &pb::Txn) -> Checked {

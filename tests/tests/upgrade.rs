@@ -79,7 +79,7 @@ async fn a_cluster_of_the_last_release_is_upgraded_store_by_store_under_load() {
     let due = Instant::now() + LEVEL_MAX;
     let raised = |cluster: &Cluster| {
         let stores = cluster.store_indexes();
-        stores.into_iter().all(|store| format(&cluster.store_dir(store), "identity") == 3)
+        stores.into_iter().all(|store| format(&cluster.store_dir(store), "identity") == 4)
     };
     while !raised(&cluster) {
         assert!(Instant::now() < due, "the folders were not prepared\n{}", cluster.log_tails());

@@ -46,7 +46,7 @@ impl Default for ClientBuilder {
             exactly_once: true,
             zone: None,
             hedge_after: None,
-            retry_budget: 1_000,
+            retry_budget: 200,
             forward: false,
             timeout: Duration::from_secs(5),
             in_flight_max: 1 << 16,
@@ -100,8 +100,8 @@ impl ClientBuilder {
         self
     }
 
-    /// How many futile retries a second a busy store gets, beyond the first of each operation (default
-    /// 1,000, at least 1). Further ones wait, until their deadline at most. Hedged gets count, too.
+    /// How many futile retries a second a busy region gets, beyond the first of each operation (default
+    /// 200, at least 1). Further ones wait, until their deadline at most. Hedged gets count, too.
     pub fn retry_budget(mut self, per_second: u32) -> Self {
         self.retry_budget = per_second.max(1);
         self

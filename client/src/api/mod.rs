@@ -23,4 +23,4 @@ pub use pipeline::{Done, Ended, Pipeline};
 pub use scan::{Page, Record, Scanner};
 pub use session::{Renewal, Session, SessionState};
 pub use txn::Expected;
-pub(crate) use txn::{counter, named};
+pub(crate) use txn::{counter, in_task, named};

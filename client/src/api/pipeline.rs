@@ -11,12 +11,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use slab::Slab;
 use tokio::time::Instant;
 
 use super::client::{ClientInner, Got, Written};
+use super::txn::in_task;
 use crate::connection::StoreConnection;
 use crate::consistency::Consistency;
 use crate::operation::{Completion, Job, OpResponse, Operation, Outcome, PipelineReply, ReplyTo};
@@ -119,7 +120,8 @@ impl Pipeline {
         self.submit(tag, Operation::Delete { key: key.into() });
     }
 
-    /// Submits an update, a write that depends on what is there, of any kind.
+    /// Submits an update, a write that depends on what is there, of any kind. Like a put it is not sent
+    /// again after a lost answer; a [`txn`](Self::txn) is.
     pub fn update(&mut self, tag: u64, update: pb::Update) {
         self.submit(tag, Operation::Update(Box::new(update)));
     }
@@ -189,9 +191,10 @@ impl Pipeline {
         let began = *self.now.get_or_insert_with(Instant::now);
         let Some(target) = target.filter(|to| operation.number(&to.region.once, began)) else {
             let (inner, timeout) = (self.inner.clone(), self.timeout);
-            self.retries.push(Box::pin(async move {
-                (tag, retry::run(&inner.router, operation, timeout).await)
-            }));
+            let may_join = matches!(operation, Operation::Txn(_));
+            self.go_on(tag, may_join, async move {
+                retry::run(&inner.router, operation, timeout).await
+            });
             return;
         };
         let expires = attempt::expiry(&operation, began, began + self.timeout);
@@ -210,15 +213,32 @@ impl Pipeline {
     fn retry_rest(&mut self, attempt: AttemptInfo, outcome: Option<Outcome>) {
         let AttemptInfo { tag, target, began, is_read } = attempt;
         let (inner, timeout) = (self.inner.clone(), self.timeout);
-        self.retries.push(Box::pin(async move {
-            let result = match outcome {
+        let may_join = matches!(
+            outcome,
+            Some(Outcome::Refused(Operation::Txn(_), _) | Outcome::Unsent(Operation::Txn(_), _))
+        );
+        self.go_on(tag, may_join, async move {
+            match outcome {
                 Some(outcome) => {
                     retry::resume(&inner.router, target, outcome, began + timeout, timeout).await
                 }
                 None => Err(attempt::runtime_shut_down(is_read)),
-            };
-            (tag, result)
-        }));
+            }
+        });
+    }
+
+    fn go_on(
+        &mut self,
+        tag: u64,
+        may_join: bool,
+        rest: impl Future<Output = Result<OpResponse>> + Send + 'static,
+    ) {
+        let tagged = move |result| (tag, result);
+        self.retries.push(if may_join {
+            in_task(rest).map(tagged).boxed()
+        } else {
+            rest.map(tagged).boxed()
+        });
     }
 }
 

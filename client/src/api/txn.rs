@@ -5,10 +5,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::task::JoinSet;
 
 use super::client::{Client, Written, unexpected_response};
 use crate::limits::check_key;
 use crate::operation::OpResponse;
+use crate::routing::attempt::runtime_shut_down;
 use crate::{Condition, Error, KeyValue, KvError, KvResult, Op, Txn, TxnResult};
 
 /// What a record must be like for a conditional get, put or delete.
@@ -25,8 +27,8 @@ pub enum Expected {
     Value(Bytes),
 }
 
-/// All of these can end with every [`Error`], as [`KvError::Call`]; those that write are refused
-/// while a program of the cluster is too old for transactions.
+/// All of these can end with every [`Error`], as [`KvError::Call`]; transactions are refused
+/// while a program of the cluster is too old for them.
 impl Client {
     /// Runs a transaction, or a single [`Op`]. One that writes is applied
     /// [exactly once](crate::ClientBuilder::exactly_once); one that only reads has the client's
@@ -184,6 +186,15 @@ impl Client {
     pub async fn reset_sequence(&self, name: impl Into<Bytes>) -> KvResult<()> {
         self.txn(Op::delete(named(&name.into(), SEQUENCE)?)).await.map(drop)
     }
+}
+
+/// Runs a transaction whose caller may stop polling it: other callers may be waiting for its join.
+/// Dropping it cancels it.
+pub(crate) async fn in_task<T: Send + 'static, E: From<Error> + Send + 'static>(
+    txn: impl Future<Output = Result<T, E>> + Send + 'static,
+) -> Result<T, E> {
+    let ended = JoinSet::from_iter([txn]).join_next().await.and_then(Result::ok);
+    ended.unwrap_or_else(|| Err(runtime_shut_down(false).into()))
 }
 
 const SEQUENCE: &str = "#seq";

@@ -80,7 +80,9 @@ macro_rules! method {
 mod client;
 mod handles;
 
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle};
@@ -105,14 +107,30 @@ impl Executor {
         thread.spawn(move || runtime.block_on(stopped)).map(|_| executor)
     }
 
-    /// Not tokio's `block_on`, which panics on a thread of another runtime.
+    /// The `block_on` of tokio and of futures each panic within their own kind.
     fn wait<T>(&self, future: impl Future<Output = T>) -> T {
         let _entered = self.runtime.enter();
-        futures::executor::block_on(tokio::task::unconstrained(future))
+        let (wake, woken) = mpsc::sync_channel(1);
+        let waker = Waker::from(Arc::new(Alarm(wake)));
+        let mut future = pin!(tokio::task::unconstrained(future));
+        loop {
+            match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                Poll::Ready(output) => return output,
+                Poll::Pending => _ = woken.recv(),
+            }
+        }
     }
 
     fn wait_for<T>(&self, time: Duration, future: impl Future<Output = T>) -> Option<T> {
         self.wait(async { tokio::time::timeout(time, future).await.ok() })
+    }
+}
+
+struct Alarm(mpsc::SyncSender<()>);
+
+impl Wake for Alarm {
+    fn wake(self: Arc<Self>) {
+        let _ = self.0.try_send(());
     }
 }
 

@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
 
-use super::budget::RetryBudget;
 use super::channel::{CONNECT_TIMEOUT, ClientContext, describe};
 use crate::pb;
 
@@ -28,7 +27,6 @@ pub(crate) struct Health {
     pub(crate) address: String,
     /// Whether it is in the client's zone.
     pub(crate) is_near: AtomicBool,
-    pub(crate) budget: RetryBudget,
     context: Arc<ClientContext>,
     runtime: Handle,
     created: Instant,
@@ -45,7 +43,6 @@ impl Health {
             store,
             address: address.to_owned(),
             is_near: AtomicBool::new(false),
-            budget: RetryBudget::new(context.retry_budget),
             context: context.clone(),
             runtime: Handle::current(),
             created: Instant::now(),

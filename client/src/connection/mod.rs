@@ -5,11 +5,10 @@
 //! 2. `stream` sends the operations of all callers in frames, which `batch` packs; `unary` makes a
 //!    call for each. Both use `encode`, and `txn` for transactions and renewals.
 //! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
-//!    done something, and `budget` how often a busy store may be asked again.
+//!    done something.
 //! 4. `watch` has the stream of changes, on a connection of its own.
 
 mod batch;
-mod budget;
 mod channel;
 pub mod dial;
 mod encode;
@@ -21,11 +20,11 @@ mod txn;
 mod unary;
 pub(crate) mod watch;
 
-pub(crate) use batch::InflightRequests;
+pub(crate) use batch::{ANSWER_FULL, InflightRequests};
 pub(crate) use channel::{ClientContext, MESSAGE_BYTES_MAX, channel};
 pub use channel::{FORWARD_METADATA, Rpc, lazy_channel};
 pub(crate) use health::{Health, SUSPECT_AFTER_BREAK};
 pub(crate) use hedge::Hedged;
 pub(crate) use status::{is_settled, referred_stores};
 pub use status::{refer_to_stores, settled_status, was_not_accepted};
-pub(crate) use stream::StoreConnection;
+pub(crate) use stream::{NOT_SENT_IN_TIME, StoreConnection};

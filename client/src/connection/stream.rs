@@ -1,4 +1,5 @@
 //! The connection to one store: one task, one HTTP/2 connection and one bidirectional gRPC stream.
+//! Renewals of sessions have all three once more, so that they never wait behind the writes.
 //!
 //! 1. Callers submit jobs through [`StoreConnection::submit`]; the task takes all queued ones at
 //!    once.
@@ -26,7 +27,7 @@ use super::channel::{CONNECT_TIMEOUT, ClientContext, describe};
 use super::health::{Health, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
 use super::status::is_settled;
 use super::unary::UnaryClient;
-use crate::operation::Job;
+use crate::operation::{Job, Operation};
 use crate::pb;
 use crate::queue::{self, Receiver, Sender};
 
@@ -38,36 +39,45 @@ const FRAMES_QUEUED_SINGLE: usize = 256;
 /// A store that has not answered any request for this long becomes suspect until it does.
 const STALL: Duration = Duration::from_millis(700);
 
+/// How the reason begins for a job that has expired in the queue.
+pub(crate) const NOT_SENT_IN_TIME: &str = "not sent in time";
+
 /// The handle to a store's connection. The task ends when the handle is dropped and no caller
 /// waits.
 pub(crate) struct StoreConnection {
     pub(crate) health: Arc<Health>,
     jobs: Sender<Job>,
+    renewals: Sender<Job>,
     pub(crate) unary: UnaryClient,
 }
 
 impl StoreConnection {
-    /// Starts the connection task. It connects when the first job arrives.
+    /// Starts the connection tasks. Each connects when its first job arrives.
     pub(crate) fn start(store: u64, address: &str, context: &Arc<ClientContext>) -> Arc<Self> {
         let health = Arc::new(Health::new(store, address, context));
-        let (jobs, incoming) = queue::queue();
-        let task = ConnectionTask {
-            health: health.clone(),
-            context: context.clone(),
-            incoming,
-            closed: false,
-            queue: VecDeque::new(),
-            inflight: InflightRequests::new(context.ops_max),
-            tick: sweep_ticks(),
-        };
-        tokio::spawn(task.run());
-        Arc::new(StoreConnection { health, jobs, unary: UnaryClient::default() })
+        let [jobs, renewals] = [(); 2].map(|()| {
+            let (jobs, incoming) = queue::queue();
+            let task = ConnectionTask {
+                health: health.clone(),
+                context: context.clone(),
+                incoming,
+                closed: false,
+                queue: VecDeque::new(),
+                inflight: InflightRequests::new(context.ops_max),
+                tick: sweep_ticks(),
+            };
+            tokio::spawn(task.run());
+            jobs
+        });
+        Arc::new(StoreConnection { health, jobs, renewals, unary: UnaryClient::default() })
     }
 
     /// Queues a job, which always gets an outcome. The queue is bounded by the client's limit of
     /// operations in flight.
     pub(crate) fn submit(&self, job: Job) {
-        if let Err(job) = self.jobs.send(job) {
+        let queue =
+            if let Operation::Renew(_) = job.operation { &self.renewals } else { &self.jobs };
+        if let Err(job) = queue.send(job) {
             job.unsent("the client is shut down".into());
         }
     }
@@ -84,6 +94,7 @@ impl StoreConnection {
 impl Drop for StoreConnection {
     fn drop(&mut self) {
         self.jobs.finish();
+        self.renewals.finish();
     }
 }
 
@@ -270,7 +281,7 @@ impl ConnectionTask {
         if self.queue.iter().all(|job| job.expires > now) {
             return;
         }
-        let reason: Arc<str> = format!("not sent in time: {} takes nothing", self.name()).into();
+        let reason: Arc<str> = format!("{NOT_SENT_IN_TIME}: {} takes nothing", self.name()).into();
         for job in std::mem::take(&mut self.queue) {
             if job.expires <= now {
                 job.unsent(reason.clone());

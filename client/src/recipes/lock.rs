@@ -5,11 +5,12 @@
 //! future, the end of that session cleans up.
 
 use std::pin::pin;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::waiter::Waiter;
@@ -54,6 +55,8 @@ struct Held {
     key: Bytes,
     session: Session,
     token: u64,
+    /// The task that watches the record, from the first [`LockGuard::lost`] on. It ends with this.
+    monitor: OnceLock<JoinSet<()>>,
 }
 
 impl Client {
@@ -105,7 +108,8 @@ impl Lock {
     /// # Errors
     /// [`KvError::LockHeld`] names the holder.
     pub async fn try_acquire(&self) -> KvResult<LockGuard> {
-        self.attempt(&named(&self.name, SUFFIX)?, &self.client.session(self.lease)?).await
+        let key = named(&self.name, SUFFIX)?;
+        self.attempt(&key, &self.session(&key)?).await
     }
 
     /// Waits for the lock as long as its region answers. Waiters get it in no particular order.
@@ -120,12 +124,12 @@ impl Lock {
     pub async fn acquire_within(&self, wait: Duration) -> KvResult<LockGuard> {
         let key = named(&self.name, SUFFIX)?;
         let mut waiter = Waiter::new(&self.client, Keys::key(key.clone()));
-        let (mut session, mut over) = (self.client.session(self.lease)?, pin!(sleep(wait)));
+        let (mut session, mut over) = (self.session(&key)?, pin!(sleep(wait)));
         loop {
             let mut attempt = self.attempt(&key, &session).await;
             if let Err(KvError::SessionExpired { .. }) = attempt {
                 // This process was paused or cut off while it waited.
-                session = self.client.session(self.lease)?;
+                session = self.session(&key)?;
                 attempt = self.attempt(&key, &session).await;
             }
             if !matches!(attempt, Err(KvError::LockHeld { .. })) {
@@ -138,10 +142,14 @@ impl Lock {
         }
     }
 
+    fn session(&self, key: &Bytes) -> KvResult<Session> {
+        self.client.session_at(self.lease, Some(key.clone()))
+    }
+
     async fn attempt(&self, key: &Bytes, session: &Session) -> KvResult<LockGuard> {
         let mut known = self.held.lock().await;
         if let Some(held) = known.upgrade()
-            && held.is_recorded().await?
+            && is_recorded(&self.client, key, held.token).await?
         {
             return held.session.renew().await.map(|()| LockGuard(held));
         }
@@ -164,7 +172,7 @@ impl Lock {
             session.renew().await?;
         }
         let (client, key, session) = (self.client.clone(), key.clone(), session.clone());
-        let held = Arc::new(Held { client, key, session, token });
+        let held = Arc::new(Held { client, key, session, token, monitor: OnceLock::new() });
         *known = Arc::downgrade(&held);
         Ok(LockGuard(held))
     }
@@ -191,16 +199,16 @@ impl LockGuard {
     /// runs out is told before anybody else can get the lock. That somebody has deleted the record or
     /// ended the session is told afterwards, by a watch.
     pub async fn lost(&self) {
-        let removed = async {
-            while self.0.removed().await.is_err() {
-                sleep(LOOK_AGAIN).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            _ = self.0.session.changed(SessionState::Alive) => {}
-            () = removed => {}
-        }
+        let Held { client, key, session, token, monitor } = &*self.0;
+        monitor.get_or_init(|| {
+            JoinSet::from_iter([expire_with_record(
+                client.clone(),
+                key.clone(),
+                *token,
+                session.clone(),
+            )])
+        });
+        session.changed(SessionState::Alive).await;
     }
 
     /// Gives up this guard, and the lock if it is the last.
@@ -209,7 +217,7 @@ impl LockGuard {
     /// [`KvError::NotHolder`] if the lock was lost before.
     pub async fn release(self) -> KvResult<()> {
         match Arc::into_inner(self.0) {
-            Some(Held { client, key, session, token }) => {
+            Some(Held { client, key, session, token, .. }) => {
                 release(&client, key, session.id(), token).await
             }
             None => Ok(()),
@@ -223,18 +231,18 @@ impl std::fmt::Debug for LockGuard {
     }
 }
 
-impl Held {
-    async fn is_recorded(&self) -> KvResult<bool> {
-        let record = self.client.get_record(self.key.clone()).await?;
-        Ok(record.is_some_and(|record| record.create_revision == self.token))
-    }
+async fn is_recorded(client: &Client, key: &Bytes, token: u64) -> KvResult<bool> {
+    Ok(client.get_record(key.clone()).await?.is_some_and(|record| record.create_revision == token))
+}
 
-    async fn removed(&self) -> KvResult<()> {
-        let mut waiter = Waiter::new(&self.client, Keys::key(self.key.clone()));
-        while self.is_recorded().await? {
-            waiter.wait(|_| true).await?;
+async fn expire_with_record(client: Client, key: Bytes, token: u64, session: Session) {
+    let mut waiter = Waiter::new(&client, Keys::key(key.clone()));
+    loop {
+        match is_recorded(&client, &key, token).await {
+            Ok(false) => return session.expire(),
+            Ok(true) if waiter.wait(|_| true).await.is_ok() => {}
+            _ => sleep(LOOK_AGAIN).await,
         }
-        Ok(())
     }
 }
 

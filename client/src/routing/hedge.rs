@@ -30,7 +30,7 @@ pub(crate) async fn hedged_get(
     let second = async {
         tokio::time::sleep(delay).await;
         let other = router.pick_replica(&router.region_of(&key)?, |health| health.store != slow)?;
-        other.connection.health.budget.take(Instant::now()).then_some(())?;
+        other.region.budget.take(router.context.retry_budget, Instant::now()).then_some(())?;
         let consistency =
             if consistency.allows_any_replica() { consistency } else { Consistency::Follower };
         send(router, &other, Operation::Get { key, consistency }, deadline).await.ok()

@@ -13,12 +13,13 @@ use crate::operation::{OpResponse, Operation};
 use crate::txn::{TxnCall, new_session_id, ttl_ms};
 use crate::{Consistency, Error, KEY_BYTES_MAX, KeyRange, KvError, KvResult, Op, Txn, once, pb};
 
-/// Joins all keys of the region that has `key`. No error is *unknown*: a join that nobody has heard
-/// of changes no record, and expires.
+/// Joins the keys of a range in the region that has `key`. No error is *unknown*: a join that nobody
+/// has heard of changes no record, and expires.
 pub(crate) async fn join(
     router: &Router,
     (id, ttl): (u64, Duration),
     key: &Bytes,
+    KeyRange { start, end }: KeyRange,
     deadline: Instant,
 ) -> KvResult<pb::Joined> {
     // The get leads it to the region. The start of a range may be empty, or a byte too long.
@@ -26,7 +27,8 @@ pub(crate) async fn join(
         0 => Txn::new(),
         bytes => Op::get(key.slice(..bytes)).keys_only().into(),
     };
-    let session = Some(Box::new(pb::Session { id, ttl_ms: ttl_ms(ttl), ..Default::default() }));
+    let session =
+        Some(Box::new(pb::Session { id, ttl_ms: ttl_ms(ttl), start, end, ..Default::default() }));
     let txn = pb::Txn { session, ..txn.into() };
     let call = TxnCall::new(txn.into(), Consistency::default(), false);
     match retry::run(router, Operation::Txn(call), deadline - Instant::now()).await {
@@ -60,7 +62,8 @@ pub(super) fn open_once<'a>(
         let is_current = router.region_of(&call.key).is_some_and(|now| std::ptr::eq(&*now, region));
         if call.sequence.is_none() && is_current {
             let id = new_session_id();
-            region.once.open(id, join(router, (id, once::TTL), &call.key, deadline).await?);
+            let joined = join(router, (id, once::TTL), &call.key, KeyRange::all(), deadline);
+            region.once.open(id, joined.await?);
             call.sequence = region.once.next(&call.key, Instant::now());
         }
         Ok(())

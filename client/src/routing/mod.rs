@@ -2,13 +2,15 @@
 //!
 //! 1. `router` finds the store of the region's leader in the `region_cache`, which `query` fills.
 //! 2. `retry` makes an `attempt`, follows the servers' hints, or pauses and asks the router again.
-//!    `attempt_errors` keeps what went wrong for the caller. `hedge` asks a second replica.
+//!    `attempt_errors` keeps what went wrong for the caller. `hedge` asks a second replica;
+//!    `budget` limits that, and the retries at a busy region.
 //! 3. `join` opens the session that an exactly-once write needs in its region.
 //!
 //! `listing` fetches all regions of a range; it and the cache keep their order by `ranges`.
 
 pub(crate) mod attempt;
 mod attempt_errors;
+mod budget;
 mod hedge;
 mod join;
 mod listing;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::budget::RetryBudget;
 use super::ranges::{self, Span};
 use crate::once::OnceSlot;
 use crate::{KeyRange, pb};
@@ -19,7 +20,7 @@ pub(crate) struct RegionCache {
     prefixes: Vec<u64>,
 }
 
-/// A cached region. Only its leader, its session, and whether it is doubted, change in place.
+/// A cached region. Its range, epoch and stores never change in place.
 pub(crate) struct Region {
     pub(crate) region: u64,
     pub(crate) start: Bytes,
@@ -33,6 +34,7 @@ pub(crate) struct Region {
     /// When it has taken the place of another.
     pub(crate) changed_at: Option<Instant>,
     pub(crate) once: OnceSlot,
+    pub(super) budget: RetryBudget,
     leader: AtomicU64,
     doubted: AtomicBool,
 }
@@ -48,6 +50,7 @@ impl Region {
             stores: region.replicas.iter().map(|replica| replica.store).collect(),
             changed_at,
             once: OnceSlot::default(),
+            budget: RetryBudget::default(),
             doubted: AtomicBool::new(false),
             leader: AtomicU64::new(region.leader_store),
         }

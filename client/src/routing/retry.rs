@@ -11,10 +11,11 @@ use std::time::Duration;
 use rand::Rng;
 use tokio::time::Instant;
 
-use super::attempt::{Attempt, attempt, runtime_shut_down, submit, with_region_end};
+use super::attempt::{Attempt, attempt, runtime_shut_down, send, submit, with_region_end};
 use super::attempt_errors::AttemptErrors;
+use super::region_cache::Region;
 use super::router::{Router, Target};
-use crate::connection::{Health, SUSPECT_AFTER_BREAK};
+use crate::connection::{ANSWER_FULL, NOT_SENT_IN_TIME, SUSPECT_AFTER_BREAK};
 use crate::operation::{OpResponse, Operation, Outcome};
 use crate::pb::error::{Kind, Reason};
 use crate::{Error, Refusal, Result, Rpc, pb};
@@ -46,8 +47,10 @@ struct RetryState {
     looked_up: bool,
     /// What has happened to the first attempt of a write that may have been applied.
     in_doubt: Option<String>,
-    /// The store whose budget has paid for the last retry.
-    charged: Option<Arc<Health>>,
+    /// The region whose budget has paid for the last retry.
+    charged: Option<Arc<Region>>,
+    /// The suspect store that the next attempt goes to all the same.
+    insist_on: Option<Target>,
     errors: AttemptErrors,
 }
 
@@ -57,8 +60,8 @@ enum NextAttempt {
     /// The route is missing or wrong. Only the first look-up goes without a pause.
     AfterLookup,
     After(Duration),
-    /// After as many pauses as it takes for this store's budget to allow it.
-    WithinBudget(Arc<Health>),
+    /// After as many pauses as it takes for this region's budget to allow it.
+    WithinBudget(Arc<Region>),
     AfterPause {
         refresh: bool,
     },
@@ -131,7 +134,7 @@ async fn retry(router: &Router, state: &mut RetryState, mut last: Attempt) -> Re
         let (operation, next) = match last {
             Attempt::NoRoute(operation) => (operation, NextAttempt::AfterLookup),
             Attempt::Finished(target, Outcome::Done(answer)) => {
-                state.charged.iter().for_each(|health| health.budget.refund());
+                state.charged.iter().for_each(|region| region.budget.reward());
                 return Ok(with_region_end(&target, answer));
             }
             Attempt::Finished(target, Outcome::Refused(mut operation, error)) => {
@@ -139,7 +142,10 @@ async fn retry(router: &Router, state: &mut RetryState, mut last: Attempt) -> Re
                 left_store = matches!(next, NextAttempt::AfterLookup).then_some(target);
                 (operation, next)
             }
-            Attempt::Finished(target, Outcome::Unsent(operation, reason)) => {
+            Attempt::Finished(target, Outcome::Unsent(mut operation, reason)) => {
+                if let Operation::Txn(call) = &mut operation {
+                    call.losses += u32::from(reason.starts_with(NOT_SENT_IN_TIME));
+                }
                 target.region.forget_leader(target.connection.health.store);
                 state.errors.record(&target, Error::unavailable(&*reason));
                 (operation, NextAttempt::AfterPause { refresh: true })
@@ -155,7 +161,13 @@ async fn retry(router: &Router, state: &mut RetryState, mut last: Attempt) -> Re
         if let Some(Target { region, connection }) = left_store {
             region.forget_leader(connection.health.store);
         }
-        last = attempt(router, operation, state.attempts, state.deadline).await?;
+        last = match state.insist_on.take() {
+            Some(target) => {
+                let outcome = send(router, &target, operation, state.deadline).await?;
+                Attempt::Finished(target, outcome)
+            }
+            None => attempt(router, operation, state.attempts, state.deadline).await?,
+        };
         state.attempts += 1;
     }
 }
@@ -168,6 +180,14 @@ fn is_too_old(operation: &Operation, error: &pb::Error) -> bool {
         Operation::Txn(_) => error.message.contains("neither gets nor scan"),
         _ => false,
     }
+}
+
+/// Whether a retry after `Busy` needs no budget: sessions must outlive an overload, and a full response
+/// is none.
+fn is_free(operation: &Operation, error: &pb::Error) -> bool {
+    matches!(operation, Operation::Renew(_))
+        || error.message == ANSWER_FULL
+        || error.message.contains("the request's limits")
 }
 
 impl RetryState {
@@ -183,6 +203,7 @@ impl RetryState {
             looked_up: false,
             in_doubt: None,
             charged: None,
+            insist_on: None,
             errors: AttemptErrors::default(),
         }
     }
@@ -223,6 +244,13 @@ impl RetryState {
                     Some(leader) if router.follow_hint(&target.region, leader) => {
                         NextAttempt::Immediately
                     }
+                    // A leader that is slow to answer writes still lets sessions expire.
+                    Some(leader) if matches!(operation, Operation::Renew(_)) => {
+                        let (region, connection) =
+                            (target.region.clone(), router.connection(leader.store));
+                        self.insist_on = connection.map(|connection| Target { region, connection });
+                        NextAttempt::AfterPause { refresh: self.insist_on.is_none() }
+                    }
                     _ => NextAttempt::AfterPause { refresh: self.attempts.is_multiple_of(4) },
                 }
             }
@@ -245,11 +273,10 @@ impl RetryState {
             Refusal::TooOld => NextAttempt::AfterPause { refresh: false },
             Refusal::Busy | Refusal::DiskFull | Refusal::Refused => {
                 self.busy_refusals += 1;
-                // The first retry is free, and sessions must outlive an overload.
-                if self.busy_refusals == 1 || matches!(operation, Operation::Renew(_)) {
+                if self.busy_refusals == 1 || is_free(operation, error) {
                     NextAttempt::AfterPause { refresh: false }
                 } else {
-                    NextAttempt::WithinBudget(target.connection.health.clone())
+                    NextAttempt::WithinBudget(target.region.clone())
                 }
             }
             Refusal::Closed => {
@@ -323,12 +350,13 @@ impl RetryState {
             self.hints_followed = 0;
             tokio::time::sleep(pause).await;
         }
-        if let NextAttempt::WithinBudget(health) = next {
-            while Instant::now() < self.deadline && !health.budget.take(Instant::now()) {
+        if let NextAttempt::WithinBudget(region) = next {
+            let rate = router.context.retry_budget;
+            while Instant::now() < self.deadline && !region.budget.take(rate, Instant::now()) {
                 self.busy_refusals += 1;
                 tokio::time::sleep_until(self.deadline.min(Instant::now() + self.backoff())).await;
             }
-            self.charged = Some(health);
+            self.charged = Some(region);
         }
         if refresh {
             self.looked_up = true;

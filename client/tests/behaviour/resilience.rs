@@ -62,7 +62,7 @@ async fn a_hedged_get_asks_a_follower_when_the_leader_is_silent() {
 }
 
 #[tokio::test]
-async fn a_busy_store_gets_no_more_retries_than_the_budget_has() {
+async fn a_busy_region_gets_no_more_retries_than_the_budget_has() {
     let fake = FakeCluster::start().await;
     let client = Client::builder().retry_budget(10).connect(&fake.addresses).await.unwrap();
     fake.always(1, Fault::Refuse(refusal(Kind::Busy)));

@@ -6,7 +6,7 @@ use flotilla_client::pb::error::{Kind, Reason};
 use flotilla_client::{
     Client, Done, Error, Expected, KeyRange, KvError, Op, Refusal, Rpc, SessionState, Txn, pb,
 };
-use futures::future::try_join_all;
+use futures::future::{FutureExt, try_join_all};
 
 use crate::server::{FakeCluster, Fault, PATIENCE, refusal, until};
 
@@ -170,6 +170,7 @@ async fn bad_input_is_refused_before_anything_is_sent() {
             (client.txn(Op::put("a", "").ephemeral()).await.err(), "session: none"),
             (client.put_if("", "", Expected::Absent).await.err(), "key: empty"),
             (client.put_list([("a", ""), ("", "")]).await.err(), "key: empty"),
+            (session.txn(gets(1).time_to_live(second)).await.err(), "has another"),
             (client.multi_get([""]).await.err(), "empty"),
             (client.delete_range("b", "a").await.err(), "end: 'a'"),
             (session.join(KeyRange::new("a", "a")).await.err(), "end: 'a'"),
@@ -226,4 +227,39 @@ async fn a_silent_region_puts_sessions_in_doubt_and_delays_no_other() {
     let ends_in_region_2 = |op: &pb::Op| op.kind() == pb::op::Kind::EndSession && op.key == "m";
     until(async || txns(&fake).iter().flat_map(pb::Txn::ops).any(ends_in_region_2)).await;
     assert_ne!(sessions[1].state(), SessionState::Expired);
+}
+
+#[tokio::test]
+async fn a_pipeline_that_rests_holds_up_no_other_transaction() {
+    let fake = FakeCluster::start().await;
+    let client = Client::connect(&fake.addresses).await.unwrap();
+    let mut pipeline = client.pipeline();
+    pipeline.txn(0, Op::put("a", ""));
+    assert!(pipeline.wait(&mut Vec::new()).now_or_never().is_none());
+    client.txn(Op::put("a", "")).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_end_of_a_session_is_repeated_until_it_is_done() {
+    let fake = FakeCluster::start().await;
+    let session = joined(&fake, Rpc::Stream).await.session(PATIENCE).unwrap();
+    session.put("a", "").await.unwrap();
+    fake.set(|state| state.requests.clear());
+    fake.script(1, vec![Fault::Refuse(refusal(Kind::Refused)); 3]);
+    assert!(session.end().await.is_err() && session.end().await.is_err());
+    drop(session);
+    until(async || txns(&fake).len() >= 4).await;
+}
+
+#[tokio::test]
+async fn a_lock_joins_only_its_key_and_is_renewed_at_a_suspect_leader() {
+    let fake = FakeCluster::start().await;
+    let client = joined(&fake, Rpc::Unary).await;
+    let guard = client.lock("a").lease(PATIENCE).acquire().await.unwrap();
+    let join = txns(&fake)[0].session.clone().unwrap();
+    assert_eq!(KeyRange::new(join.start, join.end), KeyRange::key("a#lock"));
+    fake.set(|state| state.not_serving = Some((1, 0)));
+    fake.script(1, [Fault::CloseStream]);
+    client.put("a", "").await.unwrap_err();
+    guard.session().renew().await.unwrap();
 }

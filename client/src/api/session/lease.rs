@@ -23,6 +23,10 @@ pub(super) struct Lease {
     /// Ascending; they do not overlap.
     spans: Vec<Span>,
     closed: bool,
+    /// Once it is closed: where the stores may still have it.
+    pub(super) unended: Vec<KeyRange>,
+    /// It is being ended there in the background.
+    pub(super) ending: bool,
     /// It is renewed only when the owner says so.
     pub(super) manual: bool,
     /// It outlives its handles.
@@ -100,7 +104,8 @@ impl Lease {
 
     pub(super) fn close(&mut self) -> Vec<KeyRange> {
         self.closed = true;
-        self.spans.drain(..).map(|span| span.range).collect()
+        self.unended.extend(self.spans.drain(..).map(|span| span.range));
+        self.unended.clone()
     }
 
     /// How many spans begin at `key` or before.

@@ -2,11 +2,12 @@
 //!
 //! 1. A session joins a region before its first transaction there. `lease` notes range and ticket.
 //! 2. `keep_alive` renews it there, together with the client's other sessions.
-//! 3. When one region has lost it, or its last handle is dropped, it is ended in all of them.
+//! 3. When one region has lost it, or its last handle is dropped, `end` ends it in all of them.
 //!
 //! `by_id` has what any client can do with the id of a session.
 
 mod by_id;
+mod end;
 mod keep_alive;
 mod lease;
 
@@ -21,6 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 pub use by_id::Renewal;
+use end::{end_in, end_in_background};
 pub(super) use keep_alive::KeepAlive;
 use lease::Lease;
 pub use lease::SessionState;
@@ -44,6 +46,7 @@ struct Shared {
     client: Client,
     id: u64,
     ttl: Duration,
+    anchor: Option<Bytes>,
     lease: Mutex<Lease>,
     /// For all changes of the state that are not a matter of time.
     changed: Notify,
@@ -55,12 +58,17 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] for any other time.
     pub fn session(&self, ttl: Duration) -> KvResult<Session> {
+        self.session_at(ttl, None)
+    }
+
+    /// At `anchor` the session joins just that key, and so depends on no other part of a later split.
+    pub(crate) fn session_at(&self, ttl: Duration, anchor: Option<Bytes>) -> KvResult<Session> {
         if !TTL_MS.contains(&ttl_ms(ttl)) {
             let message = format!("ttl: {ttl:?}, a time to live is 1 s to 365 days");
             return Err(Error::invalid(message).into());
         }
         let (client, id, lease) = (self.clone(), new_session_id(), Mutex::default());
-        Ok(Session(Arc::new(Shared { client, id, ttl, lease, changed: Notify::new() })))
+        Ok(Session(Arc::new(Shared { client, id, ttl, anchor, lease, changed: Notify::new() })))
     }
 }
 
@@ -82,7 +90,13 @@ impl Session {
     /// [`KvError::SessionExpired`], and those of [`Client::txn`].
     pub async fn txn(&self, txn: impl Into<Txn>) -> KvResult<TxnResult> {
         let deadline = self.0.client.deadline();
-        let mut txn = pb::Txn::from(txn.into().session(self.id()));
+        let mut txn = pb::Txn::from(txn.into());
+        let own = pb::Session { id: self.id(), ..Default::default() };
+        if txn.session.replace(own.into()).is_some_and(|other| other.id != self.id()) {
+            let message =
+                "session: the transaction has another, or a time to live; use Client::txn";
+            return Err(Error::invalid(message).into());
+        }
         check_txn(&txn).map_err(Error::invalid)?;
         let (_, ticket) = self.join_at(&txn.first_key(), deadline).await?;
         // After a merge one region has keys that it has joined and others.
@@ -158,9 +172,11 @@ impl Session {
         self.note_expiry(try_join_all(spans.into_iter().map(renew)).await.map(drop))
     }
 
-    /// Ends it, and returns how many records that has deleted. Where this fails, it expires.
+    /// Ends it, and returns how many records that has deleted. After a failure it can be called again.
     pub async fn end(&self) -> KvResult<u64> {
-        end_in(self.0.client.clone(), self.id(), self.0.close()).await
+        let deleted = end_in(&self.0.client, self.id(), self.0.close()).await?;
+        self.0.lease.lock().unended.clear();
+        Ok(deleted)
     }
 
     /// This client neither renews nor ends it any more. Returns its id, for whoever does.
@@ -170,20 +186,28 @@ impl Session {
         self.id()
     }
 
+    pub(crate) fn expire(&self) {
+        self.0.expire();
+    }
+
     pub(crate) fn stop_renewing(&self) {
         self.0.lease.lock().manual = true;
     }
 
     /// End and ticket of the range that it has joined around `key`.
     async fn join_at(&self, key: &Bytes, deadline: Instant) -> KvResult<(Bytes, u64)> {
-        let Shared { client, id, ttl, lease, changed } = &*self.0;
+        let Shared { client, id, ttl, anchor, lease, changed } = &*self.0;
         while !lease.lock().is_closed() {
             if let Some(found) = lease.lock().find(key) {
                 return Ok(found);
             }
+            let range = anchor
+                .clone()
+                .filter(|anchor| anchor == key)
+                .map_or_else(KeyRange::all, KeyRange::key);
             let until = self.0.lease_end(Instant::now());
             let pb::Joined { start, end, ticket } =
-                join(client.router(), (*id, *ttl), key, deadline).await?;
+                join(client.router(), (*id, *ttl), key, range, deadline).await?;
             let added = lease.lock().add(KeyRange { start, end }, ticket, until);
             for range in added {
                 client.inner().keep_alive.add(&self.0, range, ticket);
@@ -220,7 +244,7 @@ impl Shared {
         }
     }
 
-    /// Tells the owner that it is over. The first caller gets the ranges to end it in.
+    /// Tells the owner that it is over. Returns the ranges that it has yet to be ended in.
     fn close(&self) -> Vec<KeyRange> {
         let ranges = self.lease.lock().close();
         self.changed.notify_waiters();
@@ -230,9 +254,13 @@ impl Shared {
     /// Ends it everywhere, in the background.
     fn expire(&self) {
         let ranges = self.close();
-        if !ranges.is_empty() {
-            let end = end_in(self.client.clone(), self.id, ranges);
-            self.client.inner().keep_alive.run(async { drop(end.await) });
+        if !ranges.is_empty() && !std::mem::replace(&mut self.lease.lock().ending, true) {
+            self.client.inner().keep_alive.run(end_in_background(
+                self.client.clone(),
+                self.id,
+                self.ttl,
+                ranges,
+            ));
         }
     }
 }
@@ -249,14 +277,4 @@ impl std::fmt::Debug for Session {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "Session({}, {:?})", self.id(), self.state())
     }
-}
-
-/// Goes on with the other ranges when one fails.
-async fn end_in(client: Client, id: u64, ranges: Vec<KeyRange>) -> KvResult<u64> {
-    let _turn = client.inner().keep_alive.ending.acquire().await;
-    let ends = stream::iter(ranges).map(|range| client.end_session(id, range));
-    let ends: Vec<_> = ends.buffer_unordered(REGIONS_AT_A_TIME).collect().await;
-    let done = ends.iter().flatten().count() as u64;
-    let deleted = ends.into_iter().map(|ended| Ok(ended?.unwrap_or(0)));
-    deleted.sum::<KvResult<u64>>().map_err(|error| error.in_part(done, "ranges"))
 }

@@ -1,6 +1,6 @@
 //! Locks, elections, queues and barriers, and the blocking client. They share one cluster.
 
-use super::{PATIENCE, SECOND, Stage, soon};
+use super::{PATIENCE, SECOND, Stage, soon, until};
 use flotilla_client::watch::Keys;
 use flotilla_client::{Client, KvError, Op, SessionState, Txn};
 use futures::FutureExt;
@@ -49,7 +49,8 @@ async fn a_lock_is_reentrant_and_refuses_strangers(client: &Client) {
     drop(outer);
     let next = theirs.acquire().await.unwrap();
     assert!(tokio::time::timeout(MOMENT, next.lost()).await.is_err());
-    tokio::join!(next.lost(), client.delete_list(["a#lock"])).1.unwrap();
+    client.unlock("a", next.session().id(), next.token()).await.unwrap();
+    until("a holder that only polls is told", async || next.lost().now_or_never().is_some()).await;
 }
 
 async fn contenders_take_turns_with_growing_tokens(client: &Client) {
@@ -111,6 +112,7 @@ async fn observers_follow_an_election(client: &Client) {
 async fn parties_pass_a_barrier_together(client: &Client) {
     let mut parties = [(); 3].map(|()| client.barrier("f", 3));
     for _round in 0..2 {
+        assert!(parties[0].wait(PATIENCE).now_or_never().is_none(), "a dropped call");
         for early in [0, 0, 1] {
             assert_eq!(parties[early].wait(MOMENT).await, Ok(false));
         }
@@ -139,6 +141,7 @@ async fn a_queue_keeps_its_order_over_a_split(stage: &Stage) {
 fn the_blocking_client_works_even_within_a_runtime(address: &str) {
     let client = Client::builder().timeout(PATIENCE).connect_blocking(&[address]).unwrap();
     client.put_list([("g/1", ""), ("g/2", "")]).unwrap();
+    assert_eq!(client.run(async |_| client.contains("g/1")), Ok(true));
     let page = client.prefix_scanner("g/").reverse().page().unwrap().unwrap();
     assert_eq!(page.records.iter().map(|record| &record.key).collect::<Vec<_>>(), ["g/2", "g/1"]);
     let mut watcher = client.watch(Keys::prefix("g/")).unwrap();
