@@ -17,12 +17,13 @@ use super::waiter::Waiter;
 use crate::api::named;
 use crate::watch::Keys;
 use crate::{
-    Client, Condition, Consistency, Holder, KvError, KvResult, Op, Session, SessionState, Txn,
+    Client, Condition, Consistency, Error, Holder, KvError, KvResult, Op, Refusal, Session,
+    SessionState, Txn,
 };
 
 pub(super) const SUFFIX: &str = "#lock";
 const LEASE_DEFAULT: Duration = Duration::from_secs(10);
-/// The pause before a holder looks at its record again, after it could not.
+/// The pause before the next look at the record, after one has failed.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
 /// One contender for a lock, made by [`Client::lock`]. It is re-entrant: while it holds the lock it
@@ -31,7 +32,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(500);
 /// ```no_run
 /// # use flotilla_client::{Client, KvResult, Op, Txn};
 /// # async fn example(client: Client) -> KvResult<()> {
-/// let guard = client.lock("jobs/7").context("worker 3").acquire().await?;
+/// let guard = client.lock("jobs/7/owner").context("worker 3").acquire().await?;
 /// let fenced = Txn::new().when(guard.fence()).then(Op::put("jobs/7/state", "done"));
 /// assert!(client.txn(fenced).await?.succeeded, "the lock was lost");
 /// guard.release().await
@@ -112,7 +113,7 @@ impl Lock {
         self.attempt(&key, &self.session(&key)?).await
     }
 
-    /// Waits for the lock as long as its region answers. Waiters get it in no particular order.
+    /// Waits for the lock, through outages too. Waiters get it in no particular order.
     pub async fn acquire(&self) -> KvResult<LockGuard> {
         self.acquire_within(Duration::MAX).await
     }
@@ -120,24 +121,30 @@ impl Lock {
     /// The same for a limited time.
     ///
     /// # Errors
-    /// [`KvError::LockHeld`] when that is over.
+    /// When that is over [`KvError::LockHeld`], or what else has failed the last attempt.
     pub async fn acquire_within(&self, wait: Duration) -> KvResult<LockGuard> {
         let key = named(&self.name, SUFFIX)?;
         let mut waiter = Waiter::new(&self.client, Keys::key(key.clone()));
         let (mut session, mut over) = (self.session(&key)?, pin!(sleep(wait)));
         loop {
-            let mut attempt = self.attempt(&key, &session).await;
-            if let Err(KvError::SessionExpired { .. }) = attempt {
-                // This process was paused or cut off while it waited.
+            let error = match self.attempt(&key, &session).await {
+                Err(error) if may_pass(&error) => error,
+                ended => return ended,
+            };
+            let is_held = matches!(error, KvError::LockHeld { .. });
+            if !is_held {
+                // The old one may have expired, or have got the lock unnoticed.
                 session = self.session(&key)?;
-                attempt = self.attempt(&key, &session).await;
             }
-            if !matches!(attempt, Err(KvError::LockHeld { .. })) {
-                return attempt;
-            }
+            let pause = async {
+                if !is_held || waiter.wait(|event| event.value.is_none()).await.is_err() {
+                    sleep(LOOK_AGAIN).await;
+                }
+            };
             tokio::select! {
-                woken = waiter.wait(|event| event.value.is_none()) => woken?,
-                () = &mut over => return attempt,
+                biased;
+                () = &mut over => return Err(error),
+                () = pause => {}
             }
         }
     }
@@ -228,6 +235,17 @@ impl LockGuard {
 impl std::fmt::Debug for LockGuard {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "LockGuard('{}', token {})", self.0.key.escape_ascii(), self.0.token)
+    }
+}
+
+/// Whether waiting may help.
+fn may_pass(error: &KvError) -> bool {
+    match error {
+        KvError::Call(Error::Invalid { .. } | Error::NotApplied { kind: Refusal::Refused, .. }) => {
+            false
+        }
+        KvError::Call(_) | KvError::LockHeld { .. } | KvError::SessionExpired { .. } => true,
+        _ => false,
     }
 }
 

@@ -263,3 +263,17 @@ async fn a_lock_joins_only_its_key_and_is_renewed_at_a_suspect_leader() {
     client.put("a", "").await.unwrap_err();
     guard.session().renew().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_lock_waiter_outlasts_an_outage() {
+    let fake = FakeCluster::start().await;
+    let lock = joined(&fake, Rpc::Stream).await.with_timeout(Duration::from_millis(300)).lock("a");
+    fake.set_leader(1, 0);
+    lock.acquire_within(Duration::ZERO).await.unwrap_err();
+    let (acquired, ()) = tokio::join!(lock.acquire_within(PATIENCE), async {
+        let attempts = || txns(&fake).chunk_by(|a, b| a.session == b.session).count();
+        until(async || attempts() >= 3).await;
+        fake.set_leader(1, 1);
+    });
+    assert!(acquired.is_ok(), "{acquired:?}");
+}
