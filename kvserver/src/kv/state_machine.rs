@@ -322,6 +322,7 @@ impl KvStateMachine {
             self.write(batch)?;
             self.write_reshaped(done, reshaped, task.answer)?;
             if let Some(term) = self.leases.term(task.group) {
+                planted!("sessions_keep_old_version", continue);
                 self.grant_leases(task.group, term);
             }
         }

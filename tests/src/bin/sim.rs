@@ -4,7 +4,7 @@
 //! that is long enough.
 
 use clap::Parser;
-use flotilla_tests::sim::counts::{REQUIRED, REQUIRED_OF_REGIONS};
+use flotilla_tests::sim::counts::{REQUIRED, REQUIRED_OF_API, REQUIRED_OF_REGIONS};
 use flotilla_tests::sim::ledger::{self, Ledger, Line};
 use flotilla_tests::sim::run::{Report, run};
 use flotilla_tests::sim::scenarios::{SCENARIOS, Scenario};
@@ -105,6 +105,7 @@ fn simulate(args: Args) -> Result<bool, String> {
     let missing_faults = sum.missing_faults(match args.scenario.as_deref() {
         None => REQUIRED,
         Some("regions") => REQUIRED_OF_REGIONS,
+        Some("api") => REQUIRED_OF_API,
         // Any other scenario checks by itself that its fault took effect.
         Some(_) => &[],
     });

@@ -5,6 +5,8 @@
 //! 2. [`linearizability`] searches for a linearization of each key, based on values only.
 //! 3. [`revision`] checks a whole region in O(n log n) with the revisions in the responses.
 //! 4. [`set`] checks unique adds against reads of the whole set.
+//! 5. [`txn`] searches for a linearization of transactions over several keys.
+//! 6. [`watch`] checks the events of a watcher against what writers and readers were told.
 //!
 //! Moments are numbers that grow with every event, so that no two events are simultaneous.
 
@@ -13,6 +15,8 @@ pub mod linearizability;
 mod planted;
 pub mod revision;
 pub mod set;
+pub mod txn;
+pub mod watch;
 
 /// The value of a register: a number that is written only once in a run, or nothing.
 pub type Value = Option<u64>;

@@ -158,6 +158,6 @@ pub fn read(
     Ok(page)
 }
 
-fn number_in(value: &[u8]) -> u64 {
+pub(super) fn number_in(value: &[u8]) -> u64 {
     value.try_into().map_or(u64::MAX, u64::from_be_bytes)
 }

@@ -132,6 +132,33 @@ pub const REQUIRED_OF_REGIONS: &[&str] = &[
     "operators done: balance",
 ];
 
+/// The same for the scenario `api`.
+pub const REQUIRED_OF_API: &[&str] = &[
+    "answers lost",
+    "requests duplicated",
+    "conditions that held",
+    "conditions that failed",
+    "transactions across a border",
+    "increments",
+    "results remembered",
+    "results remembered by another region",
+    "sequences forgotten",
+    "sequences of expired sessions",
+    "sessions kept alive",
+    "sessions found expired",
+    "sessions ended",
+    "renewals of expiring sessions",
+    "ephemeral records overwritten",
+    "locks taken",
+    "late writes of lock holders refused",
+    "events watched",
+    "watches resumed over a merge",
+    "watches begun anew from a snapshot",
+    "subscriptions ended by a store",
+    "regions merged",
+    "snapshots installed",
+];
+
 /// Seeds from which on a sweep must have seen all of [`REQUIRED`].
 pub const SWEEP_SEEDS: u64 = 200;
 

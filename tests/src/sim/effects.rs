@@ -20,6 +20,10 @@ impl World {
         let outcome = match work {
             Work::Round(shard) => self.round(node, shard),
             Work::Tick => self.tick(node),
+            Work::LeaseTick(number) => {
+                self.tick_leases(node, number);
+                Ok(())
+            }
             Work::LogStart => self.log_start(node),
             Work::LogDone => self.log_done(node),
             Work::ApplyStart => self.apply_start(node),
@@ -335,6 +339,7 @@ impl World {
             (0..self.config.shards).for_each(|shard| self.wake(node, shard));
         }
         outcome?;
+        self.check_promises(node);
         let longest = if self.nodes[node].slow_engine_until > self.now {
             (20 * self.plan.apply_max).max(300 * MILLIS)
         } else {

@@ -15,13 +15,15 @@
 //!    membership; `clients.rs` and `requests.rs` are the workload. `scenarios/` are fault scripts
 //!    that have a name. `planted.rs` plants bugs in what goes into a shard or comes out of it.
 //! 6. `reshape.rs` splits and merges regions, and `routes.rs` has the clients follow them;
-//!    `placement/` puts the cluster under the product's schedulers.
+//!    `placement/` puts the cluster under the product's schedulers. `api/` adds clients with
+//!    transactions, sessions, locks and watches.
 //! 7. `run.rs` takes one seed from start to verdict; `sweep.rs` runs many, `counts.rs` sums up what
 //!    happened, `ledger.rs` keeps the sums of many runs.
 //!
 //! A log write, an apply batch and an engine sync each have two events: submitted, and done. A
 //! crash between them may or may not keep their effect.
 
+mod api;
 mod calm;
 mod changes;
 pub mod clients;

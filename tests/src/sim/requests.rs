@@ -174,6 +174,7 @@ impl World {
     /// A service thread reads after its read barrier.
     pub(super) fn read(&mut self, node: usize, ticket: u64) -> Result<(), Fatal> {
         let Some(attempt) = self.clients.attempts.remove(&ticket) else { return Ok(()) };
+        self.api_read(ticket);
         let Some(active) = self.clients.active.get(&attempt.operation) else { return Ok(()) };
         let Some(process) = &self.nodes[node].process else { return Ok(()) };
         let reader = Reader::new(process.state_machine().clone());
@@ -193,6 +194,7 @@ impl World {
     /// An outcome arrives at its client.
     pub(super) fn client_answer(&mut self, ticket: u64, outcome: Outcome) {
         self.clients.attempts.remove(&ticket);
+        self.api_outcome(ticket, &outcome);
         let Some(operation) = self.waiting_for(ticket) else { return };
         let active = &self.clients.active[&operation];
         let (client, stale) = (active.client, matches!(active.op, ClientOp::InvalidWrite(..)));

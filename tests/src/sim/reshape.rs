@@ -65,7 +65,7 @@ impl World {
     pub(super) fn draw_border(&mut self) -> Bytes {
         match self.reshapes.merged.values().choose(&mut self.rng) {
             Some(merged) if self.rng.random_bool(0.3) => merged.start.clone(),
-            _ => self.clients.draw_key(&mut self.rng),
+            _ => self.draw_api_key().unwrap_or_else(|| self.clients.draw_key(&mut self.rng)),
         }
     }
 

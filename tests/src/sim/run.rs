@@ -141,8 +141,10 @@ impl World {
     pub(super) fn recover(&mut self) {
         if self.violations.is_empty() {
             self.heal();
+            self.close_api();
             self.expect_recoveries();
             self.expect_leaders();
+            self.finish_api();
         }
         if self.violations.is_empty() {
             self.expect_convergence();

@@ -4,6 +4,7 @@
 use super::engine::SimEngine;
 use flotilla_kvserver::kv::KvStateMachine;
 use flotilla_kvserver::kv::reshape::ReshapeCommand;
+use flotilla_kvserver::kv::txn::TxnCommand;
 use flotilla_raftstore::message::NotifiedRole;
 use flotilla_raftstore::reshape::Reshape;
 use flotilla_raftstore::{
@@ -25,7 +26,7 @@ pub struct AppliedEntry {
     pub position: LogPosition,
     /// Hash over its commands.
     pub content: u64,
-    /// One hash per command of a client. Steps of merges may be repeated.
+    /// One hash per command of a client. Steps of merges and transactions may be repeated.
     pub commands: Vec<u64>,
     /// The membership that it sets.
     pub members: Option<Arc<GroupDesc>>,
@@ -128,7 +129,9 @@ impl RecordingStateMachine {
             }
             for entry in entries.iter().filter(|entry| entry.position.index <= reached) {
                 callbacks.applied_term.insert(*group, entry.position.term);
-                let writes = entry.commands.iter().filter(|c| ReshapeCommand::decode(c).is_none());
+                let writes = entry.commands.iter().filter(|c| {
+                    ReshapeCommand::decode(c).is_none() && TxnCommand::from_bytes(c).is_none()
+                });
                 let commands: Vec<u64> = writes.map(|c| command_hash(c)).collect();
                 let mut content = rustc_hash::FxHasher::default();
                 entry.commands.iter().for_each(|command| content.write(command));

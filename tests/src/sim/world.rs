@@ -4,6 +4,7 @@
 //! once, carries out its effects, and checks the invariants. Nothing else advances time, and all
 //! random choices come from one generator, so a seed always gives the same run.
 
+use super::api::{Api, ApiEvent};
 use super::changes::Changes;
 use super::clients::Clients;
 use super::clock::{Clocks, MICROS, MILLIS};
@@ -39,6 +40,8 @@ pub enum Work {
     Round(usize),
     /// The ticker ticks.
     Tick,
+    /// The leases of sessions get their tick of this number.
+    LeaseTick(u64),
     /// The log writer writes its queue to the disk.
     LogStart,
     /// The log write is durable.
@@ -90,6 +93,8 @@ pub enum Event {
     RetryOperation(u64),
     /// A client begins its next operation.
     NextOperation(usize),
+    /// Something happens to a client of the whole API.
+    Api(Box<ApiEvent>),
     /// The next fault.
     Fault,
     /// The next state machine fails at an entry.
@@ -179,6 +184,7 @@ pub struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) net: Net,
     pub(super) clients: Clients,
+    pub(super) api: Api,
     pub(super) invariants: Invariants,
     /// Membership changes and leader transfers that were requested.
     pub(super) changes: Changes,
@@ -221,6 +227,7 @@ impl World {
                 .collect(),
             net: Net::new(plan.network_conditions),
             clients: Clients::new(&plan, &regions),
+            api: Api::default(),
             invariants: Invariants::new(&plan, &regions),
             changes: Changes::default(),
             membership_settled: plan.membership_frozen_at.is_none(),
@@ -300,6 +307,7 @@ impl World {
             Event::Timeout(operation) => self.client_timeout(operation),
             Event::RetryOperation(operation) => self.client_retry(operation),
             Event::NextOperation(client) => self.start_operation(client),
+            Event::Api(event) => self.api_step(*event),
             Event::Fault => self.next_fault(),
             Event::ApplyFailure => self.next_apply_failure(),
             Event::Clock => self.next_clock(),
@@ -393,6 +401,7 @@ impl World {
         self.work_after(tick, node, Work::Tick);
         let sync = self.rng.random_range(0..self.config.sync_interval_ms * MILLIS);
         self.work_after(sync, node, Work::SyncStart(0));
+        self.start_service(node);
         self.after_work(node);
     }
 

@@ -62,7 +62,9 @@ pub(crate) struct Use {
 
 impl Use {
     pub(crate) fn of(state: &SessionState) -> Use {
-        Use { ttl_ticks: state.ttl_ms.div_ceil(TICK_MS) + SLACK_TICKS, index: state.used_at }
+        let ttl_ticks = state.ttl_ms.div_ceil(TICK_MS) + SLACK_TICKS;
+        planted!("session_a_tick_short", let ttl_ticks = ttl_ticks - SLACK_TICKS);
+        Use { ttl_ticks, index: state.used_at }
     }
 }
 

@@ -31,7 +31,9 @@ pub(crate) fn divide<'a>(
 /// Gives the group `left` what its right neighbour has stored.
 pub(crate) fn join(current: &mut Current<'_>, left: GroupId, right: &[Pair]) -> Result<(), Fatal> {
     let (mut all, right) = (take(current, left)?, AllSessions::decode(right)?);
-    all.totals.ticket = all.totals.ticket.max(right.totals.ticket);
+    let ticket = right.totals.ticket;
+    planted!("merge_keeps_left_ticket", let ticket = 0);
+    all.totals.ticket = all.totals.ticket.max(ticket);
     for (id, (state, keys)) in right.sessions {
         let (united, noted) = all.sessions.entry(id).or_default();
         united.unite(state);

@@ -49,6 +49,7 @@ impl Applier<'_> {
     /// What does not fit into one command is proposed again.
     fn expire(&mut self, expiry: &Expiry, term: u64) -> Result<(), Fatal> {
         let mut cost = Cost::default();
+        planted!("expiry_of_earlier_term", let term = expiry.term);
         for expired in expiry.sessions.iter().filter(|_| expiry.term == term) {
             let state = self.sessions.get(&mut self.current, expired.id)?;
             let unused = state.is_some_and(|state| state.used_at == expired.used_at);

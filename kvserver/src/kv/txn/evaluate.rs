@@ -193,6 +193,12 @@ impl Evaluation<'_, '_> {
 }
 
 fn passes(condition: &Condition, record: Option<&Record>) -> bool {
+    planted!(
+        "fence_passes_without_lock",
+        if record.is_none() && condition.target() == Target::CreateRevision {
+            return true;
+        }
+    );
     let number = |of: fn(&Record) -> u64| record.map_or(0, of).cmp(&condition.number);
     let order = match (condition.target(), record) {
         (Target::Exists, _) => return record.is_some(),

@@ -7,6 +7,7 @@
 //!
 //! The seed decides the order of the steps, the nodes and all small delays.
 
+mod api;
 mod disks;
 mod lost;
 mod members;
@@ -300,6 +301,34 @@ pub const SCENARIOS: &[Scenario] = &[
         about: "the seed's mix of faults, while regions split, merge and move: at random, or by placement",
         plan: regions::plan,
         script: regions::mix,
+        heals: true,
+    },
+    Scenario {
+        name: "api",
+        about: "the same with transactions, sessions, exactly-once increments, locks and watches",
+        plan: api::mix_plan,
+        script: api::mix,
+        heals: true,
+    },
+    Scenario {
+        name: "api-reshapes",
+        about: "sessions, remembered results and watches go through a split, a snapshot and a merge",
+        plan: api::calm_plan,
+        script: api::reshapes,
+        heals: true,
+    },
+    Scenario {
+        name: "api-terms",
+        about: "a leader comes back in a later term: the expiries that it proposed before do nothing",
+        plan: api::calm_plan,
+        script: api::terms,
+        heals: true,
+    },
+    Scenario {
+        name: "live-sessions",
+        about: "leaders pause, die and change, clocks jump: no live client loses its session, a dead one does on time",
+        plan: api::calm_plan,
+        script: api::live_sessions,
         heals: true,
     },
 ];

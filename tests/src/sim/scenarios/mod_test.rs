@@ -191,8 +191,32 @@ fn a_region_without_its_neighbour_is_thawed() {
 }
 
 #[test]
+fn sessions_and_results_go_with_their_keys() {
+    holds("api-reshapes");
+}
+
+#[test]
+fn an_expiry_of_an_earlier_term_does_nothing() {
+    holds("api-terms");
+}
+
+#[test]
+fn a_live_client_keeps_its_session() {
+    holds("live-sessions");
+}
+
+#[test]
 fn a_seed_of_changing_regions_always_gives_the_same_run() {
-    let scenario = SCENARIOS.iter().find(|s| s.name == "regions").unwrap();
+    repeats("regions");
+}
+
+#[test]
+fn a_seed_of_the_whole_api_always_gives_the_same_run() {
+    repeats("api");
+}
+
+fn repeats(name: &str) {
+    let scenario = SCENARIOS.iter().find(|s| s.name == name).unwrap();
     for seed in 1..=SEEDS {
         let (one, two) = (scenario.run(seed, false), scenario.run(seed, false));
         assert!(one.violations.is_empty(), "seed {seed}: {:?}", one.violations);
