@@ -122,3 +122,13 @@ def test_locks_are_shared_with_kv(kv: Client, cluster: Cluster) -> None:
         assert not lock.acquire(timeout=0)
     assert process.returncode == 0
     assert lock.acquire(timeout=0)
+
+
+def test_a_lost_lock_does_not_hide_the_exception_of_its_body(kv: Client) -> None:
+    def work() -> None:
+        with kv.lock("interrupted"):
+            kv.delete("interrupted#lock")
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        work()

@@ -73,7 +73,7 @@ impl Call {
             Call::DeleteRange { range, force: false }
                 if range.start.is_empty() || range.end.is_empty() =>
             {
-                Err("the range has no start or no end: to delete so much, add the flag `force`"
+                Err("the range has no start or no end: to delete so much, add --force (in JSON: `force`)"
                     .into())
             }
             Call::DeleteRange { range, .. } => check_range(&range.start, &range.end),

@@ -51,10 +51,13 @@ impl Fields {
         if text.trim_ascii().is_empty() {
             return Ok(Fields::default());
         }
-        if count_values(text) > VALUES_MAX {
+        if count_unquoted(text, b",[{") > VALUES_MAX {
             return Err(format!("more than {VALUES_MAX} JSON values: send smaller requests"));
         }
         match serde_json::from_slice(text).map_err(|error| format!("not JSON: {error}"))? {
+            value if count_fields(&value) < count_unquoted(text, b":") => {
+                Err("an object has the same field twice".to_owned())
+            }
             Value::Object(object) => Ok(object.into()),
             _ => Err("not a JSON object, as in {\"key\":\"a\"}".to_owned()),
         }
@@ -103,13 +106,24 @@ impl Fields {
         take(self, name)?.ok_or_else(|| self.error(name, "is missing"))
     }
 
-    /// Bytes as [`insert_bytes`] writes them: base64 if present, otherwise the text.
+    /// Bytes as [`insert_bytes`] writes them: in one form, or the same in both.
     pub fn bytes(&mut self, name: &'static str) -> Parsed<Option<Bytes>> {
+        match self.base64_or_text(name)? {
+            Some((_, true)) => Err(self.error(name, &format!("and `{name}_b64` differ: give one"))),
+            found => Ok(found.map(|(bytes, _)| bytes)),
+        }
+    }
+
+    /// Base64 if present, otherwise the text; and whether the text says something else.
+    pub fn base64_or_text(&mut self, name: &'static str) -> Parsed<Option<(Bytes, bool)>> {
         let text = self.text(name);
         let decode = |value: &Value| BASE64.decode(value.as_str()?).ok();
         match self.convert(&format!("{name}_b64"), "base64 in quotes", decode)? {
-            Some(bytes) => Ok(Some(bytes.into())),
-            None => Ok(text?.map(Bytes::from)),
+            Some(bytes) => {
+                let differs = text.ok().flatten().is_some_and(|text| text.as_bytes() != bytes);
+                Ok(Some((bytes.into(), differs)))
+            }
+            None => Ok(text?.map(|text| (text.into(), false))),
         }
     }
 
@@ -209,14 +223,22 @@ impl Fields {
     }
 }
 
-/// About how many values a JSON text has.
-fn count_values(text: &[u8]) -> usize {
+fn count_fields(value: &Value) -> usize {
+    match value {
+        Value::Object(object) => object.values().map(|value| 1 + count_fields(value)).sum(),
+        Value::Array(items) => items.iter().map(count_fields).sum(),
+        _ => 0,
+    }
+}
+
+/// How often one of `signs` stands outside the strings of a JSON text.
+fn count_unquoted(text: &[u8], signs: &[u8]) -> usize {
     let (mut count, mut quoted, mut bytes) = (0, false, text.iter());
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => _ = bytes.next(),
             b'"' => quoted = !quoted,
-            b',' | b'[' | b'{' if !quoted => count += 1,
+            _ if !quoted && signs.contains(byte) => count += 1,
             _ => {}
         }
     }

@@ -17,7 +17,7 @@ from ._snapshot import Snapshot, now, snapshot
 from ._token import Token
 from ._txn import Executor, TxnResult, new_session_id
 from ._watch import Watch
-from .errors import ConflictError, NotAppliedError, UnknownOutcomeError
+from .errors import ConflictError, NotAppliedError, RefusedError, UnknownOutcomeError
 from .proto import kv_pb2 as pb
 from .records import Data, Range, Record, check_number, to_bytes, to_key, to_record, to_ttl_ms
 
@@ -175,7 +175,10 @@ class Client:
     def latest_sequence(self, name: Data, *, timeout: float | None = None) -> int:
         """Where the next step of a sequence begins."""
         record = self.get(_sequence_key(name), timeout=timeout)
-        return int(record.value) if record else 0
+        try:
+            return int(record.value) if record else 0
+        except ValueError:
+            raise RefusedError(f"the value of sequence {name!r} is no number: reset it") from None
 
     def reset_sequence(self, name: Data, *, timeout: float | None = None) -> None:
         """Lets a sequence begin at 0 again."""
@@ -198,6 +201,8 @@ class Client:
         timeout: float | None = None,
     ) -> Watch:
         """The changes of a key or range: from now, or after a token of a watch or snapshot."""
+        if not isinstance(after, str | None):
+            raise TypeError(f"after: {after!r}, must be the token of a watch or snapshot")
         keys, deadline = Range.of(keys), self._executor.deadline(timeout)
         if after is None:
             token = now(self._router, keys, deadline)

@@ -12,7 +12,7 @@ from ._session import Session
 from ._token import Token
 from ._txn import Executor
 from ._watch import Watch
-from .errors import CompactedError, InvalidError, LockLostError, UnavailableError
+from .errors import CompactedError, FlotillaError, InvalidError, LockLostError, UnavailableError
 from .proto import kv_pb2 as pb
 from .records import Data, Range, Record, to_bytes, to_key, to_ttl_ms
 
@@ -47,8 +47,13 @@ class Lock:
         self.acquire()
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.release()
+    def __exit__(self, raised: object, *_: object) -> None:
+        try:
+            self.release()
+        except FlotillaError:
+            # The body's exception, such as KeyboardInterrupt, comes first.
+            if raised is None:
+                raise
 
     @property
     def fence(self) -> pb.Condition:

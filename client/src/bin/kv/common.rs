@@ -10,7 +10,7 @@ use clap::Args;
 use flotilla_client::limits::TTL_MS;
 use flotilla_client::{Addresses, KeyRange, escape};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, print_note};
 
 const HEADING: &str = "Options of every command";
 
@@ -102,6 +102,9 @@ impl Common {
         prefix: bool,
     ) -> Result<KeyRange, Failure> {
         let (start, end) = (self.bound(start)?, self.bound(end)?);
+        if !end.is_empty() && end < start {
+            print_note(self.json, "END is before START, so the range is empty");
+        }
         Ok(if prefix { KeyRange::prefix(start) } else { KeyRange::new(start, end) })
     }
 }

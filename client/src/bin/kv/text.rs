@@ -24,6 +24,9 @@ impl<R: Read> Lines<R> {
         let mut start = Vec::new();
         file.by_ref().take(3).read_to_end(&mut start)?;
         let (encoding, mark) = match start[..] {
+            [0x1f, 0x8b, ..] => {
+                return Err(io::Error::other("it is compressed: pipe it through zcat"));
+            }
             [0xef, 0xbb, 0xbf] => (Encoding::Utf8, 3),
             [0xff, 0xfe, ..] => (Encoding::Utf16 { upper: 1 }, 2),
             [0xfe, 0xff, ..] => (Encoding::Utf16 { upper: 0 }, 2),

@@ -42,7 +42,12 @@ pub(super) async fn get_many(client: &Client, keys: Vec<Bytes>, timeout: Duratio
     Ok(json!({ "records": records }).into())
 }
 
-pub(super) async fn scan(client: &Client, scan: Scan, timeout: Duration) -> Answered {
+pub(super) async fn scan(
+    client: &Client,
+    scan: Scan,
+    timeout: Duration,
+    consistency: Consistency,
+) -> Answered {
     let (deadline, KeyRange { start, end }) = (Instant::now() + timeout, scan.range.clone());
     // One more shows whether there is a next page.
     let mut scanner = client.scanner(start, end).limit(scan.limit + 1);
@@ -56,7 +61,10 @@ pub(super) async fn scan(client: &Client, scan: Scan, timeout: Duration) -> Answ
     while let Some(page) = within(deadline, scanner.page()).await?? {
         for record in page.records {
             if records.len() == scan.limit || bytes >= PAGE_BYTES {
-                return Ok(json!({"records": records, "next": scan.rest(record.key)}).into());
+                let mut next = scan.rest(record.key);
+                next.insert("timeout_ms".into(), json!(timeout.as_millis()));
+                next.insert("consistency".into(), consistency.to_string().into());
+                return Ok(json!({"records": records, "next": next}).into());
             }
             bytes += record.key.len() + record.value.len();
             let value = (!scan.keys_only).then_some(&record.value);

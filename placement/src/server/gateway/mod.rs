@@ -130,7 +130,9 @@ impl Gateway {
             }
             Operation::Call(call) => call.run(&client).await?.into(),
             Operation::GetMany(keys) => execute::get_many(&client, keys, request.timeout).await?,
-            Operation::Scan(scan) => execute::scan(&client, scan, request.timeout).await?,
+            Operation::Scan(scan) => {
+                execute::scan(&client, scan, request.timeout, request.consistency).await?
+            }
             Operation::Acquire(lock) => execute::acquire(&client, lock, &self.health).await?,
             Operation::Renew(held) => execute::renew(&client, held).await?,
             Operation::Release(held) => execute::release(&client, held).await?,

@@ -8,6 +8,7 @@ use flotilla_client::limits::check_key;
 use flotilla_client::pb::op::Kind;
 use flotilla_client::watch::Keys;
 use flotilla_client::{Consistency, Error, Expected, KeyRange};
+use serde_json::Value;
 use std::time::Duration;
 
 const TIMEOUT_MS_DEFAULT: u64 = 5_000;
@@ -136,11 +137,17 @@ fn ttl(fields: &mut Fields) -> Parsed<Duration> {
 }
 
 fn expected(fields: &mut Fields) -> Parsed<Option<Expected>> {
+    // `false` could mean the opposite, or no condition.
+    let only_true = |value: &Value| (*value == true).then_some(());
     let conditions = [
         fields.number("if_revision")?.map(Expected::Revision),
         fields.bytes("if_value")?.map(Expected::Value),
-        fields.flag("if_absent")?.then_some(Expected::Absent),
-        fields.flag("if_exists")?.then_some(Expected::Exists),
+        fields
+            .take("if_absent", "true (the opposite is `if_exists`)", only_true)?
+            .map(|()| Expected::Absent),
+        fields
+            .take("if_exists", "true (the opposite is `if_absent`)", only_true)?
+            .map(|()| Expected::Exists),
     ];
     let mut given = conditions.into_iter().flatten();
     match (given.next(), given.next()) {

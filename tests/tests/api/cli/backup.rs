@@ -2,6 +2,7 @@
 
 use super::{User, WAIT_MAX, start, until};
 use flotilla_client::{Op, Txn};
+use flotilla_raftstore::fuzz;
 use flotilla_tests::cluster::{Cluster, Options};
 use flotilla_tests::process::released;
 use serde_json::Value;
@@ -42,6 +43,9 @@ async fn a_backup_under_load_keeps_invariants_tokens_and_sequences() {
     assert!(token(&other) > last_token);
     assert_eq!(other.ok("kv seq next orders && kv get bank/m4 --file - | wc -c"), "100\n1048576");
     other.fails("kv get ephemeral", 1, "");
+    user.ok("kv dump --prefix orders --file orders");
+    assert_eq!(other.ok("kv load orders && kv seq next orders"), "loaded 1 records\n101");
+    other.ok("kv put orders#seq 9 && kv load orders && kv get orders#seq --if-value 100");
     let placement = &other.placement;
     user.ok(&format!(
         "kv dump 0 9 --file - | kv load - --bump-revision 1000 --placement {placement}"
@@ -59,6 +63,17 @@ async fn a_cut_backup_is_refused_and_dump_and_load_are_resumed() {
     user.fails("kv load cut", 2, "truncated");
     user.fails("kv load --check - < cut", 2, "truncated");
     user.fails(": > empty; kv load --check empty", 2, "no backup");
+    user.fails("kv load empty", 0, "is empty");
+    user.fails("gzip < whole | kv load -", 2, "zcat");
+    user.fails("kv dump | sed s/new/edited/ | kv load -", 0, "differ");
+    for edit in [r#"s/"revision":/&1/"#, r#"3s/{/{"session":"1",/"#, "s/old/odd/", "3h;$G"] {
+        user.fails(&format!("sed '{edit}' whole | kv load --check -"), 2, "damaged");
+    }
+    for damaged in fuzz::mutations(user.read("whole").as_bytes()).take(100) {
+        user.write("damaged", damaged);
+        let said = user.run("kv load --check damaged");
+        assert!(said.code == 2 || said.out == "complete: 3 records\n", "{said:?}");
+    }
 
     // As a kill leaves it: in the middle of a line of the second region.
     let whole = user.read("whole");

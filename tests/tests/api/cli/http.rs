@@ -1,6 +1,9 @@
 //! The JSON API.
 
 use super::{WAIT_MAX, start, until};
+use flotilla_client::command::{Call, Fields, txn_from_json};
+use flotilla_client::watch::{Keys, Token};
+use flotilla_raftstore::fuzz;
 use flotilla_tests::playground::http_get;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
@@ -157,6 +160,9 @@ async fn bad_requests_are_refused_and_write_nothing() {
         ("/v1/put", "", r#"{"key":"a","value":"","if_revision":null}"#, 400, "whole number"),
         ("/v1/put", "", r#"{"key":"a","value":"","session":"7"}"#, 410, "session"),
         ("/v1/txn", "", r#"{"then":[{"op":"put","key":"a","value":1}]}"#, 400, "`then[0].value`"),
+        ("/v1/put", "", r#"{"key":"a","value":"","if_exists":false}"#, 400, "if_absent"),
+        ("/v1/put", "", r#"{"key":"a","value":"","key":"b"}"#, 400, "twice"),
+        ("/v1/put", "", r#"{"key":"a","value":"","key_b64":"Yg=="}"#, 400, "differ"),
         ("/v1/delete", "", r#"{"prefix":""}"#, 400, "force"),
         ("/v1/scan", "", r#"{"start":"b","end":"a"}"#, 400, "not behind"),
     ] {
@@ -192,4 +198,19 @@ async fn bad_requests_are_refused_and_write_nothing() {
     server.ok("contains", json!({"key": "big"}));
     watches.pop();
     until(|| watch().0 == 200);
+}
+
+#[test]
+fn fuzzed_requests_and_tokens_are_read_or_refused() {
+    let txn = br#"{"if":[{"prefix_b64":"/w==","is":"<","version":7}],"ttl_ms":1000,
+        "then":[{"op":"add","key":"a","number":-1}],"else":[{"op":"get","start":"a","end":"b","limit":1}]}"#;
+    fuzz::check(txn, |bytes| {
+        let txn = Fields::parse(&bytes).and_then(|mut fields| txn_from_json(&mut fields));
+        txn.and_then(|txn| Call::Txn(txn).check()).is_ok()
+    });
+    let mut token = Token::new(Keys::range("a", "z"), 1);
+    token.advance(b"g", b"m", 300);
+    fuzz::check(token.to_string().as_bytes(), |bytes| {
+        String::from_utf8_lossy(&bytes).parse::<Token>().map(|token| token.keys()).is_ok()
+    });
 }

@@ -37,34 +37,40 @@ async fn holders_take_turns() {
         "work",
         "mkdir inside && echo $FLOTILLA_LOCK_TOKEN >> tokens && kv add n && rmdir inside",
     );
-    let jobs = [(); 4].map(|()| user.spawn("kv lock job --ttl 5m -- sh work > /dev/null 2>&1"));
+    let jobs =
+        [(); 4].map(|()| user.spawn("kv lock job/owner --ttl 5m -- sh work > /dev/null 2>&1"));
     assert_eq!(jobs.map(Job::code), [0; 4]);
     let tokens: Vec<u64> = user.read("tokens").lines().map(|line| line.parse().unwrap()).collect();
     assert!(tokens.len() == 4 && tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
 
-    let fenced =
-        "kv txn \"if create_revision job#lock = $FLOTILLA_LOCK_TOKEN then put job/state done\"";
-    user.ok(&format!("kv lock job --ttl 5m -- sh -c '{fenced}'"));
+    let fenced = "kv txn \"if create_revision job/owner#lock = $FLOTILLA_LOCK_TOKEN then put job/state done\"";
+    user.ok(&format!("kv lock job/owner --ttl 5m -- sh -c '{fenced}'"));
     user.fails(&format!("FLOTILLA_LOCK_TOKEN={}; {fenced}", tokens[3]), 3, "");
-    assert_eq!(user.ok("echo nested | kv lock job --ttl 5m -- kv lock job -- cat"), "nested");
-    user.fails("kv lock job --ttl 5m -- sh -c 'sleep 200 & echo $! > pids; exit 42'", 42, "");
+    assert_eq!(
+        user.ok("echo nested | kv lock job/owner --ttl 5m -- kv lock job/owner -- cat"),
+        "nested"
+    );
+    user.fails("kv lock job/owner --ttl 5m -- sh -c 'sleep 200 & echo $! > pids; exit 42'", 42, "");
     assert!(all_ended(&user));
-    user.fails("kv lock job --ttl 5m --json -- ./absent", 127, r#""cannot run ./absent"#);
+    user.fails("kv lock job/owner --ttl 5m --json -- ./absent", 127, r#""cannot run ./absent"#);
+    let inner = "kv lock b --ttl 5m -- kv lock a --wait 0 -- printenv FLOTILLA_LOCK_TOKEN";
+    user.ok(&format!("kv lock a --ttl 5m -- sh -c 'test $({inner}) = $FLOTILLA_LOCK_TOKEN'"));
+    user.fails("kv lock a -- $UNSET", 2, "COMMAND is missing");
     user.fails("kv lock '' -- true", 2, "empty");
 
     user.write("work", "trap 'exit 7' TERM; echo > began; sleep 200 & wait");
-    let holder = user.spawn("kv lock job --ttl 5m --context me -- sh work");
+    let holder = user.spawn("kv lock job/owner --ttl 5m --context me -- sh work");
     user.wait_for("began", "\n");
-    assert!(user.ok("kv lock job --holder").ends_with("context=me"));
-    user.fails("kv lock job --wait 0 --json -- true", 3, r#""context":"me""#);
-    user.fails("kv lock job --wait 50ms -- true", 3, "lock_held");
-    let next = user.spawn("kv lock job --ttl 5m --json > next");
+    assert!(user.ok("kv lock job/owner --holder").ends_with("context=me"));
+    user.fails("kv lock job/owner --wait 0 --json -- true", 3, r#""context":"me""#);
+    user.fails("kv lock job/owner --wait 50ms -- true", 3, "lock_held");
+    let next = user.spawn("kv lock job/owner --ttl 5m --json > next");
     holder.signal(Signal::TERM);
     assert_eq!(holder.code(), 7);
     user.wait_for("next", "token");
     next.signal(Signal::TERM);
     assert_eq!(next.code(), 0);
-    user.fails("kv lock job --holder", 1, "");
+    user.fails("kv lock job/owner --holder", 1, "");
 }
 
 #[tokio::test]
@@ -76,6 +82,14 @@ async fn no_process_outlives_the_lock() {
 
     drop(stubborn(&user, "killed"));
     until(|| all_ended(&user));
+
+    let job = user.spawn("kv lock both --ttl 5m -- sh -c 'echo $PPID $$ > both; exec sleep 200'");
+    let pids = user.wait_for("both", "\n");
+    let (supervisor, command) = pids.split_once(' ').unwrap();
+    job.signal(Signal::STOP);
+    user.ok(&format!("kill -9 {supervisor}"));
+    drop(job);
+    until(|| user.read(&format!("/proc/{command}/cmdline")).is_empty());
 
     let job = stubborn(&user, "stopped");
     job.signal(Signal::STOP);

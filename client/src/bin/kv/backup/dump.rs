@@ -199,6 +199,7 @@ impl Dumper {
             };
             part.lines.rewind().map_err(|error| Failure::file(&self.temporary, &error))?;
             if self.header.is_some() {
+                part.range.sum = part.range.sum.sealed(&part.range);
                 writeln!(out, "{}", part.range.json()).map_err(failed)?;
                 if !part.range.consistent {
                     let region = part.range.region;
@@ -263,7 +264,7 @@ impl Dumper {
     }
 
     fn add(&self, part: &mut Part, record: &Record, session: u64) -> Result<(), Failure> {
-        part.range.sum.add(&record.key, &record.value);
+        part.range.sum.add(&record.key, &record.value, session != 0);
         let mut object = record_object(&record.key, Some(&record.value), record.mod_revision);
         object.insert("region".into(), record.region.into());
         if session != 0 {

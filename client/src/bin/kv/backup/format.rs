@@ -8,8 +8,9 @@
 //! ```
 //!
 //! Each range is followed by its records, and begins where the one before has ended. The backup is complete
-//! with the range that ends where it does. The checksum is of keys and values, each behind its length in 4
-//! bytes, little-endian: it outlives another encoding or layout of the text.
+//! with the range that ends where it does. The checksum is of each record's key, value and whether it has a
+//! session, and then of the range's bounds and revision, each behind its length in 4 bytes, little-endian: it
+//! outlives another encoding or layout of the text.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
@@ -28,7 +29,13 @@ pub enum Line {
     Empty,
     Header(Header),
     Range(Range),
-    Record { key: Bytes, value: Bytes, ephemeral: bool },
+    /// `edited`: a text differs from its base64, which counts.
+    Record {
+        key: Bytes,
+        value: Bytes,
+        ephemeral: bool,
+        edited: bool,
+    },
 }
 
 #[derive(Debug, PartialEq)]
@@ -55,11 +62,22 @@ pub struct Sum {
 }
 
 impl Sum {
-    pub fn add(&mut self, key: &[u8], value: &[u8]) {
-        let length = |bytes: &[u8]| (bytes.len() as u32).to_le_bytes();
-        let parts = [&length(key)[..], key, &length(value), value];
-        self.crc32c = parts.into_iter().fold(self.crc32c, crc32c::crc32c_append);
+    pub fn add(&mut self, key: &[u8], value: &[u8], ephemeral: bool) {
+        self.append([key, value, &[ephemeral.into()]]);
         self.records += 1;
+    }
+
+    /// After the last record.
+    pub fn sealed(mut self, range: &Range) -> Sum {
+        self.append([&range.keys.start, &range.keys.end, &range.revision.to_le_bytes()]);
+        self
+    }
+
+    fn append(&mut self, parts: [&[u8]; 3]) {
+        for part in parts {
+            let crc = crc32c::crc32c_append(self.crc32c, &(part.len() as u32).to_le_bytes());
+            self.crc32c = crc32c::crc32c_append(crc, part);
+        }
     }
 }
 
@@ -133,9 +151,9 @@ impl Line {
                 let ephemeral =
                     object.contains_key("session") && object.contains_key("mod_revision");
                 let mut fields = Fields::from(object);
-                let (key, value) =
-                    (fields.need("key", Fields::bytes)?, fields.need("value", Fields::bytes)?);
-                Ok(Line::Record { key, value, ephemeral })
+                let (key, key_edited) = fields.need("key", Fields::base64_or_text)?;
+                let (value, edited) = fields.need("value", Fields::base64_or_text)?;
+                Ok(Line::Record { key, value, ephemeral, edited: edited || key_edited })
             }
         }
     }
@@ -155,9 +173,10 @@ pub fn behind(all: &KeyRange, done: &KeyRange) -> Option<KeyRange> {
     (done.end != all.end).then(|| KeyRange::new(done.end.clone(), all.end.clone()))
 }
 
-/// Follows the lines of a file. Records outside of backups pass.
+/// Follows the lines of a file. Records before any backup pass.
 #[derive(Default)]
 pub struct Verifier {
+    is_backup: bool,
     /// The keys of the present backup whose ranges are not complete.
     left: Option<KeyRange>,
     /// The range that lacks records, and the sum of those so far.
@@ -168,16 +187,22 @@ impl Verifier {
     /// Returns the range that this line completes.
     pub fn check(&mut self, line: &Line) -> Parsed<Option<Range>> {
         match (line, &self.left, &mut self.open) {
-            (Line::Empty, ..) | (Line::Record { .. }, None, _) => {}
-            (Line::Header(header), None, _) => self.left = Some(header.keys.clone()),
+            (Line::Empty, ..) => {}
+            (Line::Record { .. }, ..) if !self.is_backup => {}
+            (Line::Record { edited: true, .. }, ..) => return Err(damaged("this line was edited")),
+            (Line::Header(header), None, _) => {
+                (self.is_backup, self.left) = (true, Some(header.keys.clone()))
+            }
             (Line::Range(range), Some(left), None) if range.keys.start == left.start => {
                 self.open = Some((range.clone(), Sum::default()));
             }
-            (Line::Record { key, value, .. }, _, Some((_, sum))) => sum.add(key, value),
+            (Line::Record { key, value, ephemeral, .. }, _, Some((_, sum))) => {
+                sum.add(key, value, *ephemeral)
+            }
             _ => return Err(damaged("lines before this one are missing, or were added")),
         }
         match self.open.take_if(|(range, sum)| sum.records == range.sum.records) {
-            Some((range, sum)) if sum == range.sum => {
+            Some((range, sum)) if sum.sealed(&range) == range.sum => {
                 self.left = self.left.as_ref().and_then(|left| behind(left, &range.keys));
                 Ok(Some(range))
             }
@@ -207,7 +232,12 @@ mod tests {
     #[test]
     fn lines_are_read_with_text_or_base64() {
         let pair = |key: &'static [u8], value: &'static [u8]| {
-            Ok(Line::Record { key: key.into(), value: value.into(), ephemeral: false })
+            Ok(Line::Record {
+                key: key.into(),
+                value: value.into(),
+                ephemeral: false,
+                edited: false,
+            })
         };
         let parse = Line::parse;
         assert_eq!(parse(r#"{"key":"a","value":"b","mod_revision":3}"#), pair(b"a", b"b"));
@@ -229,7 +259,8 @@ mod tests {
         let mut lines = vec![Header { cluster: "c".into(), keys: KeyRange::all() }.json()];
         for (start, end, keys) in [("", "c", &["a", "b"][..]), ("c", "x", &["d"]), ("x", "", &[])] {
             let mut range = Range { keys: KeyRange::new(start, end), ..Range::default() };
-            keys.iter().for_each(|key| range.sum.add(key.as_bytes(), b"old"));
+            keys.iter().for_each(|key| range.sum.add(key.as_bytes(), b"old", false));
+            range.sum = range.sum.sealed(&range);
             lines.push(range.json());
             lines.extend(keys.iter().map(|key| json!({"key": key, "value": "old"})));
         }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
-use flotilla_client::{Client, Error, Written};
+use flotilla_client::{Client, Error, Expected, KvError, KvResult, Op};
 use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use indicatif::ProgressBar;
@@ -29,7 +29,8 @@ put or not, and loading again is always allowed.
 
 A backup (`kv dump --file`) is checked before anything is put, or from a pipe while it is loaded.
 Revisions, and so fencing tokens, go on above those that it names. Locks and other records of a
-session or with a time to live are left out.
+session or with a time to live are left out, and no sequence is set back. Plain lines overwrite
+sequences like any record.
 
 Examples:
   kv load backup.jsonl
@@ -87,14 +88,27 @@ impl Load {
             unconfirmed: HashMap::new(),
             loaded: 0,
             ephemeral: 0,
+            edited: 0,
+            in_backup: false,
         };
         let result = loader.run().await;
-        let Loader { loaded, ephemeral, .. } = loader;
+        let Loader { loaded, ephemeral, edited, position, .. } = loader;
         // Programs find the position in the error message.
         if result.is_err() && !json {
-            eprintln!("kv: {loaded} records were loaded before the error");
+            let resumable = matches!(result, Err(Failure::Client(_))) && loader.bookmark.is_some();
+            let hint = if resumable { "; go on with --resume" } else { "" };
+            eprintln!("kv: {loaded} records were loaded before the error{hint}");
         }
         result?;
+        if position == Position::default() {
+            print_note(json, "the input is empty, which a backup never is");
+        }
+        if edited > 0 {
+            let note = format!(
+                "in {edited} lines text and base64 differ, and base64 was loaded: to edit a dump, remove key_b64 and value_b64"
+            );
+            print_note(json, &note);
+        }
         if ephemeral > 0 {
             print_note(
                 json,
@@ -173,11 +187,13 @@ struct Loader<'a> {
     bookmark: Option<Bookmark>,
     /// All lines before it are started.
     position: Position,
-    puts: FuturesUnordered<LocalBoxFuture<'a, (Bytes, Result<Written, Error>)>>,
+    puts: FuturesUnordered<LocalBoxFuture<'a, (Bytes, Result<(), Error>)>>,
     /// The keys of the puts that are in flight or have failed, with their lines.
     unconfirmed: HashMap<Bytes, Position>,
     loaded: u64,
     ephemeral: u64,
+    edited: u64,
+    in_backup: bool,
 }
 
 impl Loader<'_> {
@@ -199,10 +215,12 @@ impl Loader<'_> {
     async fn start_all(&mut self) -> Result<(), Failure> {
         for (file, path) in self.args.files.iter().enumerate() {
             let mut lines = read_lines(path, !self.args.records_only, &self.bar);
+            self.in_backup = false;
             loop {
                 tokio::select! {
                     done = self.finish_one(), if !self.puts.is_empty() => done?,
                     line = lines.recv() => match line.transpose()? {
+                        Some((_, Line::Header(_))) => self.in_backup = !self.args.records_only,
                         Some((number, _)) if (file, number) < self.position => {}
                         Some((number, line)) => {
                             self.position = (file, number);
@@ -220,15 +238,21 @@ impl Loader<'_> {
     async fn start(&mut self, line: Line) -> Result<(), Failure> {
         match line {
             Line::Record { ephemeral: true, .. } => self.ephemeral += 1,
-            Line::Record { key, value, .. } => {
+            Line::Record { key, value, edited, .. } => {
+                self.edited += u64::from(edited);
                 while self.puts.len() >= self.args.in_flight || self.unconfirmed.contains_key(&key)
                 {
                     self.finish_one().await?;
                 }
                 self.unconfirmed.insert(key.clone(), self.position);
-                let client = self.client;
-                self.puts
-                    .push(Box::pin(async move { (key.clone(), client.put(key, value).await) }));
+                let (client, in_backup) = (self.client, self.in_backup);
+                self.puts.push(Box::pin(async move {
+                    let result = match in_backup {
+                        true => restore(client, key.clone(), value).await.map_err(Error::from),
+                        false => client.put(key.clone(), value).await.map(drop),
+                    };
+                    (key, result)
+                }));
             }
             Line::Range(range) if !self.args.records_only => self.raise(range).await?,
             _ => {}
@@ -268,5 +292,23 @@ impl Loader<'_> {
 
     fn failed_at(&self, (file, line): Position, error: Error) -> Failure {
         error.with_context(&format!("{}:{line}", self.args.files[file].display())).into()
+    }
+}
+
+/// Puts a record of a backup: by a transaction, which outlasts a store's death. A sequence only grows.
+async fn restore(client: &Client, key: Bytes, value: Bytes) -> KvResult<()> {
+    let number = |value: &[u8]| str::from_utf8(value).ok()?.parse::<i64>().ok();
+    if !key.ends_with(b"#seq") || number(&value).is_none() {
+        return client.txn(Op::put(key, value)).await.map(drop);
+    }
+    let mut revision = 0;
+    loop {
+        match client.put_if(key.clone(), value.clone(), Expected::Revision(revision)).await {
+            Err(KvError::Conflict { current, .. }) => match current {
+                Some(record) if number(&record.value) >= number(&value) => return Ok(()),
+                lower => revision = lower.map_or(0, |record| record.mod_revision),
+            },
+            other => return other.map(drop),
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, getppid, kill_process, wait};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Fields of `/proc/PID/stat`, counted from behind the name.
@@ -20,6 +20,13 @@ pub fn adopt_orphans() -> io::Result<()> {
     return Ok(rustix::process::set_child_subreaper(Some(getpid()))?);
     #[cfg(not(target_os = "linux"))]
     return Err(io::ErrorKind::Unsupported.into());
+}
+
+/// This process, and the program that it becomes, gets SIGKILL when `parent` ends.
+pub fn die_with(parent: i32) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    if Pid::as_raw(getppid()) == parent { Ok(()) } else { Err(io::Error::other("kv was killed")) }
 }
 
 /// The children that have ended since the last call.

@@ -42,7 +42,8 @@ Examples:
   kv lock nightly --holder";
 
 const TOKEN_VARIABLE: &str = "FLOTILLA_LOCK_TOKEN";
-const SESSION_VARIABLE: &str = "FLOTILLA_LOCK_SESSION";
+/// The sessions of all locks that a command runs under, with blanks between them.
+const SESSIONS_VARIABLE: &str = "FLOTILLA_LOCK_SESSIONS";
 /// The longest time between SIGTERM and SIGKILL.
 const GRACE_MAX: Duration = Duration::from_secs(10);
 const PASSED_ON: [Signal; 6] =
@@ -75,13 +76,23 @@ impl LockArgs {
         if self.holder {
             return cx.run(Call::LockHolder(name)).await;
         }
+        if self.command.is_empty()
+            && std::env::args_os().next_back().is_some_and(|last| last == "--")
+        {
+            return Err(Failure::Usage("COMMAND is missing behind --".to_owned()));
+        }
         let context = cx.common.bound(self.context.as_deref())?;
         let lock = cx.client().await?.lock(name).lease(self.ttl).context(context);
         let mut signals =
             Signals::listen(if self.command.is_empty() { &STOP } else { &PASSED_ON })?;
         let guard = match lock.try_acquire().await {
             Err(KvError::LockHeld { holder, .. }) if self.runs_under(holder.session) => {
-                return Err(supervisor::replace_this_process(&self.command, cx.common.json));
+                let token = [(TOKEN_VARIABLE, holder.token.to_string())];
+                return Err(supervisor::replace_this_process(
+                    &self.command,
+                    &token,
+                    cx.common.json,
+                ));
             }
             Err(KvError::LockHeld { holder, message, .. }) if self.wait != Some(Duration::ZERO) => {
                 let progress = Progress::new(cx.common.json);
@@ -111,7 +122,8 @@ impl LockArgs {
 
     /// Re-entrance: whether this process was started by the command of the holder.
     fn runs_under(&self, session: u64) -> bool {
-        !self.command.is_empty() && std::env::var(SESSION_VARIABLE) == Ok(session.to_string())
+        let outer = std::env::var(SESSIONS_VARIABLE).unwrap_or_default();
+        !self.command.is_empty() && outer.split(' ').any(|id| id.parse() == Ok(session))
     }
 
     async fn hold(
@@ -138,7 +150,10 @@ impl LockArgs {
         let grace = GRACE_MAX.min(self.ttl / 10);
         let safe_until =
             || guard.session().valid_until().map_or_else(Instant::now, |end| end - grace);
-        let variables = [(TOKEN_VARIABLE, guard.token()), (SESSION_VARIABLE, guard.session().id())];
+        let outer = std::env::var(SESSIONS_VARIABLE).unwrap_or_default();
+        let sessions = format!("{} {outer}", guard.session().id());
+        let variables =
+            [(TOKEN_VARIABLE, guard.token().to_string()), (SESSIONS_VARIABLE, sessions)];
         let mut supervisor =
             Supervisor::start(&self.command, &variables, grace, safe_until(), json).map_err(
                 |error| Failure::Usage(format!("cannot supervise the command: {error}")),

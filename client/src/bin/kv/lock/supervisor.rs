@@ -34,7 +34,7 @@ pub(super) struct Supervisor {
 impl Supervisor {
     pub(super) fn start(
         command: &[OsString],
-        variables: &[(&str, u64)],
+        variables: &[(&str, String)],
         grace: Duration,
         until: Instant,
         json: bool,
@@ -54,7 +54,7 @@ impl Supervisor {
             .args(json.then_some("--json"))
             .arg("--")
             .args(command)
-            .envs(variables.iter().map(|(name, number)| (name, number.to_string())))
+            .envs(variables.iter().cloned())
             .process_group(0)
             .spawn()?;
         Ok(Supervisor { process, pipe, until })
@@ -96,6 +96,9 @@ struct Arguments {
     group: i32,
     grace_ms: u64,
     until_ms: u64,
+    /// Become the command of this supervisor: only a process itself can ask to die with its parent.
+    #[arg(long)]
+    child_of: Option<i32>,
     #[arg(long)]
     json: bool,
     #[arg(last = true, required = true)]
@@ -105,6 +108,12 @@ struct Arguments {
 /// The whole life of the supervisor.
 pub async fn run() -> Result<(), Failure> {
     let arguments = Arguments::parse();
+    if let Some(parent) = arguments.child_of {
+        return Err(match descendants::die_with(parent) {
+            Ok(()) => replace_this_process(&arguments.command, &[], arguments.json),
+            Err(error) => not_started(&arguments.command, &error, arguments.json),
+        });
+    }
     // These come through the pipe, also where all processes get them.
     let _caught = Signals::listen(&PASSED_ON)?;
     let ended = supervise(&arguments).await;
@@ -117,7 +126,7 @@ pub async fn run() -> Result<(), Failure> {
 
 /// Returns when the command has ended, or has to.
 async fn supervise(arguments: &Arguments) -> io::Result<u8> {
-    let Arguments { pipe, group, command, .. } = arguments;
+    let Arguments { pipe, group, .. } = arguments;
     let pipe = pipe::OpenOptions::new().open_receiver(format!("/proc/self/fd/{pipe}"))?;
     let (mut lines, mut exits) = (BufReader::new(pipe).lines(), signal(SignalKind::child())?);
     let left = |until_ms| Duration::from_millis(until_ms).saturating_sub(clock());
@@ -126,7 +135,12 @@ async fn supervise(arguments: &Arguments) -> io::Result<u8> {
         return Ok(terminated);
     }
     descendants::adopt_orphans()?;
-    let child = Command::new(&command[0]).args(&command[1..]).process_group(*group).spawn()?;
+    let child = Command::new("/proc/self/exe")
+        .arg0(PROGRAM)
+        .arg(format!("--child-of={}", std::process::id()))
+        .args(std::env::args_os().skip(1))
+        .process_group(*group)
+        .spawn()?;
     let child = Pid::from_child(&child);
     loop {
         let line = tokio::select! {
@@ -152,8 +166,16 @@ async fn supervise(arguments: &Arguments) -> io::Result<u8> {
 }
 
 /// For a command that is under a supervisor already. Returns only if it cannot be started.
-pub(super) fn replace_this_process(command: &[OsString], json: bool) -> Failure {
-    not_started(command, &Command::new(&command[0]).args(&command[1..]).exec(), json)
+pub(super) fn replace_this_process(
+    command: &[OsString],
+    variables: &[(&str, String)],
+    json: bool,
+) -> Failure {
+    not_started(
+        command,
+        &Command::new(&command[0]).args(&command[1..]).envs(variables.iter().cloned()).exec(),
+        json,
+    )
 }
 
 /// With the exit codes of a shell.
