@@ -43,8 +43,8 @@ pub(crate) struct Range {
     pub(crate) start: Bytes,
     /// Empty = to the end of all keys.
     pub(crate) end: Bytes,
-    /// `end`, or the end of the region that is asked if that comes first. Every attempt sets it.
-    pub(crate) end_in_region: Bytes,
+    /// Both, within the region that is asked. Every attempt sets them.
+    pub(crate) in_region: (Bytes, Bytes),
     /// Records at most; 0 = the server's limit.
     pub(crate) limit: u32,
     /// Set in a reverse scan: the last key that the range can have.
@@ -78,12 +78,13 @@ impl Operation {
     }
 
     /// Limits a scan to the region that will be asked.
-    pub(crate) fn clip_to_region(&mut self, region_end: &Bytes) {
+    pub(crate) fn clip_to_region(&mut self, region_start: &Bytes, region_end: &Bytes) {
         if let Operation::Scan(range) = self {
-            let Range { end, end_in_region, .. } = &mut **range;
+            let Range { start, end, in_region, .. } = &mut **range;
             let region_ends_first =
                 !region_end.is_empty() && (end.is_empty() || region_end < &*end);
-            *end_in_region = if region_ends_first { region_end.clone() } else { end.clone() };
+            in_region.0 = region_start.max(start).clone();
+            in_region.1 = if region_ends_first { region_end.clone() } else { end.clone() };
         }
     }
 

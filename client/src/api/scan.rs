@@ -89,7 +89,7 @@ impl Scanner {
         let range = Range {
             start: start.clone(),
             end: end.clone(),
-            end_in_region: end.clone(),
+            in_region: (start.clone(), end.clone()),
             reverse_from: self.reverse.then(|| predecessor(&end)),
             keys_only: self.keys_only,
             limit,

@@ -13,8 +13,8 @@ pub(super) const WRITE_OVERHEAD: usize = 24;
 
 pub(super) fn scan_request(range: &Range) -> pb::Scan {
     pb::Scan {
-        start: range.start.clone(),
-        end: range.end_in_region.clone(),
+        start: range.in_region.0.clone(),
+        end: range.in_region.1.clone(),
         limit: range.limit,
         bytes_max: 0,
         reverse: range.reverse_from.is_some(),

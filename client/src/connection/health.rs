@@ -28,7 +28,7 @@ pub(crate) struct Health {
     /// Whether it is in the client's zone.
     pub(crate) is_near: AtomicBool,
     context: Arc<ClientContext>,
-    runtime: Handle,
+    pub(super) runtime: Handle,
     created: Instant,
     /// Milliseconds since `created`; 0 = not suspect.
     probe_at_ms: AtomicU64,

@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::channel::{self, ClientContext, MESSAGE_BYTES_MAX};
+use super::health::Health;
 use crate::pb;
 use crate::pb::watch_client::WatchClient;
 
@@ -160,15 +161,15 @@ impl WatchStreams {
     pub(crate) fn subscribe(
         &self,
         context: &Arc<ClientContext>,
-        address: &str,
+        store: &Health,
         request: pb::Subscribe,
         inbox: &Arc<Inbox>,
     ) -> Subscription {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let mut streams = self.streams.lock();
         streams.retain(|_, stream| stream.receivers.lock().is_ok());
-        let open = || WatchStream::open(context.clone(), address.to_owned());
-        let stream = streams.entry(address.to_owned()).or_insert_with(open).clone();
+        let open = || WatchStream::open(context.clone(), store);
+        let stream = streams.entry(store.address.clone()).or_insert_with(open).clone();
         drop(streams);
         let receiver =
             Receiver { start: request.start.clone(), inbox: inbox.clone(), is_new: true };
@@ -189,12 +190,13 @@ impl Receiver {
 }
 
 impl WatchStream {
-    fn open(context: Arc<ClientContext>, address: String) -> Arc<WatchStream> {
+    fn open(context: Arc<ClientContext>, store: &Health) -> Arc<WatchStream> {
         let (requests, queued) = mpsc::unbounded_channel();
         let stream =
             Arc::new(WatchStream { receivers: Mutex::new(Ok(FxHashMap::default())), requests });
-        let weak = Arc::downgrade(&stream);
-        tokio::spawn(async move {
+        let (weak, address) = (Arc::downgrade(&stream), store.address.clone());
+        // Not on the runtime of this subscriber, which others may outlive.
+        store.runtime.spawn(async move {
             if let Err(end) = run(&weak, &context, &address, queued).await
                 && let Some(stream) = weak.upgrade()
             {

@@ -57,7 +57,7 @@ pub(super) async fn send(
             answer.await.map_err(|_| runtime_shut_down(is_read))?
         }
         Rpc::Unary => {
-            operation.clip_to_region(&target.region.end);
+            operation.clip_to_region(&target.region.start, &target.region.end);
             let (region, connection) = (&target.region, &target.connection);
             let at = (region.region, region.epoch);
             let expires = expiry(&operation, Instant::now(), deadline);
@@ -75,7 +75,7 @@ pub(super) fn submit(
     now: Instant,
     deadline: Instant,
 ) -> oneshot::Receiver<Outcome> {
-    operation.clip_to_region(&target.region.end);
+    operation.clip_to_region(&target.region.start, &target.region.end);
     let (answer, outcome) = oneshot::channel();
     let expires = expiry(&operation, now, deadline);
     let (region, epoch) = (target.region.region, target.region.epoch);

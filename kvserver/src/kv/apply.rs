@@ -9,7 +9,7 @@ use super::overlay::{Current, Overlay, Savepoint};
 use super::reader::PAGE_BYTES_MAX;
 use super::record::{GroupState, RECORD_OVERHEAD};
 use super::region::RegionMeta;
-use super::reshape::{NotApplied, Region, ReshapeCommand, Reshaped, Step};
+use super::reshape::{NotApplied, RECOVERY_JUMP, Region, ReshapeCommand, Reshaped, Step};
 use super::session::{self, SessionTable, Uses};
 use super::txn::{Applier, TxnCommand};
 use super::update::{self, Effect};
@@ -270,6 +270,7 @@ impl ApplyContext<'_> {
                     current,
                     meta,
                     children.iter().map(|(child, _)| child),
+                    if self.meta.is_fenced() { RECOVERY_JUMP } else { 0 },
                 )?;
             }
             Reshaped::Absorbed(_) => session::reshape::join(current, meta.group, &right)?,

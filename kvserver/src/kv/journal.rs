@@ -89,13 +89,17 @@ impl Event<'_> {
         let copy = Bytes::copy_from_slice;
         let key = copy(self.key);
         let record = match self.content {
+            Content::Value(_) if keys_only => Record::new(self.revision, Bytes::new()),
             Content::Value(value) => Record::new(self.revision, copy(value)),
-            Content::Record(bytes) => Record::decode(copy(bytes)).expect("apply has encoded it"),
+            Content::Record(bytes) => {
+                let bytes = if keys_only { Record::header(bytes) } else { bytes };
+                Record::decode(copy(bytes)).expect("apply has encoded it")
+            }
             Content::Deleted => {
                 return pb::Record { key, mod_revision: self.revision, ..pb::Record::default() };
             }
         };
-        Record { value: if keys_only { Bytes::new() } else { record.value }, ..record }.into_pb(key)
+        record.into_pb(key)
     }
 }
 

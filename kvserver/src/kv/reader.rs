@@ -107,13 +107,25 @@ impl Reader {
         }
     }
 
-    /// The region at this moment or a later one, which may be held for long. Waits for a checkpoint.
+    /// The region at this moment or a later one, which may be held for long. Makes a checkpoint if its
+    /// records have changed since the last.
     pub fn pin(&self, region: u64) -> Result<RegionView<'_>, ReadError> {
-        let meta = self.state_machine.region(region).ok_or(ReadError::NoRegion)?;
-        let engine = self.state_machine.engine();
+        let (engine, now) = (self.state_machine.engine(), self.open(region)?.state);
+        // Even a pin waits for a checkpoint that has begun.
         engine.hurry();
+        if let Ok(view) = self.pin_checkpoint(region)
+            && view.state.epoch == now.epoch
+            && view.state.revision >= now.revision
+        {
+            return Ok(view);
+        }
         engine.sync()?;
-        let view = engine.pin(meta.group)?;
+        self.pin_checkpoint(region)
+    }
+
+    fn pin_checkpoint(&self, region: u64) -> Result<RegionView<'_>, ReadError> {
+        let meta = self.state_machine.region(region).ok_or(ReadError::NoRegion)?;
+        let view = self.state_machine.engine().pin(meta.group)?;
         // As in `open`.
         match self.state_machine.region(region) {
             Some(now) if Arc::ptr_eq(&now, &meta) => RegionView::new(view, meta),

@@ -263,14 +263,14 @@ fn a_fenced_region_serves_nothing_until_it_has_made_room_for_a_later_one() {
         }
         assert_eq!(stale.content(), "1:frozen");
         assert!(stale.step(1, around));
-        assert_eq!(stale.content(), "1:a@3 7:frozen 8:x@3");
+        assert_eq!(stale.content(), "1:a@1000000000003 7:frozen 8:x@1000000000003");
         stale.machine.sync().unwrap();
         assert!(stale.is_dissolved(7));
         stale.machine.destroy(GroupId(7)).unwrap();
         assert!(stale.install(&ahead, 2));
         stale.seal(2);
         stale.finish_merge();
-        assert_eq!(stale.content(), "1:am@3 8:x@3");
+        assert_eq!(stale.content(), "1:am@1000000000003 8:x@1000000000003");
     });
 }
 
@@ -285,6 +285,6 @@ fn a_sealed_region_resumes_as_another_group() {
         store.machine.sync().unwrap();
         assert!(store.is_dissolved(2));
         store.machine.destroy(GroupId(2)).unwrap();
-        assert_eq!(store.content(), "1:a@3 7:mx@3");
+        assert_eq!(store.content(), "1:a@3 7:mx@1000000000003");
     });
 }

@@ -25,6 +25,8 @@ use tonic::{Request, Status};
 const BYTES_MAX: usize = 64 << 20;
 /// What a request counts at least, which makes 2,048 of them.
 const REQUEST_BYTES_MIN: usize = 32 << 10;
+/// As `watch.proto` says: a revision is never cut.
+const WATCH_MESSAGE_BYTES_MAX: usize = 64 << 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The ways to other stores, by address.
@@ -113,8 +115,10 @@ impl Hop {
         KvClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    /// A connection for one call: readers that pause would use up the window of a shared one.
     pub(super) fn watch(&self) -> WatchClient<Channel> {
-        WatchClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+        let channel = lazy_channel(&self.address).expect("it has given a channel before");
+        WatchClient::new(channel).max_decoding_message_size(WATCH_MESSAGE_BYTES_MAX)
     }
 
     /// The other store's response, or what is known without one.

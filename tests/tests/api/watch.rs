@@ -321,6 +321,36 @@ async fn thousands_of_watchers_get_their_own_changes_and_leave_nothing_behind() 
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_relay_passes_a_large_revision_beside_paused_snapshots() {
+    let (cluster, direct) = start(3, "").await;
+    let relay = cluster.store_address((leader(&cluster, &direct).await.1 + 1) % 3);
+    let client =
+        Client::builder().forward(true).timeout(WAIT_MAX).connect(&[&relay]).await.unwrap();
+    for hundred in 0..25 {
+        let put = |number| direct.put(format!("{hundred:02}{number:04000}"), "");
+        try_join_all((0..100).map(put)).await.unwrap();
+        direct.put(format!("big/{hundred}"), vec![0; 800 << 10]).await.unwrap();
+    }
+    let mut paused = [(); 3].map(|()| client.snapshot(Keys::all()));
+    for snapshot in &mut paused {
+        snapshot.page().await.unwrap();
+    }
+    let mut watcher = client.watch(Keys::all()).await.unwrap();
+    direct.txn(Txn::new().then(Op::delete("0").up_to("3"))).await.unwrap();
+    assert_eq!(next(&mut watcher).await.unwrap().events.len(), 2_500);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watchers_outlive_the_runtime_of_the_first() {
+    let (_cluster, client) = start(1, "").await;
+    client.put("key", "1").await.unwrap();
+    let watch = || tokio::runtime::Runtime::new().unwrap().block_on(client.watch(Keys::all()));
+    let mut watcher = std::thread::scope(|scope| scope.spawn(watch).join()).unwrap().unwrap();
+    client.put("key", "2").await.unwrap();
+    assert_eq!(next(&mut watcher).await.unwrap().events[0].value, Some("2".into()));
+}
+
 async fn keys_of(scanner: &mut Scanner) -> String {
     let mut keys = String::new();
     while let Some(page) = scanner.page().await.unwrap() {

@@ -21,6 +21,14 @@ const QUICK_ATTEMPTS: usize = 4;
 const PAUSE_MS_MAX: u64 = 400;
 /// After so many attempts an earlier epoch is believed: a forced recovery may have undone a split.
 const DOUBT_ATTEMPTS: usize = 10;
+/// How long an unreachable replica is waited for, when it may have what another one lacks.
+const UNREACHABLE_WAIT: Duration = Duration::from_secs(2);
+/// For a last look-up of the route, before a search ends without a replica.
+const REFRESH_PAUSE: Duration = Duration::from_millis(100);
+/// The caller is told when so many streams in a row break within `BREAK_WINDOW` of the confirmation, and
+/// before any update: the next one may be too large for the way.
+const BREAKS_MAX: usize = 3;
+const BREAK_WINDOW: Duration = Duration::from_secs(10);
 
 /// The attempts since some keys were last served.
 #[derive(Default)]
@@ -30,6 +38,9 @@ pub(super) struct Search {
     /// The stores that are not asked again, and why the first of them is not.
     excluded: Option<(Vec<u64>, WatchError)>,
     pub(super) last_error: Option<Error>,
+    /// When the subscription was confirmed, if nothing has come since.
+    confirmed: Option<Instant>,
+    breaks: usize,
 }
 
 /// What comes before the next attempt.
@@ -66,6 +77,11 @@ impl Search {
         }
     }
 
+    pub(super) fn on_confirmed(&mut self) {
+        *self =
+            Search { confirmed: Some(Instant::now()), breaks: self.breaks, ..Search::default() };
+    }
+
     pub(super) fn on_no_route(&mut self, client: &Client, key: &[u8]) -> Result<Retry, WatchError> {
         let error =
             Error::unavailable(format!("no server knows the region of '{}'", key.escape_ascii()));
@@ -83,23 +99,40 @@ impl Search {
         let (router, region, health) = (client.router(), &target.region, &target.connection.health);
         let store = health.store;
         let named = |message: &str| format!("store {store} at {}: {message}", health.address);
+        if let Some(confirmed) = self.confirmed.take() {
+            let broke = matches!(end, End::Unreachable(_)) && confirmed.elapsed() < BREAK_WINDOW;
+            self.breaks = if broke { self.breaks + 1 } else { 0 };
+            if self.breaks >= BREAKS_MAX {
+                return Err(Error::unavailable(named(&format!(
+                    "the stream keeps breaking: {end}"
+                )))
+                .into());
+            }
+        }
         let error = match end {
             End::Refused(error) => error,
             End::InboxFull => return Ok(Retry::default()),
             End::Compacted(message) => {
-                return Ok(self.exclude(store, WatchError::Compacted { message }));
+                return Ok(self.exclude(target, WatchError::Compacted { message }));
             }
             End::Unsupported => {
                 let message = named(&end.to_string());
-                return Ok(self
-                    .exclude(store, Error::NotApplied { kind: Refusal::Refused, message }.into()));
+                return Ok(self.exclude(
+                    target,
+                    Error::NotApplied { kind: Refusal::Refused, message }.into(),
+                ));
             }
             End::Unreachable(reason) => {
                 region.forget_leader(store);
                 if !health.is_suspect() {
                     health.mark_suspect(SUSPECT_AFTER_BREAK);
                 }
-                self.excluded.iter_mut().for_each(|(stores, _)| stores.push(store));
+                let wait = UNREACHABLE_WAIT.min(client.timeout() / 2);
+                if let Some((stores, _)) = &mut self.excluded
+                    && self.since.is_some_and(|since| since.elapsed() >= wait)
+                {
+                    stores.push(store);
+                }
                 return self.retry(client, Error::unavailable(named(&reason)), false);
             }
         };
@@ -121,14 +154,17 @@ impl Search {
         self.retry(client, Error::NotApplied { kind, message: named(&error.message) }, hinted)
     }
 
-    fn exclude(&mut self, store: u64, why: WatchError) -> Retry {
+    fn exclude(&mut self, target: &Target, why: WatchError) -> Retry {
+        self.since = None;
         let (stores, first) = self.excluded.get_or_insert_with(|| (Vec::new(), why.clone()));
-        stores.push(store);
+        stores.push(target.connection.health.store);
         // While one store is new enough, a snapshot helps.
         if matches!(first, WatchError::Failed(_)) {
             *first = why;
         }
-        Retry::default()
+        // The region may have replicas that the cached route lacks.
+        let refresh = target.region.stores.iter().all(|store| stores.contains(store));
+        Retry { pause: if refresh { REFRESH_PAUSE } else { Duration::ZERO }, refresh }
     }
 
     fn retry(&mut self, client: &Client, error: Error, hinted: bool) -> Result<Retry, WatchError> {

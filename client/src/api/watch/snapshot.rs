@@ -16,7 +16,7 @@ use crate::api::client::Client;
 use crate::connection::watch::{End, connect, within};
 use crate::pb::watch_client::WatchClient;
 use crate::routing::Target;
-use crate::{Error, Result, pb};
+use crate::{Consistency, Error, Refusal, Result, pb};
 
 /// Consecutive records of one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl Snapshot {
 
     /// The first page of the region of `start`.
     async fn begin(&mut self, start: &Bytes) -> Result<pb::RangeSnapshotPage> {
-        let (client, mut search) = (self.client.clone(), Search::default());
+        let (mut client, mut search) = (self.client.clone(), Search::default());
         self.token.keys().check()?;
         self.token.bind(client.router().context.cluster.get())?;
         let deadline = Instant::now() + client.timeout();
@@ -121,6 +121,10 @@ impl Snapshot {
                         Err(end) => search.on_end(&client, &target, start, end)?,
                     },
                 };
+                if let Some(Error::NotApplied { kind: Refusal::Busy, .. }) = search.last_error {
+                    // Any replica gives the same snapshot.
+                    client = client.with_consistency(Consistency::Follower);
+                }
                 sleep(retry.pause).await;
                 if retry.refresh {
                     // If it fails, the cached route may still be right; the next attempt will show.

@@ -179,7 +179,8 @@ impl Watcher {
                 let retry = part.search.on_end(&self.client, target, &start, end);
                 self.wait(&start, retry)?;
             }
-            None => part.search = Search::default(),
+            None if was_confirmed => part.search = Search::default(),
+            None => part.search.on_confirmed(),
         }
         self.token.advance(&start, &part_end, revision);
         let events = events.into_iter().map(Event::from).collect();
@@ -222,9 +223,9 @@ impl Watcher {
             any_replica,
             keys_only: keys.keys_only,
         };
-        let (router, address) = (self.client.router(), &target.connection.health.address);
+        let (router, store) = (self.client.router(), &target.connection.health);
         let subscription =
-            router.watch_streams.subscribe(&router.context, address, request, &self.inbox);
+            router.watch_streams.subscribe(&router.context, store, request, &self.inbox);
         let state = State::Subscribed { subscription, target, confirmed: false };
         self.parts.insert(start, Part { end, state, search });
         Ok(())

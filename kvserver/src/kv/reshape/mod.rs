@@ -23,7 +23,7 @@ mod owned;
 mod resume;
 
 pub use resume::Part;
-pub(crate) use resume::check_parts;
+pub(crate) use resume::{RECOVERY_JUMP, check_parts};
 
 use super::record::GroupState;
 use super::region::{Epoch, Freeze, MergeState, RecoveryState, RegionMeta};
@@ -161,7 +161,7 @@ impl ReshapeCommand {
                 if meta.is_fenced() && check_parts(&parts, &meta).is_ok() =>
             {
                 check_new(&resume::children(&parts, &meta), local)?;
-                let born = resume::apply(&mut meta, &state, &membership, &parts, position);
+                let born = resume::apply(&mut meta, &mut state, &membership, &parts, position);
                 reshaped = Reshaped::Split(born);
             }
             _ if meta.lineage.recovery.is_some() => return Err(NotApplied::Refused),

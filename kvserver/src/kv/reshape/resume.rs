@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 
 /// Ids and versions stay below this, so that later ones do not run out.
 const NUMBER_MAX: u64 = 1 << 50;
+/// Revisions and tickets jump by this, past those that the lost replicas gave out: clients still hold
+/// them, as fencing tokens and as positions of watchers.
+pub(crate) const RECOVERY_JUMP: u64 = 1_000_000_000_000;
 
 /// The keys of a fenced region from `start` up to the next part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,12 +69,13 @@ pub(crate) fn check_parts(parts: &[Part], meta: &RegionMeta) -> Result<(), Strin
 /// Makes `meta` the first of `parts`, or ends it if that has another id. Returns the new regions.
 pub(super) fn apply(
     meta: &mut RegionMeta,
-    state: &GroupState,
+    state: &mut GroupState,
     membership: &Membership,
     parts: &[Part],
     position: LogPosition,
 ) -> Vec<Region> {
     let (before, children) = (meta.epoch.version, children(parts, meta));
+    state.revision += RECOVERY_JUMP;
     let mut born = owned::divide(meta, state, membership, &children, position);
     let goes_on = born.len() < parts.len();
     if !goes_on {

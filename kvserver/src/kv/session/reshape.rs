@@ -21,8 +21,10 @@ pub(crate) fn divide<'a>(
     current: &mut Current<'_>,
     parent: &RegionMeta,
     children: impl Iterator<Item = &'a RegionMeta>,
+    skipped_tickets: u64,
 ) -> Result<Vec<GroupChanges>, Fatal> {
-    let all = take(current, parent.group)?;
+    let mut all = take(current, parent.group)?;
+    all.totals.ticket += skipped_tickets;
     store(current, part(&all, parent));
     let changes = |child| table::writes(part(&all, child)).collect();
     Ok(children.map(|child| GroupChanges { group: child.group, changes: changes(child) }).collect())

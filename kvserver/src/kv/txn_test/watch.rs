@@ -3,6 +3,7 @@
 use super::*;
 use crate::kv::engine::KeyRange;
 use crate::kv::engine::moves::{contains, intersection};
+use crate::kv::reshape::Part;
 use crate::kv::watch::{StreamId, WatchLimits};
 use flotilla_client::limits::{KEY_BYTES_MAX, WATCH_SPANS_MAX};
 use flotilla_client::pb::error::Kind as ErrorKind;
@@ -242,6 +243,81 @@ fn a_slow_watcher_and_a_busy_region_cost_others_nothing() {
 }
 
 #[test]
+fn many_watchers_catch_up_with_a_busy_region() {
+    const WATCHERS: u64 = 2_000;
+    let store = Store::new(None);
+    let (watches, stream) = (store.machine.watches(), store.stream());
+    watches.set_limits(WatchLimits { history_bytes_max: 1 << 20, ..Default::default() });
+    let write = || store.run(txn(["a", "z"].map(|key| put(key, vec![0; 8 << 10]))));
+    write();
+    for id in 0..WATCHERS {
+        let Keys { start, end, .. } = Keys::key(format!("quiet/{id}"));
+        let after = vec![pb::WatchSpan { start: start.clone(), revision: 0 }];
+        store.subscribe(stream, id, (start, end), after);
+    }
+    let mut current = 0;
+    for _ in 0..100 {
+        let revision = write().revision;
+        for update in watches.poll(stream).unwrap_or_default() {
+            assert_eq!((update.error, update.revision), (None, revision));
+            current += 1;
+        }
+    }
+    assert_eq!(current, WATCHERS);
+}
+
+#[test]
+fn many_merges_leave_a_quiet_region_its_history() {
+    let store = Store::new(None);
+    store.split(2, "y");
+    store.split(3, "x");
+    store.run(txn([put("x", "")]));
+    for id in 4..80 {
+        let before = store.run(txn([put("a", ""), put("n", "")])).revision - 1;
+        store.split(id, "m");
+        store.merge();
+        assert_eq!(store.events(store.watch("", before).unwrap()).len(), 2);
+    }
+    assert_eq!(store.watch("", 0), None);
+    for _ in 0..2 {
+        store.merge();
+        let (stream, after) = (store.stream(), pb::WatchSpan { start: "x".into(), revision: 0 });
+        assert_eq!(store.subscribe(stream, 1, ("x".into(), "y".into()), vec![after]).error, None);
+        assert_eq!(store.events(stream).len(), 1);
+    }
+}
+
+#[test]
+fn a_forced_recovery_uses_no_lost_revision_or_ticket_again() {
+    let (lost, survivor) = (Store::new(None), Store::new(None));
+    let (ticket, revision) = (lost.join(7, b""), lost.run(txn([put("a", "")])).revision);
+    let part =
+        |(id, start): (u64, &'static str)| Part { id, start: start.into(), keep: true, version: 9 };
+    let parts = [(1, ""), (2, "m")].map(part).into();
+    survivor.step(b"", Step::Fence);
+    survivor.step(b"", Step::Resume { parts, membership: Box::default() });
+    for key in ["a", "x"] {
+        let new = survivor.run(txn([put(key, "")])).revision;
+        assert_eq!(survivor.watch(key, revision), None);
+        assert!(new > revision && survivor.join(7, key.as_bytes()) > ticket);
+        assert_eq!(survivor.events(survivor.watch(key, new - 1).unwrap()).len(), 1);
+    }
+}
+
+#[test]
+fn only_a_changed_region_is_pinned_by_a_checkpoint() {
+    let store = Store::new(None);
+    let reader = Reader::new(Arc::clone(&store.machine));
+    let durable = || store.machine.snapshot_save(FIRST, &mut Vec::new()).unwrap();
+    store.split(2, "m");
+    store.machine.sync().unwrap();
+    let (before, revision) = (durable(), store.run(txn([put("a", "")])).revision);
+    reader.pin(2).unwrap();
+    assert_eq!(durable(), before);
+    assert_eq!(reader.pin(1).unwrap().revision(), revision);
+}
+
+#[test]
 fn history_begins_anew_with_a_snapshot_or_a_start() {
     let (leader, store) = (Store::new(None), Store::new(None));
     let ended = |store: &Store, stream| store.updates(stream).remove(0).error.unwrap().kind();
@@ -271,12 +347,12 @@ fn the_end_of_a_session_is_one_revision_and_others_hear_of_the_progress() {
     let seen: Vec<_> =
         store.events(all).iter().map(|e| (e.mod_revision, e.found, e.session)).collect();
     assert_eq!(seen, [(1, true, 7), (1, true, 7), (2, false, 0), (2, false, 0)]);
-    assert!(store.updates(other).is_empty() && store.machine.watches().tick().is_empty());
+    assert!(store.updates(other).is_empty());
+    assert_eq!(store.machine.watches().tick(), [FIRST]);
     assert_eq!(
         store.updates(other),
         [pb::WatchUpdate { id: 1, revision: 2, ..Default::default() }]
     );
-    assert_eq!(store.machine.watches().tick(), [FIRST]);
 }
 
 #[test]

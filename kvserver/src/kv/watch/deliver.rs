@@ -39,6 +39,7 @@ impl Hub {
         self.subscriptions -= 1;
         self.buffered_bytes -= bytes_of(&subscription.events);
         if let Some(feed) = self.feeds.get_mut(&subscription.group) {
+            feed.subscribers.remove(&subscriber);
             feed.index.remove(&subscription.filter.range, subscriber);
         }
     }
@@ -97,7 +98,10 @@ impl Hub {
                 "region {region} has the changes after revision {compacted}, not all after {position}"
             ));
         }
-        feed.index.insert(&filter.range, (stream, id));
+        feed.subscribers.insert((stream, id));
+        if position == revision {
+            feed.index.insert(&filter.range, (stream, id));
+        }
         let source = if position < revision { Source::History } else { Source::Apply };
         let subscription = Subscription {
             group,
@@ -136,7 +140,7 @@ impl Hub {
     /// `None` if it was cancelled, or is still looking for its next event.
     fn next_update(
         &mut self,
-        (stream, id): Subscriber,
+        subscriber @ (stream, id): Subscriber,
         read_bytes: &mut usize,
     ) -> Option<WatchUpdate> {
         let stream = self.streams.get_mut(&stream)?;
@@ -150,7 +154,7 @@ impl Hub {
             Source::Apply => *position = self.feeds[group].revision,
             Source::Ended(end) => error = Some(std::mem::take(&mut **end)),
             Source::History if events.is_empty() => {
-                let feed = &self.feeds[group];
+                let feed = self.feeds.get_mut(group).expect("its subscriptions end with it");
                 if let Some(compacted) = feed.history.compacted(filter, *position) {
                     let message = format!(
                         "the watcher is too slow: it is at revision {position}, and region {} has the \
@@ -165,6 +169,7 @@ impl Hub {
                 *read_bytes += page.read_bytes;
                 if *position == feed.revision {
                     *source = Source::Apply;
+                    feed.index.insert(&filter.range, subscriber);
                 }
             }
             Source::History => {}

@@ -6,21 +6,25 @@
 
 use super::subscription::{Filter, event_bytes};
 use crate::kv::engine::KeyRange;
-use crate::kv::engine::moves::{contains, intersection};
+use crate::kv::engine::moves::{contains, intersection, is_before};
 use crate::kv::journal;
 use flotilla_client::pb;
 use flotilla_raftstore::planted;
-use std::collections::VecDeque;
-use std::sync::Arc;
+use std::cmp::{Reverse, max_by_key};
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
 
 /// Blocks double up to one part in so many of their history, so that a compaction takes only old changes.
 const BLOCK_SHARE: usize = 8;
 const BLOCK_BYTES_MAX: usize = 32 << 10;
-/// With more, the oldest are forgotten. A split and a merge at a new key double them.
-const RUNS_MAX: usize = 128;
+/// A merge keeps so many of each half. A split and a merge at a new key double them.
+const RUNS_MAX: usize = 64;
+/// A search in the keys of a block counts as reading so much.
+const SEARCH_BYTES: usize = 128;
 
 pub(super) struct History {
-    /// Never empty. The last one has all keys of the region, and gets its changes.
+    /// Oldest first, and never empty. The last one has all keys of the region, and gets its changes.
     runs: Vec<Run>,
     /// A shared block counts for each run that has it.
     bytes: usize,
@@ -31,6 +35,22 @@ struct Run {
     /// Changes up to this revision may be missing.
     compacted: u64,
     blocks: VecDeque<Arc<Block>>,
+    /// The merges since it began.
+    age: u64,
+}
+
+impl Run {
+    fn new(range: KeyRange, compacted: u64) -> Run {
+        Run { range, compacted, blocks: VecDeque::new(), age: 0 }
+    }
+
+    /// One without changes that lacks those of both.
+    fn forget_with(self, other: Run) -> Run {
+        let last = |run: &Run| run.blocks.back().map_or(run.compacted, |block| block.revision);
+        let compacted = last(&self).max(last(&other));
+        let end = max_by_key(self.range.1, other.range.1, |end| (end.is_empty(), end.clone()));
+        Run { age: self.age, ..Run::new((self.range.0.min(other.range.0), end), compacted) }
+    }
 }
 
 /// The journals of whole applies.
@@ -38,6 +58,28 @@ struct Block {
     items: Vec<u8>,
     /// The region's, after the last of them.
     revision: u64,
+    /// Where its keys are in `items`, ascending by key. Its first reader sorts them, so that the thousands
+    /// who resume with it can pass over the block.
+    keys: OnceLock<Box<[Range<u32>]>>,
+}
+
+impl Block {
+    fn has_key_in(&self, (start, end): &KeyRange, read_bytes: &mut usize) -> bool {
+        let keys = self.keys.get_or_init(|| {
+            *read_bytes += self.items.len();
+            let keys: BTreeSet<_> =
+                journal::events(&self.items, 0).map(|event| event.key).collect();
+            let offset = |at: *const u8| (at.addr() - self.items.as_ptr().addr()) as u32;
+            keys.iter()
+                .map(|key| key.as_ptr_range())
+                .map(|at| offset(at.start)..offset(at.end))
+                .collect()
+        });
+        *read_bytes += SEARCH_BYTES;
+        let key = |at: &Range<u32>| &self.items[at.start as usize..at.end as usize];
+        let first = keys.get(keys.partition_point(|at| key(at) < &start[..]));
+        first.is_some_and(|at| is_before(key(at), end))
+    }
 }
 
 /// Some consecutive changes.
@@ -52,7 +94,7 @@ pub(super) struct Page {
 impl History {
     /// One that begins after `revision`.
     pub(super) fn new(range: KeyRange, revision: u64) -> History {
-        History::of(vec![Run { range, compacted: revision, blocks: VecDeque::new() }])
+        History::of(vec![Run::new(range, revision)])
     }
 
     fn of(runs: Vec<Run>) -> History {
@@ -71,7 +113,7 @@ impl History {
             && block.items.capacity() - block.items.len() >= journal.len()
         {
             block.items.extend_from_slice(journal);
-            block.revision = revision;
+            (block.revision, block.keys) = (revision, OnceLock::new());
             return 0;
         }
         let doubled = blocks.back().map_or(0, |block| 2 * block.items.len());
@@ -79,7 +121,7 @@ impl History {
         let mut items = Vec::with_capacity(doubled.min(share).max(journal.len()));
         items.extend_from_slice(journal);
         let bytes = items.capacity();
-        blocks.push_back(Arc::new(Block { items, revision }));
+        blocks.push_back(Arc::new(Block { items, revision, keys: OnceLock::new() }));
         self.bytes += bytes;
         bytes
     }
@@ -100,22 +142,26 @@ impl History {
         let part = |run: &Run| {
             let blocks = run.blocks.clone();
             planted!("watch_split_drops_history", let blocks = if range.0 > run.range.0 { VecDeque::new() } else { blocks });
-            Some(Run { range: intersection(&run.range, range)?, compacted: run.compacted, blocks })
+            Some(Run { range: intersection(&run.range, range)?, blocks, ..*run })
         };
         History::of(self.runs.iter().filter_map(part).collect())
     }
 
     /// That of `range`, which a merge has made of its keys and those of `right`.
     pub(super) fn join(self, right: History, range: KeyRange) -> History {
-        let (mut runs, right) = (self.runs, right.runs);
+        let (mut runs, right) = (self.into_latest_runs(), right.into_latest_runs());
         planted!("watch_merge_drops_history", let right = Vec::new());
         runs.extend(right);
-        let last = |run: &Run| run.blocks.back().map_or(run.compacted, |block| block.revision);
-        runs.sort_by_key(last);
-        let forgotten = runs.drain(..runs.len().saturating_sub(RUNS_MAX));
-        let compacted = forgotten.map(|run| last(&run)).max().unwrap_or(0);
-        runs.push(Run { range, compacted, blocks: VecDeque::new() });
+        runs.iter_mut().for_each(|run| run.age += 1);
+        runs.sort_by_key(|run| Reverse(run.age));
+        runs.push(Run::new(range, 0));
         History::of(runs)
+    }
+
+    /// The oldest are forgotten for their own keys only: others may be at far lower revisions.
+    fn into_latest_runs(mut self) -> Vec<Run> {
+        let latest = self.runs.split_off(self.runs.len().saturating_sub(RUNS_MAX));
+        self.runs.into_iter().reduce(Run::forget_with).into_iter().chain(latest).collect()
     }
 
     /// The revision up to which changes are gone, if `filter` needs one of them after `position`.
@@ -129,7 +175,7 @@ impl History {
     }
 
     /// The first changes after `position` of a region that is at `revision`. Each run gives at most one
-    /// block, and ends with the revision that reaches `bytes_max`.
+    /// block. `bytes_max` bounds the search for it, and its events but for their last revision.
     pub(super) fn read(
         &self,
         filter: &Filter,
@@ -144,7 +190,11 @@ impl History {
                 continue;
             };
             let next = run.blocks.partition_point(|block| block.revision <= after);
-            let Some(block) = run.blocks.get(next) else { continue };
+            let block = run.blocks.range(next..).find(|block| {
+                page.read_bytes >= bytes_max
+                    || block.has_key_in(&filter.range, &mut page.read_bytes)
+            });
+            let Some(block) = block else { continue };
             page.revision = page.revision.min(block.revision);
             page.read_bytes += block.items.len();
             let mut bytes = 0;

@@ -1,7 +1,7 @@
 //! The state of all watches, and what the state machine does to it.
 
 use super::history::History;
-use super::index::RangeIndex;
+use super::index::{RangeIndex, Subscriber};
 use super::metrics::Metrics;
 use super::subscription::{Source, Stream, Subscription, event_bytes};
 use crate::kv::journal::{self, Journal};
@@ -11,7 +11,7 @@ use flotilla_client::pb::error::Kind;
 use flotilla_raftstore::GroupId;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
 /// All streams together buffer as much as so many full ones.
@@ -64,6 +64,8 @@ pub(super) struct Feed {
     revision_at_tick: u64,
     pub(super) history: History,
     /// Its subscriptions that have not ended.
+    pub(super) subscribers: BTreeSet<Subscriber>,
+    /// Those with [`Source::Apply`]: the others cost a write nothing.
     pub(super) index: RangeIndex,
 }
 
@@ -87,7 +89,9 @@ impl Hub {
         others: &[Arc<RegionMeta>],
         revision: u64,
     ) {
-        let mut history = self.take(own.group);
+        // Watchers may have seen changes that a forced recovery has lost.
+        let was_fenced = self.feeds.get(&own.group).is_some_and(|feed| feed.meta.is_fenced());
+        let mut history = self.take(own.group).filter(|_| !was_fenced);
         for right in others.iter().filter(|other| other.is_merged()) {
             let halves = history.zip(self.take(right.group));
             history = halves.map(|(left, right)| left.join(right, own.range()));
@@ -117,19 +121,21 @@ impl Hub {
     }
 
     fn publish(&mut self, group: GroupId, journal: &Journal) {
-        let (index, bytes_max) = (&self.feeds[&group].index, self.limits.stream_bytes_max);
+        let index = &mut self.feeds.get_mut(&group).expect("it was just seen").index;
+        let (bytes_max, mut behind) = (self.limits.stream_bytes_max, Vec::new());
         for event in journal::events(journal.bytes(), 0) {
             // With and without the value; its subscribers share them.
             let mut records = [None, None];
-            for (stream, id) in index.candidates(event.key) {
+            for subscriber @ (stream, id) in index.candidates(event.key) {
                 let stream = self.streams.get_mut(&stream).expect("it has a subscription");
                 let is_full = stream.bytes >= bytes_max
                     || self.buffered_bytes / FULL_STREAMS_MAX >= bytes_max;
                 let to = stream.subscription(id);
-                if !matches!(to.source, Source::Apply) || !to.filter.wants(&event) {
+                if !to.filter.wants(&event) {
                     continue;
                 }
                 if is_full {
+                    behind.push((to.filter.range.clone(), subscriber));
                     let freed = to.fall_behind(event.revision);
                     stream.bytes -= freed;
                     self.buffered_bytes -= freed;
@@ -144,6 +150,7 @@ impl Hub {
                 }
                 stream.set_ready(id);
             }
+            behind.drain(..).for_each(|(range, subscriber)| index.remove(&range, subscriber));
         }
     }
 
@@ -163,20 +170,21 @@ impl Hub {
     pub(super) fn tick(&mut self) -> Vec<GroupId> {
         self.metrics.subscriptions.set(self.subscriptions as i64);
         self.metrics.history_bytes.set(self.history_bytes as i64);
-        let mut quiet = Vec::new();
-        for (group, feed) in self.feeds.iter_mut().filter(|(_, feed)| !feed.index.is_empty()) {
+        let mut watched = Vec::new();
+        for (group, feed) in self.feeds.iter_mut().filter(|(_, feed)| !feed.subscribers.is_empty())
+        {
+            watched.push(*group);
             if std::mem::replace(&mut feed.revision_at_tick, feed.revision) == feed.revision {
-                quiet.push(*group);
                 continue;
             }
-            for (stream, id) in feed.index.all() {
+            for &(stream, id) in &feed.subscribers {
                 let stream = self.streams.get_mut(&stream).expect("it has a subscription");
                 if stream.subscription(id).position < feed.revision {
                     stream.set_ready(id);
                 }
             }
         }
-        quiet
+        watched
     }
 
     /// Ends the `chosen` subscriptions of `group`, each after the events that it has.
@@ -188,7 +196,7 @@ impl Hub {
         chosen: fn(&Subscription) -> bool,
     ) {
         let Some(feed) = self.feeds.get_mut(&group) else { return };
-        for subscriber @ (stream, id) in feed.index.all().collect::<Vec<_>>() {
+        for subscriber @ (stream, id) in feed.subscribers.clone() {
             let stream = self.streams.get_mut(&stream).expect("it has a subscription");
             let subscription = stream.subscription(id);
             if !chosen(subscription) {
@@ -199,6 +207,7 @@ impl Hub {
             }
             let message = format!("region {} {why}", feed.meta.region);
             subscription.source = Source::Ended(Box::new(error(kind, message)));
+            feed.subscribers.remove(&subscriber);
             feed.index.remove(&subscription.filter.range, subscriber);
             stream.set_ready(id);
         }
@@ -207,8 +216,8 @@ impl Hub {
     fn insert(&mut self, meta: &Arc<RegionMeta>, revision: u64, history: History) {
         self.remove(meta.group);
         self.history_bytes += history.bytes();
-        let (meta, index) = (Arc::clone(meta), RangeIndex::default());
-        let feed = Feed { meta, revision, revision_at_tick: revision, history, index };
+        let (meta, (subscribers, index)) = (Arc::clone(meta), Default::default());
+        let feed = Feed { meta, revision, revision_at_tick: revision, history, subscribers, index };
         self.feeds.insert(feed.meta.group, feed);
     }
 

@@ -47,10 +47,6 @@ impl RangeIndex {
         let prefixes = self.lengths.keys().map_while(|length| key.get(..*length));
         prefixes.filter_map(|prefix| self.by_prefix.get(prefix)).flatten().copied()
     }
-
-    pub(super) fn all(&self) -> impl Iterator<Item = Subscriber> {
-        self.by_prefix.values().flatten().copied()
-    }
 }
 
 fn shared_prefix((start, end): &KeyRange) -> Bytes {

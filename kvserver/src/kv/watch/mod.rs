@@ -3,7 +3,7 @@
 //!
 //! 1. After its write, apply hands over what it has changed (`hub.rs`). That joins the region's
 //!    `history.rs`, on every replica, whether somebody watches or not.
-//! 2. `index.rs` finds the subscriptions of each change. Those that are up to date get it into the buffer
+//! 2. `index.rs` finds the subscriptions of each change that are up to date. They get it into the buffer
 //!    of their stream (`subscription.rs`).
 //! 3. A stream is polled when its client can take more (`deliver.rs`). A subscription that began in the
 //!    past, or found the buffer full, reads the history then, until it is up to date or *compacted*.
@@ -70,8 +70,7 @@ impl Watches {
         self.lock().poll(stream.0)
     }
 
-    /// Tells subscribers the progress of their regions. Returns the watched groups that have made none
-    /// since the last call: their replicas may be cut off.
+    /// Tells subscribers the progress of their regions. Returns the watched groups.
     pub fn tick(&self) -> Vec<GroupId> {
         self.lock().tick()
     }

@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt};
 use prost::Message;
-use rustc_hash::FxHashSet;
+use rustc_hash::{FxHashMap, FxHashSet};
 use std::sync::Arc;
 use std::task::Wake;
 use tokio::sync::Notify;
@@ -27,8 +27,8 @@ const BARRIER_BYTES: usize = 1 << 10;
 /// A response takes no further refusals, with their routes, beyond this.
 const REFUSAL_BYTES_MAX: usize = 1 << 20;
 
-/// A subscription after its barrier.
-type Passed = (pb::Subscribe, Result<GroupId, Box<pb::Error>>);
+/// A subscription after its barrier, and when that began.
+type Passed = (pb::Subscribe, Result<GroupId, Box<pb::Error>>, Instant);
 
 pub(super) fn serve(
     core: Arc<Core>,
@@ -36,9 +36,17 @@ pub(super) fn serve(
 ) -> impl Stream<Item = Result<pb::WatchResponse, Status>> {
     let ready = Arc::<Ready>::default();
     let id = core.machine.watches().open(ready.clone().into());
-    let (barriers, waiting) = Default::default();
-    let changes =
-        Changes { core, id, ready, requests: requests.fuse(), barriers, waiting, waiting_bytes: 0 };
+    let (barriers, waiting, stuck) = Default::default();
+    let changes = Changes {
+        core,
+        id,
+        ready,
+        requests: requests.fuse(),
+        barriers,
+        waiting,
+        waiting_bytes: 0,
+        stuck,
+    };
     stream::unfold(changes, |mut changes| async move {
         Some((changes.next().await.map(|updates| pb::WatchResponse { updates }), changes))
     })
@@ -62,6 +70,9 @@ struct Changes {
     /// The ids of those that were not cancelled meanwhile.
     waiting: FxHashSet<u64>,
     waiting_bytes: usize,
+    /// Regions whose barriers have filled that room and failed. Each gets the same error at once until the
+    /// given time, so that the requests behind its own are reached.
+    stuck: FxHashMap<u64, (Instant, Box<pb::Error>)>,
 }
 
 impl Changes {
@@ -94,15 +105,20 @@ impl Changes {
             let message = format!("subscribe: {count} in a message, at most {SUBSCRIBES_MAX}");
             return Err(Status::invalid_argument(message));
         }
+        let now = Instant::now();
+        self.stuck.retain(|_, (until, _)| now < *until);
         for subscribe in request.subscribe {
             self.waiting.insert(subscribe.id);
             self.waiting_bytes += BARRIER_BYTES + subscribe.encoded_len();
-            let core = self.core.clone();
+            let (core, stuck) = (self.core.clone(), self.stuck.get(&subscribe.region).cloned());
             self.barriers.push(Box::pin(async move {
                 let pb::Subscribe { region, epoch, any_replica, .. } = subscribe;
                 let mode = if any_replica { ReadMode::Follower } else { ReadMode::Linearizable };
-                let passed = core.catch_up(region, epoch_of(epoch), &subscribe.start, mode).await;
-                (subscribe, passed)
+                let passed = match stuck {
+                    Some((_, error)) => Err(error),
+                    None => core.catch_up(region, epoch_of(epoch), &subscribe.start, mode).await,
+                };
+                (subscribe, passed, now)
             }));
         }
         for id in request.cancel {
@@ -123,7 +139,13 @@ impl Changes {
         updates
     }
 
-    fn subscribe(&mut self, (request, passed): Passed) -> Option<pb::WatchUpdate> {
+    fn subscribe(&mut self, (request, passed, begun): Passed) -> Option<pb::WatchUpdate> {
+        if let Err(error) = &passed
+            && self.waiting_bytes >= WAITING_BYTES_MAX
+            && begun.elapsed() >= TICK
+        {
+            self.stuck.insert(request.region, (Instant::now() + TICK, error.clone()));
+        }
         self.waiting_bytes -= BARRIER_BYTES + request.encoded_len();
         let id = self.waiting.take(&request.id)?;
         let mut update = match passed {

@@ -20,22 +20,20 @@ use futures::{Stream, StreamExt};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::{Request, Response, Status, Streaming};
 
-/// How often subscribers hear of progress, and quiet replicas are checked.
+/// How often subscribers hear of progress, and followers are checked.
 const TICK: Duration = Duration::from_secs(1);
 /// A replica that takes longer to catch up with its leader serves no watch.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Snapshots of more than one page at a time: each holds a thread and an old state of the engine.
-const PINNED_SNAPSHOTS_MAX: usize = 4;
 
 /// Implements `flotilla.kv.v1.Watch`. Cheap to clone.
 #[derive(Clone)]
 pub struct WatchService {
     core: Arc<Core>,
-    pins: Arc<Semaphore>,
+    slots: Arc<snapshot::Slots>,
     closed: watch::Sender<bool>,
 }
 
@@ -45,7 +43,7 @@ impl WatchService {
     pub fn new(store: Store, machine: Arc<KvStateMachine>, directory: Arc<Directory>) -> Self {
         WatchService {
             core: Core::new(store, machine, directory),
-            pins: Arc::new(Semaphore::new(PINNED_SNAPSHOTS_MAX)),
+            slots: Arc::default(),
             closed: watch::Sender::new(false),
         }
     }
@@ -61,11 +59,18 @@ impl WatchService {
         self.closed.send_replace(true);
     }
 
-    /// Tells progress, and sends watchers away from replicas that are quiet because they are cut off.
+    /// Tells progress, and sends watchers away from followers that lag or are cut off.
     pub async fn run(&self) -> Infallible {
         let watches = self.core.machine.watches();
         let check = async |group| {
-            if !matches!(barrier(&self.core.store, group, ReadMode::Follower).await, Some(Ok(_))) {
+            // A leader that is cut off steps down by itself; a barrier would only keep its group awake.
+            let leads = self.core.store.group(group).is_some_and(|view| view.leading);
+            if !leads
+                && !matches!(
+                    barrier(&self.core.store, group, ReadMode::Follower).await,
+                    Some(Ok(_))
+                )
+            {
                 watches.abandon(group);
             }
         };
@@ -123,7 +128,7 @@ impl Watch for WatchService {
             let pages = hop.watch().snapshot(hop.request(request.into_inner())).await?;
             return Ok(self.until_closed(pages.into_inner()));
         }
-        let pages = snapshot::serve(self.core.clone(), self.pins.clone(), request.into_inner());
+        let pages = snapshot::serve(self.core.clone(), self.slots.clone(), request.into_inner());
         Ok(self.until_closed(pages.map(Ok)))
     }
 }

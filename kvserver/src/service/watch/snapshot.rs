@@ -14,22 +14,41 @@ use futures::Stream;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 /// A client that takes no page for so long loses its snapshot.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// First pages that are read at a time: each holds a thread, and writes up. Others wait.
+const FIRST_PAGES_MAX: usize = 8;
+/// Snapshots of more than one page at a time: each holds a thread and an old state of the engine.
+const PINS_MAX: usize = 4;
+
+/// What the snapshots of a store share.
+pub(super) struct Slots {
+    first_pages: Arc<Semaphore>,
+    pins: Semaphore,
+}
+
+impl Default for Slots {
+    fn default() -> Slots {
+        Slots {
+            first_pages: Semaphore::new(FIRST_PAGES_MAX).into(),
+            pins: Semaphore::new(PINS_MAX),
+        }
+    }
+}
 
 pub(super) fn serve(
     core: Arc<Core>,
-    pins: Arc<Semaphore>,
+    slots: Arc<Slots>,
     request: pb::RangeSnapshotRequest,
 ) -> impl Stream<Item = RangeSnapshotPage> {
     let (pages, receiver) = mpsc::channel(1);
     let pb::RangeSnapshotRequest { region, epoch, start, end, keys_only } = request;
     let range = ScanRange { start, end, keys_only, ..ScanRange::default() };
     let snapshot =
-        Snapshot { core, pins, region, epoch: epoch_of(epoch), range, pages: pages.clone() };
+        Snapshot { core, slots, region, epoch: epoch_of(epoch), range, pages: pages.clone() };
     tokio::spawn(async move {
         if let Err(error) = snapshot.run().await {
             // Fails only when the client has gone.
@@ -42,7 +61,7 @@ pub(super) fn serve(
 
 struct Snapshot {
     core: Arc<Core>,
-    pins: Arc<Semaphore>,
+    slots: Arc<Slots>,
     region: u64,
     epoch: Epoch,
     /// What is left to send.
@@ -54,21 +73,25 @@ impl Snapshot {
     async fn run(self) -> Result<(), Box<pb::Error>> {
         check_range(&self.range.start, &self.range.end).map_err(|e| error(Kind::Invalid, e))?;
         self.core.catch_up(self.region, self.epoch, &self.range.start, ReadMode::Follower).await?;
-        let read = tokio::task::spawn_blocking(|| self.read()).await;
+        let slot = tokio::select! {
+            Ok(slot) = self.slots.first_pages.clone().acquire_owned() => slot,
+            () = self.pages.closed() => return Ok(()),
+        };
+        let read = tokio::task::spawn_blocking(|| self.read(slot)).await;
         read.map_err(|e| error(Kind::Closed, format!("the snapshot ended early: {e}")))?
     }
 
-    fn read(mut self) -> Result<(), Box<pb::Error>> {
+    fn read(mut self, slot: OwnedSemaphorePermit) -> Result<(), Box<pb::Error>> {
         let (region, epoch, reader) =
             (self.region, self.epoch, Reader::new(self.core.machine.clone()));
         let failed = |cause| self.core.read_error(region, epoch, cause);
         let page = reader.scan(region, epoch, &self.range).map_err(failed)?;
-        if !page.more {
+        if !page.more || self.pages.is_closed() {
             return self.send(page);
         }
-        drop(page);
+        drop((page, slot));
         let busy = |_| error(Kind::Busy, "the store sends as many large snapshots as it may");
-        let _pin = self.pins.try_acquire().map_err(busy)?;
+        let _pin = self.slots.pins.try_acquire().map_err(busy)?;
         let view = reader.pin(region).map_err(failed)?;
         loop {
             let page = view.scan(epoch, &self.range).map_err(failed)?;
