@@ -219,6 +219,7 @@ impl ApplyContext<'_> {
         if !self.serves(command.version) {
             return Ok(ApplyResult::Refused(Refusal::EpochNotMatch));
         }
+        self.overlay.expect_transactions();
         let view = self.engine.view(self.meta.group);
         let mut current = Current { view: &*view, overlay: &mut self.overlay };
         let sessions = match &mut self.sessions {

@@ -17,6 +17,9 @@ use std::iter;
 const PAGE_RECORDS_FIRST: usize = 4;
 const PAGE_RECORDS_MAX: usize = 1_024;
 const PAGE_BYTES: usize = 1 << 20;
+/// How many changes there will be is guessed from the bytes of the commands.
+const WRITE_BYTES_SMALL: usize = 32;
+const CHANGES_EXPECTED_MAX: usize = 128;
 
 /// What a group has changed since the engine's view.
 #[derive(Default)]
@@ -64,11 +67,23 @@ impl<M: Default + Extend<(Bytes, usize)>> Index<M> {
 impl Overlay {
     pub(super) fn with_capacity(commands: usize, bytes: usize) -> Overlay {
         Overlay {
-            changes: Vec::with_capacity(2 * commands + 1),
+            changes: Vec::with_capacity(
+                commands + CHANGES_EXPECTED_MAX.min(bytes / WRITE_BYTES_SMALL) + 1,
+            ),
             records: BytesMut::with_capacity(bytes),
             journal: Journal::with_capacity(commands, bytes),
             points: Index::default(),
             ranges: Index::default(),
+        }
+    }
+
+    /// Transactions write longer records than their commands, and look for each.
+    pub(super) fn expect_transactions(&mut self) {
+        if self.changes.is_empty() && self.points.columns[Column::Data as usize].capacity() == 0 {
+            let bytes = 2 * self.records.capacity().min(PAGE_BYTES);
+            self.records.reserve(bytes);
+            self.journal = Journal::with_capacity(0, bytes);
+            self.points.columns[Column::Data as usize].reserve(self.changes.capacity());
         }
     }
 

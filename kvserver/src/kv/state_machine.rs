@@ -46,10 +46,13 @@ pub struct KvStateMachine {
     watches: Watches,
 }
 
+/// A group with its new region, if that has changed, its new state, and what watchers see.
+type Applied = (Arc<Group>, Option<Arc<RegionMeta>>, GroupState, Journal);
+
 /// What has been applied and is not written yet.
 struct ApplyBatch {
     changes: Vec<GroupChanges>,
-    states: Vec<(Arc<Group>, Option<Arc<RegionMeta>>, GroupState, Journal)>,
+    states: Vec<Applied>,
     /// Each with its group and the version of its region.
     uses: Vec<(GroupId, u64, Uses)>,
 }

@@ -127,6 +127,7 @@ pub fn explain(error: &pb::Error, region: u64) -> String {
             "the session has {RESULTS_MAX} results or {RESULT_BYTES_MAX} bytes remembered in region {region}: \
              raise once.lowest"
         ),
+        // By these words the Rust client tells it from overload.
         (_, "Request") => {
             "earlier transactions have used up the request's limits: send this one again".to_owned()
         }
