@@ -34,6 +34,8 @@ const YOUNG_FOR: Duration = Duration::from_millis(250);
 /// After so many refusals of its epoch that name nothing newer, an earlier epoch is believed: the
 /// recovery of a lost majority may have undone a split.
 const EPOCH_REFUSALS_MAX: u32 = 6;
+/// No retry begins with less time left than this, or than an eighth of a short timeout.
+const ANSWER_TIME: Duration = Duration::from_millis(100);
 
 /// The retry state of one operation.
 struct RetryState {
@@ -340,7 +342,9 @@ impl RetryState {
             NextAttempt::WithinBudget(_) => (self.backoff(), false),
             NextAttempt::AfterPause { refresh } => (self.backoff(), refresh),
         };
-        if now + pause >= self.deadline {
+        // An attempt in the last moment would get no answer, and make "not applied" into "unknown".
+        let last_start = self.deadline - ANSWER_TIME.min(self.timeout / 8);
+        if now + pause >= last_start {
             tokio::time::sleep_until(self.deadline).await;
             return Err(self.deadline_exceeded(router));
         }
@@ -363,7 +367,11 @@ impl RetryState {
             // If this fails, the cached routes may still be right; the next attempt will show.
             self.errors.record_refresh(router.refresh(key, self.deadline).await);
         }
-        if Instant::now() < self.deadline { Ok(()) } else { Err(self.deadline_exceeded(router)) }
+        if Instant::now() >= last_start {
+            tokio::time::sleep_until(self.deadline).await;
+            return Err(self.deadline_exceeded(router));
+        }
+        Ok(())
     }
 
     /// Exponential backoff with jitter, so that callers which failed together do not retry
