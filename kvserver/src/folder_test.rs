@@ -121,7 +121,7 @@ fn a_newer_format_and_damage_are_told_apart() {
     drop(Folder::open(dir.path(), None, None).unwrap());
     fs::write(dir.path().join(IDENTITY), "format = 9\nwhat = 'ever'\n").unwrap();
     let error = refused(dir.path(), None);
-    assert!(error.contains("format 9") && error.contains("up to 3"), "{error}");
+    assert!(error.contains("format 9") && error.contains(&format!("up to {FORMAT}")), "{error}");
     fs::write(dir.path().join(IDENTITY), "format = 1\n").unwrap();
     let error = refused(dir.path(), None);
     assert!(error.contains("'identity' is damaged"), "{error}");

@@ -92,7 +92,8 @@ async fn nothing_acknowledged_is_lost(taken_while_it_runs: bool) {
         cluster.wait_serving().await;
     }
     cluster.kill_store(1);
-    client.put("k", "new").await.expect("a put with two stores");
+    // A plain put could go into the dead store's connection, and end as unknown.
+    client.txn(Op::put("k", "new")).await.expect("a put with two stores");
     // Heartbeats report the end of the log once a second.
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.kill_store(2);
@@ -126,7 +127,7 @@ async fn nothing_acknowledged_is_lost(taken_while_it_runs: bool) {
     cluster.kill_store(0);
     // A get is repeated, a put into a stream that has just broken is not.
     get(&client, "k").await;
-    client.put("k", "newer").await.expect("a put with the rebuilt replica");
+    client.txn(Op::put("k", "newer")).await.expect("a put with the rebuilt replica");
     let anywhere = client.with_consistency(Consistency::Follower);
     assert_eq!(get(&anywhere, "k").await.as_deref(), Some("newer"));
 }
@@ -165,7 +166,7 @@ async fn process_on_an_older_copy_of_a_running_folder_ends() {
     }
     assert!(cluster.store(2).is_running());
     cluster.kill_store(0);
-    client.put("k", "1").await.expect("a put that needs the original");
+    client.txn(Op::put("k", "1")).await.expect("a put that needs the original");
 }
 
 /// Without placement a copy waits, while a folder that was never copied starts at once.
@@ -192,7 +193,7 @@ async fn without_placement_only_an_original_folder_starts() {
     stop_and_trust(&mut cluster, 2);
     cluster.start_store(2);
     cluster.kill_store(0);
-    client.put("k", "2").await.expect("a put that needs the trusted copy");
+    client.txn(Op::put("k", "2")).await.expect("a put that needs the trusted copy");
 }
 
 /// Placement runs on, and has heard all stores a moment ago.

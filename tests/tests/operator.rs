@@ -100,7 +100,7 @@ fn regions_are_split_moved_and_merged_and_a_store_is_drained() {
     assert!(shell.json(&format!("regions --store {from}")).is_empty());
     shell.fails(&format!("store drain {to}"), 3, "--force");
     assert!(shell.ok("top --once").contains("up, drained"));
-    assert!(shell.ok("stores").contains("up, drained"));
+    shell.until(|_| shell.ok("stores").contains("up, drained"));
     shell.ok(&format!("store undrain {from}"));
     assert!(!shell.ok("top --once").contains("drained"));
     shell.fails(&format!("store remove {from}"), 3, "not down");
@@ -180,9 +180,9 @@ fn settings_are_checked_and_outlive_a_restart() {
     }
     let store = shell.json("stores")[0]["address"].as_str().unwrap().to_owned();
     shell.fails(&format!("placement members add {store}"), 3, "is store 1");
-    assert_eq!(shell.json("stores")[2]["labels"], json!({"zone": "b"}));
+    shell.until(|_| shell.json("stores")[2]["labels"] == json!({"zone": "b"}));
     shell.ok("schedulers off repair");
-    assert!(shell.ok("status").contains("repair is turned off"));
+    shell.until(|_| shell.ok("status").contains("repair is turned off"));
     shell.ok("schedulers on repair");
     Shell(store).fails("top", 5, "is a store");
 

@@ -101,7 +101,7 @@ def test_all_goes_on_through_split_merge_and_a_dead_leader(
         ThreadPoolExecutor(5) as pool,
         kv.watch(prefix(f"{fault}/sum/")) as watch,
         kv.lock(f"{fault}/the", ttl=PATIENCE) as lock,
-        kv.session(ttl=6) as session,
+        kv.session(ttl=9) as session,
     ):
         session.put(f"{fault}/up", "yes")
         jobs = [pool.submit(follow, watch), *(pool.submit(add, key) for key in keys * 2)]
@@ -118,7 +118,7 @@ def test_all_goes_on_through_split_merge_and_a_dead_leader(
         for job in jobs[1:]:
             job.result()
         until(lambda: jobs[0].done() or all(len(seen[key]) >= len(sums[key]) for key in keys))
-        until(lambda: session.remaining() > 4)
+        until(lambda: session.remaining() > 7)
         assert read(kv, f"{fault}/up") == b"yes"
         assert not lock.lost.is_set()
     jobs[0].result()

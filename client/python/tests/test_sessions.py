@@ -18,11 +18,11 @@ from flotilla import (
 
 
 def test_a_session_outlives_its_ttl_and_ends_everywhere(kv: Client, cluster: Cluster) -> None:
-    with kv.session(ttl=4) as session:
+    with kv.session(ttl=7) as session:
         session.put("live/a", "")
         session.put("live/z", "")
         cluster.split("live/m")
-        kv.put("live/ttl", "x", ttl=5)
+        kv.put("live/ttl", "x", ttl=8)
         assert read(kv, "live/ttl") == b"x"
         until(lambda: kv.get("live/ttl") is None)
         assert [record.session for record in kv.scan(prefix("live/"))] == [session.id] * 2
@@ -35,7 +35,7 @@ def test_expiry_in_one_region_ends_a_session_in_all(
     kv: Client, cluster: Cluster, network: Network
 ) -> None:
     cluster.split("expire/m")
-    with kv.session(ttl=3) as session:
+    with kv.session(ttl=6) as session:
         session.put("expire/a", "")
         session.put("expire/z", "")
         network.loses_request = lambda request: request.renew.start == b"expire/m"

@@ -25,7 +25,7 @@ async fn start(stores: u16, settings: &'static str) -> (Cluster, Client) {
     let cluster =
         Cluster::start(Options { stores, regions: 1, settings, ..Options::default() }).await;
     let client = cluster.client().await.with_timeout(Duration::from_secs(30));
-    for scheduler in ["replicas", "hot-regions", "load-split", "merge"] {
+    for scheduler in ["replicas", "hot-regions", "load-split", "merge", "slow-stores"] {
         insist(async || client.scheduling().switch(scheduler, false).await).await;
     }
     (cluster, client)

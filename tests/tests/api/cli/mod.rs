@@ -12,6 +12,7 @@ use flotilla_tests::playground::Kv;
 use flotilla_tests::process::{program, run_within};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -54,6 +55,8 @@ impl User {
         sh.args(["-c", line]).current_dir(&self.dir).env_clear().env("HOME", &self.dir);
         sh.env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()));
         sh.env("FLOTILLA_PLACEMENT", &self.placement).env("FLOTILLA_TIMEOUT", "30s");
+        // A group with a stopped member gets SIGHUP when the end of a lock's command orphans it.
+        sh.process_group(0);
         sh
     }
 

@@ -30,7 +30,9 @@ impl Stage {
         let cluster = Cluster::start(options).await;
         let client = Client::builder().timeout(PATIENCE);
         let client = client.connect(&[cluster.placement_address()]).await.unwrap();
-        for scheduler in ["leaders", "replicas", "hot-regions", "load-split", "merge"] {
+        for scheduler in
+            ["leaders", "replicas", "hot-regions", "load-split", "merge", "slow-stores"]
+        {
             client.scheduling().switch(scheduler, false).await.unwrap();
         }
         wait_for_transactions(&client).await;

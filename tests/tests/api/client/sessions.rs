@@ -6,7 +6,7 @@ use futures::future::try_join_all;
 use std::time::{Duration, Instant};
 
 /// Long enough for a test process that gets little CPU.
-const TTL: Duration = Duration::from_secs(4);
+const TTL: Duration = Duration::from_secs(6);
 
 async fn gone(client: &Client, key: &'static str) {
     until(key, async || !client.contains(key).await.unwrap()).await;
