@@ -1,7 +1,7 @@
 //! A store restarts from an older copy of its folder: from a backup, a snapshot of its disk, or a
 //! cloned volume.
 
-use flotilla_client::{Client, Consistency};
+use flotilla_client::{Client, Consistency, Op};
 use flotilla_tests::cluster::{Cluster, Options};
 use flotilla_tests::playground::{http_get, kv};
 use flotilla_tests::process::{Process, command, copy_folder, free_ports, run_within};

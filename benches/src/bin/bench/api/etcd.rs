@@ -11,20 +11,20 @@ use flotilla_benches::peers::etcd::Cluster;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::MissedTickBehavior;
+use tonic::client::Grpc;
+use tonic::transport::{Channel, Endpoint};
 
 /// As ours.
 const PAGE_RECORDS: i64 = 10_000;
 
-/// A lease, and when it was last renewed. Each is in the queue at most once.
-type Renewal = (i64, Instant);
-
 #[derive(Clone)]
 struct Etcd {
     client: Arc<Client>,
-    renewals: UnboundedSender<Renewal>,
+    renewals: UnboundedSender<KeepAlive>,
 }
 
-/// Request and response of `LeaseKeepAlive`: the crate has a stream for each lease.
+/// A request of `LeaseKeepAlive`: the crate has a stream for each lease.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct KeepAlive {
     #[prost(int64, tag = "1")]
@@ -33,36 +33,37 @@ struct KeepAlive {
 
 pub async fn measure(settings: &Settings) -> Result<Rows, Error> {
     let cluster = Cluster::start().await?;
-    let (leader, servers, (renewals, due)) =
+    let (leader, servers, (renewals, granted)) =
         (cluster.leader().await?, cluster.servers(), unbounded_channel());
     let client = Arc::new(Client::connect([leader], None).await.map_err(failed)?);
     let mut keeper = Tasks::new();
-    keeper.spawn(keep_alive(leader.to_owned(), renewals.clone(), due));
-    let rows = rows::measure(&Etcd { client, renewals }, &servers, settings).await?;
-    keeper.try_join_next().map_or(Ok(rows), |ended| Err(failed(format!("keep-alive: {ended:?}"))))
+    keeper.spawn(keep_alive(leader.to_owned(), granted));
+    rows::measure(&Etcd { client, renewals }, &servers, settings).await
 }
 
 async fn keep_alive(
     endpoint: String,
-    again: UnboundedSender<Renewal>,
-    due: UnboundedReceiver<Renewal>,
+    mut granted: UnboundedReceiver<KeepAlive>,
 ) -> Result<(), Error> {
-    let requests = futures::stream::unfold(due, |mut due| async {
-        let (id, renewed) = due.recv().await?;
-        tokio::time::sleep_until((renewed + SESSION_TTL / 3).into()).await;
-        Some((KeepAlive { id }, due))
-    });
-    let mut grpc = tonic::client::Grpc::new(
-        tonic::transport::Endpoint::new(endpoint).map_err(failed)?.connect_lazy(),
-    );
+    let mut grpc = Grpc::new(Endpoint::new(endpoint).map_err(failed)?.connect_lazy());
+    let (mut leases, mut rounds) = (Vec::new(), tokio::time::interval(SESSION_TTL / 3));
+    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        rounds.tick().await;
+        leases.extend(std::iter::from_fn(|| granted.try_recv().ok()));
+        if let Err(error) = renew(&mut grpc, leases.clone()).await {
+            eprintln!("etcd, renewing {} leases: {error:?}", leases.len());
+        }
+    }
+}
+
+async fn renew(grpc: &mut Grpc<Channel>, leases: Vec<KeepAlive>) -> Result<(), Error> {
     grpc.ready().await.map_err(failed)?;
     let path = "/etcdserverpb.Lease/LeaseKeepAlive".parse().map_err(failed)?;
-    let call =
-        grpc.streaming(tonic::Request::new(requests), path, tonic_prost::ProstCodec::default());
+    let requests = tonic::Request::new(futures::stream::iter(leases));
+    let call = grpc.streaming(requests, path, tonic_prost::ProstCodec::default());
     let mut responses = call.await.map_err(failed)?.into_inner();
-    while let Some(KeepAlive { id }) = responses.message().await.map_err(failed)? {
-        again.send((id, Instant::now())).map_err(failed)?;
-    }
+    while let Some(()) = responses.message().await.map_err(failed)? {}
     Ok(())
 }
 
@@ -126,7 +127,7 @@ impl System for Etcd {
             .await
             .map_err(failed)?
             .id();
-        self.renewals.send((id, Instant::now())).map_err(failed)?;
+        self.renewals.send(KeepAlive { id }).map_err(failed)?;
         self.client
             .kv_client()
             .put(key, VALUE, Some(PutOptions::new().with_lease(id)))

@@ -80,12 +80,14 @@ pub async fn measure(
 ) -> Result<Rows, Error> {
     let mut rows = Vec::new();
     for row in &settings.rows {
+        let shown = rows.len();
         match row {
             Row::Writes => rows.extend(writes(system, settings).await?),
             Row::Watch => rows.push(watch(system, settings).await?),
             Row::Scan => rows.push(scan(system, settings).await?),
             Row::Sessions => rows.push(sessions(system, servers, settings).await?),
         }
+        rows[shown..].iter().for_each(|(work, figures)| eprintln!("{work}: {figures}"));
     }
     Ok(rows)
 }
