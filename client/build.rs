@@ -27,5 +27,49 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .enum_attribute(".flotilla.kv.v1.Condition.Target", "#[non_exhaustive]")
         .enum_attribute(".flotilla.kv.v1.Update.Kind", "#[non_exhaustive]")
         .compile_fds(files)?;
+    prost_build::Config::new()
+        .btree_map(["."])
+        .type_attribute(".", "#[derive(serde::Serialize)]")
+        .enum_attribute(".", "#[non_exhaustive] #[serde(rename_all = \"snake_case\")]")
+        .service_generator(Box::new(MqMethods))
+        .compile_fds(protox::compile(["proto/mq.proto"], ["proto"])?)?;
     Ok(())
+}
+
+/// Ties each request of `mq.proto` to its method, and gives `MqClient` a function for it. One client
+/// and one server then carry all methods, where tonic would generate and compile both for each.
+struct MqMethods;
+
+impl prost_build::ServiceGenerator for MqMethods {
+    fn generate(&mut self, service: prost_build::Service, code: &mut String) {
+        for method in service.methods {
+            assert!(!method.client_streaming, "{}: a call has one request", method.name);
+            let path = format!("/{}.{}/{}", service.package, service.proto_name, method.proto_name);
+            let effect = match method.options.idempotency_level().as_str_name() {
+                "NO_SIDE_EFFECTS" => "Read",
+                "IDEMPOTENT" => "Idempotent",
+                _ => "Write",
+            };
+            let (name, request, response) = (method.name, method.input_type, method.output_type);
+            let (call, result) = match method.server_streaming {
+                true => ("stream", format!("super::MqStream<{response}>")),
+                false => ("unary", response.clone()),
+            };
+            let mut docs = String::new();
+            method.comments.append_with_indent(0, &mut docs);
+            *code += &format!(
+                "impl super::Method for {request} {{
+                    type Response = {response};
+                    const PATH: &'static str = {path:?};
+                    const EFFECT: super::Effect = super::Effect::{effect};
+                }}
+                impl super::MqClient {{
+                    {docs}
+                    pub async fn {name}(&self, request: {request}) -> super::MqResult<{result}> {{
+                        self.{call}(request).await
+                    }}
+                }}"
+            );
+        }
+    }
 }

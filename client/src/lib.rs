@@ -22,6 +22,7 @@
 //! | records that end with their owner | [`Session`] |
 //! | changes as they happen | [`watch`] |
 //! | coordination | [`Lock`], [`Election`], [`Queue`], [`Barrier`] |
+//! | topics, offsets, brokers, credentials of a message queue | [`mq`] |
 //! | programs without async | [`blocking`] |
 //!
 //! # What a caller may rely on
@@ -78,6 +79,7 @@ pub mod json;
 mod key_value;
 mod kv_error;
 pub mod limits;
+pub mod mq;
 mod once;
 mod operation;
 pub mod pb;

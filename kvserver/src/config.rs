@@ -122,8 +122,10 @@ pub struct RunArgs {
     #[arg(long, env = "FLOTILLA_KV_TABLE_MIB", value_name = "MIB",
           value_parser = clap::value_parser!(u32).range(..=TABLE_MIB_MAX))]
     pub kv_table_mib: Option<u32>,
+    #[command(flatten)]
+    pub mq: flotilla_mq::Settings,
     /// TOML file with any of these settings and the tables raft, log, kv,
-    /// transport, limits, watch, server
+    /// transport, limits, watch, server, mq
     #[arg(long, env = "FLOTILLA_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// error, warn, info, debug, trace, or filters such as info,flotilla_raftstore=debug
@@ -176,6 +178,8 @@ pub struct File {
     pub watch: WatchLimits,
     /// The port and its threads.
     pub server: ServerSettings,
+    /// The metadata services of message queues.
+    pub mq: flotilla_mq::Settings,
 }
 
 /// The table `[log]`.
@@ -295,6 +299,8 @@ pub struct Settings {
     pub watch: WatchLimits,
     /// The port and its threads.
     pub server: ServerSettings,
+    /// The metadata services of message queues.
+    pub mq: flotilla_mq::Settings,
 }
 
 impl Settings {
@@ -348,6 +354,7 @@ impl Settings {
             limits: file.limits,
             watch: file.watch,
             server: file.server,
+            mq: args.mq.or(file.mq),
         };
         settings.validate().map_err(SettingsError::OutOfRange)?;
         Ok(settings)
@@ -359,6 +366,7 @@ impl Settings {
         process::level(&self.log_level).map_err(|e| format!("log_level = {e}"))?;
         self.raft.validate().map_err(|e| format!("raft.{e}"))?;
         self.transport.validate().map_err(|e| format!("transport.{e}"))?;
+        self.mq.validate().map_err(|e| format!("mq.{e}"))?;
         let ranges = [
             ("server.worker_threads", self.server.worker_threads, 1, 256),
             ("server.streams_max", self.server.streams_max as usize, 1, 1 << 20),

@@ -21,6 +21,7 @@ use crate::kv::engine::OpenError;
 use crate::placement_agent::AgentError;
 use crate::process::{self, Stop};
 use confirm::confirm;
+use flotilla_client::mq::MqError;
 use flotilla_placement::client::PlacementClient;
 use flotilla_placement::server::describe;
 use flotilla_placement::server::folder::FolderError;
@@ -77,6 +78,9 @@ pub enum NodeError {
         /// All causes.
         reason: String,
     },
+    /// The metadata services of message queues cannot start.
+    #[error("{}", .0.message)]
+    Mq(#[from] MqError),
     /// The system refused.
     #[error("{what}: {source}")]
     Io {

@@ -53,7 +53,7 @@ fn tests_in(folder: &Path, names: &mut BTreeSet<String>) {
 #[test]
 fn every_known_bug_has_tests_that_exist() {
     let mut names = BTreeSet::new();
-    for folder in ["client", "kvserver", "placement", "raftstore", "tests"] {
+    for folder in ["client", "kvserver", "kvserver/mq", "placement", "raftstore", "tests"] {
         for part in ["src", "tests"].map(|part| Path::new("..").join(folder).join(part)) {
             if part.exists() {
                 tests_in(&part, &mut names);

@@ -103,8 +103,9 @@ fn circle(imports: &Imports, module: &str) -> Option<String> {
 /// The folders with the root of a crate, by the crate's name.
 fn crates() -> BTreeMap<String, PathBuf> {
     let mut found = BTreeMap::new();
-    for member in fs::read_dir("..").unwrap() {
-        let src = member.unwrap().path().join("src");
+    let members = fs::read_dir("..").unwrap().map(|member| member.unwrap().path());
+    for member in members.chain(["../kvserver/mq".into()]) {
+        let src = member.join("src");
         let binaries = fs::read_dir(src.join("bin")).into_iter().flatten();
         let folders = binaries.map(|entry| entry.unwrap().path()).chain([src.clone()]);
         for folder in folders.filter(|f| f.join("lib.rs").exists() || f.join("main.rs").exists()) {

@@ -21,6 +21,7 @@ mod unary;
 pub(crate) mod watch;
 
 pub(crate) use batch::{ANSWER_FULL, InflightRequests};
+pub(crate) use channel::describe;
 pub(crate) use channel::{ClientContext, MESSAGE_BYTES_MAX, channel};
 pub use channel::{FORWARD_METADATA, Rpc, lazy_channel};
 pub(crate) use health::{Health, SUSPECT_AFTER_BREAK};

@@ -131,6 +131,7 @@ impl RunningStore {
             self.machine.metrics(),
             self.machine.watches().metrics(),
             server.connections.metrics(),
+            server.mq.metrics(),
             own,
         ];
         let metrics = Arc::new(Metrics::new(registries).expect("names of metrics are valid"));
@@ -139,6 +140,7 @@ impl RunningStore {
         let addresses = self.settings.placement.iter().chain([&self.settings.advertise]);
         let pages =
             pages.merge(gateway::routes(&server.health, self.member.cluster.clone(), addresses));
+        let pages = pages.merge(server.mq.routes(Some(self.member.cluster.clone())));
         let kv = service::kv_service(
             self.store.clone(),
             Arc::clone(&self.machine),

@@ -70,6 +70,7 @@ impl RunningStore {
             never = expire_sessions(&self.store, &self.machine) => match never {},
             never = self.watch.run() => match never {},
             error = agent.run(&mut folder) => Err(error.into()),
+            error = server.mq.run_if_configured() => Err(error.into()),
             reason = &mut server.task => Err(server.server_error(reason)),
             reason = stop.requested() => {
                 tracing::info!(reason, "stopping");

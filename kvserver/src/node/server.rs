@@ -9,6 +9,7 @@ use crate::placement_agent::IdentityService;
 use crate::service::{ADMIN_SERVICE, KV_SERVICE, NotServingKv};
 use crate::status::BasicStatus;
 use flotilla_client::pb::kv_server::KvServer;
+use flotilla_mq::host::Host;
 use flotilla_placement::server::connections::Connections;
 use flotilla_placement::server::health::{Health, Phase};
 use flotilla_placement::server::http_pages;
@@ -29,6 +30,7 @@ pub(super) struct StoreServer {
     begun: Instant,
     pub(super) connections: Arc<Connections>,
     pub(super) identity_service: IdentityService,
+    pub(super) mq: Arc<Host>,
     router: ServerRouter,
     address: Address,
     close: watch::Sender<bool>,
@@ -45,6 +47,10 @@ impl StoreServer {
         let address = settings.addr.clone();
         let listener = tokio::net::TcpListener::from_std(listener)
             .map_err(|e| NodeError::Serve { address: address.clone(), reason: e.to_string() })?;
+        let cluster =
+            settings.placement.iter().chain([&settings.advertise]).map(Address::to_string);
+        let mq =
+            Host::bind(settings.advertise.to_string(), settings.mq.clone(), cluster.collect())?;
         let connections = Connections::new(settings.server.connections_max);
         let health = Health::new(&[KV_SERVICE, ADMIN_SERVICE]);
         let begun = Instant::now();
@@ -63,6 +69,7 @@ impl StoreServer {
             begun,
             connections,
             identity_service,
+            mq,
             router,
             address,
             close,

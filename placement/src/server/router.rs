@@ -31,8 +31,8 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-/// Prefix of the paths of all services for clients.
-const CLIENT_SERVICES: &str = "/flotilla.kv.";
+/// Prefixes of the paths of all services for clients.
+const CLIENT_SERVICES: [&str; 2] = ["/flotilla.kv.", "/flotilla.mq."];
 const TIMEOUT_HEADER: &str = "grpc-timeout";
 
 /// Passes requests to the health pages, and later to all routes. Cheap to clone; the clones share
@@ -122,7 +122,9 @@ fn turn_away(
     let connection = connection.filter(|connection| connection.is_over_limit())?;
     let busy = "all connections of this server are busy";
     let refusal = match request.uri().path() {
-        path if path.starts_with(CLIENT_SERVICES) => settled_status(busy).into_http(),
+        path if CLIENT_SERVICES.iter().any(|prefix| path.starts_with(prefix)) => {
+            settled_status(busy).into_http()
+        }
         path if path.starts_with(gateway::PREFIX) => {
             ([(header::CONNECTION, "close")], Answer::error("busy", busy)).into_response()
         }

@@ -16,6 +16,7 @@ use crate::data::DataCommand;
 use crate::key_groups::KeyGroupsCommand;
 use crate::lock::{self, LockArgs};
 use crate::metadata;
+use crate::mq::MqArgs;
 use crate::placement::PlacementCommand;
 use crate::region::RegionArgs;
 use crate::scheduling::{OperatorsArgs, RulesCommand, SchedulersCommand};
@@ -92,6 +93,9 @@ pub enum Command {
     /// Write such records back as the same files
     #[command(after_help = metadata::args::EXPORT_HELP)]
     Export(metadata::args::Export),
+    /// The metadata of message queues: topics, groups, offsets, brokers, users, rooms
+    #[command(after_help = "Example:\n  kv mq server")]
+    Mq(Box<MqArgs>),
     /// Print the cluster's id and how many stores and regions are well
     #[command(after_help = "Example:\n  kv status")]
     Status,

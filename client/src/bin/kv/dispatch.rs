@@ -38,6 +38,7 @@ async fn dispatch(command: &Command, cx: &mut Context<'_>) -> Result<(), Failure
         Command::Export(args) => match args.system {
             System::Rocketmq => metadata::export(&connect().await?, args, out).await,
         },
+        Command::Mq(args) => Box::pin(args.run(common, connector, out)).await,
         Command::Status => cluster::status(&connect().await?, out).await,
         Command::Regions(args) => cluster::regions(&connect().await?, common, args, out).await,
         Command::Region(args) => args.run(&connect().await?, common, out).await,

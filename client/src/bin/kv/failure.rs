@@ -14,6 +14,8 @@ use crate::colour::{self, AnsiColor};
 pub enum Failure {
     /// A key that does not exist; already reported.
     NotFound,
+    /// Something else that does not exist.
+    Missing(String),
     /// Another exit code whose reason is already reported.
     Exit(u8),
     /// The data is not as the command needs it.
@@ -61,7 +63,7 @@ impl Failure {
         };
         match self {
             Failure::BrokenPipe => 0,
-            Failure::NotFound => 1,
+            Failure::NotFound | Failure::Missing(_) => 1,
             Failure::Usage(_) => 2,
             Failure::Refused { .. } => 3,
             Failure::LockLost(_) => 4,
@@ -83,6 +85,7 @@ impl Failure {
             Failure::NotFound | Failure::Exit(_) | Failure::BrokenPipe => return None,
             Failure::Usage(message) => ("invalid", message.as_str(), Some(false)),
             Failure::Refused { kind, message } => (*kind, message.as_str(), Some(false)),
+            Failure::Missing(message) => ("not_found", message.as_str(), Some(false)),
             Failure::LockLost(message) => ("lock_lost", message.as_str(), None),
             Failure::Client(error) => (error.kind(), error.message(), error.applied()),
             Failure::Operation(error) => (error.kind(), error.message(), error.applied()),

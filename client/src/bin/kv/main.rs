@@ -19,6 +19,7 @@ mod files;
 mod key_groups;
 mod lock;
 mod metadata;
+mod mq;
 mod output;
 mod placement;
 mod progress;

@@ -1,0 +1,68 @@
+//! What all commands of `kv mq` share: the client, the output, exit codes.
+
+use flotilla_client::mq::{ErrorKind, MqClient, MqError};
+use flotilla_client::{Address, Addresses, Error, escape};
+use serde::Serialize;
+use serde_json::json;
+
+use crate::common::Common;
+use crate::connect::Connector;
+use crate::failure::Failure;
+use crate::output::{Output, table};
+
+pub struct Context<'a> {
+    pub common: &'a Common,
+    pub connector: &'a Connector<'a>,
+    pub out: &'a mut Output,
+    pub named_cluster: Option<&'a str>,
+    pub servers: &'a [Addresses],
+}
+
+impl Context<'_> {
+    pub async fn mq(&self) -> Result<MqClient, Failure> {
+        let servers: Vec<&str> = self.servers.iter().flatten().map(Address::as_str).collect();
+        let mq = match servers.is_empty() {
+            true => MqClient::of(self.connector.client(self.common).await?).await?,
+            false => MqClient::at(&servers)?,
+        };
+        Ok(mq.with_timeout(self.common.timeout))
+    }
+
+    pub fn cluster(&self) -> String {
+        self.named_cluster.unwrap_or("default").to_owned()
+    }
+
+    /// Prints the message for programs, or the line for users.
+    pub fn result(&mut self, message: &impl Serialize, line: &str) -> Result<(), Failure> {
+        self.out.result(&json!(message), &escape::escape(line.as_bytes()))
+    }
+
+    /// Prints each message as an object for programs, or as a row of a table for users.
+    pub fn rows<T: Serialize, const N: usize>(
+        &mut self,
+        header: [&str; N],
+        messages: &[T],
+        cells: impl Fn(&T) -> [String; N],
+    ) -> Result<(), Failure> {
+        if self.out.json {
+            return messages.iter().try_for_each(|message| self.out.object(&json!(message)));
+        }
+        let mut table = table(&header);
+        for message in messages {
+            table.add_row(cells(message).map(|cell| escape::escape(cell.as_bytes())));
+        }
+        self.out.table(&table)
+    }
+}
+
+impl From<MqError> for Failure {
+    fn from(MqError { kind, message, .. }: MqError) -> Self {
+        match kind {
+            ErrorKind::Invalid => Failure::Usage(message),
+            ErrorKind::NotFound => Failure::Missing(message),
+            ErrorKind::Unavailable => Failure::Client(Error::Unavailable { message }),
+            ErrorKind::Unknown => Failure::Client(Error::Unknown { message }),
+            _ => Failure::Refused { kind: kind.name(), message },
+        }
+    }
+}

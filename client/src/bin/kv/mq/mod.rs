@@ -1,0 +1,52 @@
+//! `kv mq`: the metadata services of message queues, a file for each.
+
+mod context;
+
+use clap::{Args, Subcommand};
+use flotilla_client::Addresses;
+use flotilla_client::mq::pb;
+
+use crate::common::Common;
+use crate::connect::Connector;
+use crate::failure::Failure;
+use crate::output::Output;
+use context::Context;
+
+#[derive(Args, Debug)]
+pub struct MqArgs {
+    /// The name of the queue cluster [default: default; listings of brokers show all]
+    #[arg(long, global = true, value_name = "NAME", env = "FLOTILLA_CLUSTER")]
+    cluster: Option<String>,
+    /// Ask only these stores or mqgates, not any store that --placement knows
+    #[arg(long, global = true, value_name = "HOST:PORT[,…]", env = "FLOTILLA_MQ_SERVERS")]
+    servers: Vec<Addresses>,
+    #[command(subcommand)]
+    command: MqCommand,
+}
+
+#[derive(Subcommand, Debug)]
+enum MqCommand {
+    /// Print which server answers, and its room
+    #[command(after_help = "Example:\n  kv mq server")]
+    Server,
+}
+
+impl MqArgs {
+    pub async fn run(
+        &self,
+        common: &Common,
+        connector: &Connector<'_>,
+        out: &mut Output,
+    ) -> Result<(), Failure> {
+        let (named_cluster, servers) = (self.cluster.as_deref(), &self.servers);
+        let cx = &mut Context { common, connector, out, named_cluster, servers };
+        match &self.command {
+            MqCommand::Server => server(cx).await,
+        }
+    }
+}
+
+async fn server(cx: &mut Context<'_>) -> Result<(), Failure> {
+    let server = cx.mq().await?.describe_server(pb::DescribeServerRequest {}).await?;
+    cx.rows(["SERVER", "ROOM"], &[server], |server| [server.name.clone(), server.room.clone()])
+}

@@ -1,0 +1,84 @@
+//! The handle through which the metadata services are called.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use prost::Message;
+
+use super::remote::Remote;
+use super::{Call, MESSAGE_BYTES_MAX, Method, MqError, MqResult, MqStream, Transport};
+use crate::Client;
+
+/// Outlasts a silent server and an election.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Calls the metadata services. Cheap to clone.
+///
+/// It stays with one server while that answers, and then tries the others until the call's deadline.
+/// A write whose answer is lost is repeated only if its method is idempotent.
+#[derive(Clone)]
+pub struct MqClient {
+    transport: Arc<dyn Transport>,
+    timeout: Duration,
+}
+
+impl MqClient {
+    /// Uses the stores of the cluster that has a placement member or store at one of `addresses`.
+    pub async fn connect<A: AsRef<str>>(addresses: &[A]) -> MqResult<MqClient> {
+        MqClient::of(Client::connect(addresses).await?).await
+    }
+
+    /// Uses the stores of the cluster of `client`.
+    pub async fn of(client: Client) -> MqResult<MqClient> {
+        Ok(MqClient::with_transport(Arc::new(Remote::discover(client).await?)))
+    }
+
+    /// Uses only these stores or mqgates, the first one first. Needs a tokio runtime.
+    pub fn at<A: AsRef<str>>(servers: &[A]) -> MqResult<MqClient> {
+        let servers = servers.iter().map(|address| address.as_ref().to_owned()).collect();
+        Ok(MqClient::with_transport(Arc::new(Remote::fixed(servers)?)))
+    }
+
+    #[doc(hidden)]
+    pub fn with_transport(transport: Arc<dyn Transport>) -> MqClient {
+        MqClient { transport, timeout: TIMEOUT }
+    }
+
+    /// A handle whose calls have this deadline in place of 10 s.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> MqClient {
+        MqClient { timeout: timeout.min(Duration::from_secs(365 * 86_400)), ..self.clone() }
+    }
+
+    pub(super) async fn unary<M: Method>(&self, request: M) -> MqResult<M::Response> {
+        let response = self.transport.call(self.encode(request, false)?).await?.next().await;
+        decode(response.unwrap_or_else(|| Err(MqError::unknown("the call has no response"))))
+    }
+
+    pub(super) async fn stream<M: Method>(&self, request: M) -> MqResult<MqStream<M::Response>> {
+        Ok(self.transport.call(self.encode(request, true)?).await?.map(decode).boxed())
+    }
+
+    fn encode<M: Method>(&self, request: M, streams: bool) -> MqResult<Call> {
+        let request = Bytes::from(request.encode_to_vec());
+        if request.len() > MESSAGE_BYTES_MAX {
+            let bytes = request.len();
+            let message =
+                format!("the request has {bytes} bytes: send at most {MESSAGE_BYTES_MAX}");
+            return Err(MqError::invalid(message));
+        }
+        Ok(Call { path: M::PATH, effect: M::EFFECT, streams, request, timeout: self.timeout })
+    }
+}
+
+impl std::fmt::Debug for MqClient {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("MqClient").field("timeout", &self.timeout).finish_non_exhaustive()
+    }
+}
+
+fn decode<T: Message + Default>(response: MqResult<Bytes>) -> MqResult<T> {
+    T::decode(response?).map_err(|error| MqError::unknown(format!("the response: {error}")))
+}

@@ -1,0 +1,130 @@
+//! How a call of a metadata service fails, and how that travels as a gRPC status.
+
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Status};
+
+use crate::{Error, KvError, Refusal};
+
+const KIND_METADATA: &str = "flotilla-kind";
+/// A status travels in a header, of which gRPC libraries take 8 KiB, and a byte may become three.
+const STATUS_BYTES_MAX: usize = 2_000;
+
+/// The result of a call of a metadata service.
+pub type MqResult<T> = Result<T, MqError>;
+
+/// Why a call failed. Nothing was applied, unless the kind is [`ErrorKind::Unknown`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}: {message}", kind.name())]
+#[non_exhaustive]
+pub struct MqError {
+    /// For programs.
+    pub kind: ErrorKind,
+    /// For people.
+    pub message: String,
+}
+
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $kind:ident, $name:ident, $code:ident;)*) => {
+        /// What the caller should make of an error.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        #[non_exhaustive]
+        pub enum ErrorKind {
+            $($(#[$doc])* $kind,)*
+        }
+
+        /// In the order of the variants.
+        const KINDS: &[(ErrorKind, &str, Code)] =
+            &[$((ErrorKind::$kind, stringify!($name), Code::$code),)*];
+
+        impl MqError {
+            $($(#[$doc])*
+            pub fn $name(message: impl Into<String>) -> Self {
+                MqError { kind: ErrorKind::$kind, message: message.into() }
+            })*
+        }
+    };
+}
+
+kinds! {
+    /// The request is wrong.
+    Invalid, invalid, InvalidArgument;
+    /// What it names does not exist.
+    NotFound, not_found, NotFound;
+    /// The state is not as the request expects.
+    Conflict, conflict, Aborted;
+    /// The caller's epoch, term or generation is over.
+    Fenced, fenced, FailedPrecondition;
+    /// It cannot be done as things are.
+    Refused, refused, FailedPrecondition;
+    /// The credentials or rules do not allow it.
+    Denied, denied, PermissionDenied;
+    /// A queue is full: call again later.
+    Busy, busy, ResourceExhausted;
+    /// No server or no leader answered in time.
+    Unavailable, unavailable, Unavailable;
+    /// A write got no answer: it may have been applied, or may still be.
+    Unknown, unknown, Unknown;
+}
+
+impl ErrorKind {
+    /// The stable name that scripts see in `kv --json`.
+    pub fn name(self) -> &'static str {
+        KINDS[self as usize].1
+    }
+}
+
+impl From<Error> for MqError {
+    fn from(error: Error) -> Self {
+        let kind = match error {
+            Error::Invalid { .. } => ErrorKind::Invalid,
+            Error::NotApplied { kind: Refusal::Busy, .. } => ErrorKind::Busy,
+            Error::NotApplied { kind: Refusal::DiskFull | Refusal::Refused, .. } => {
+                ErrorKind::Refused
+            }
+            Error::NotApplied { .. } | Error::Unavailable { .. } => ErrorKind::Unavailable,
+            Error::Unknown { .. } => ErrorKind::Unknown,
+        };
+        MqError { kind, message: error.message().to_owned() }
+    }
+}
+
+impl From<KvError> for MqError {
+    fn from(error: KvError) -> Self {
+        match error {
+            KvError::Conflict { message, .. } => MqError::conflict(message),
+            other => Error::from(other).into(),
+        }
+    }
+}
+
+impl From<MqError> for Status {
+    fn from(MqError { kind, mut message }: MqError) -> Self {
+        message.truncate(message.floor_char_boundary(STATUS_BYTES_MAX));
+        let mut status = Status::new(KINDS[kind as usize].2, message);
+        status.metadata_mut().insert(KIND_METADATA, MetadataValue::from_static(kind.name()));
+        status
+    }
+}
+
+impl From<Status> for MqError {
+    fn from(status: Status) -> Self {
+        let named = status.metadata().get(KIND_METADATA);
+        if let Some((kind, ..)) = KINDS.iter().find(|kind| named.is_some_and(|name| name == kind.1))
+        {
+            return MqError { kind: *kind, message: status.message().to_owned() };
+        }
+        let message = crate::connection::describe(&status);
+        match status.code() {
+            Code::Unimplemented => MqError::unavailable(
+                "it has no such metadata service: name a store or an mqgate of this release",
+            ),
+            // A server that starts names its phase.
+            _ if crate::was_not_accepted(&status)
+                || status.metadata().contains_key("flotilla-phase") =>
+            {
+                MqError::unavailable(message)
+            }
+            _ => MqError::unknown(message),
+        }
+    }
+}

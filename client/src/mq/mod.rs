@@ -1,0 +1,21 @@
+//! The client of the metadata services of message queues.
+//!
+//! [`MqClient`] has a function for each method of `proto/mq.proto`, whose messages are in [`pb`]. They
+//! may get more fields: build them with `..Default::default()`.
+
+mod client;
+mod error;
+mod method;
+mod remote;
+
+/// The messages of `proto/mq.proto`.
+#[allow(missing_docs, clippy::all, clippy::pedantic)]
+pub mod pb {
+    tonic::include_proto!("flotilla.mq.v1");
+}
+
+pub use client::MqClient;
+pub use error::{ErrorKind, MqError, MqResult};
+pub use method::MqStream;
+#[doc(hidden)]
+pub use method::{Call, Effect, MESSAGE_BYTES_MAX, Method, RawCodec, Transport};

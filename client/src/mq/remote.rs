@@ -1,0 +1,154 @@
+//! Carries calls over gRPC to one of several equal servers.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use rand::seq::SliceRandom;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tonic::Request;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::Channel;
+
+use super::{
+    Call, Effect, ErrorKind, MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCodec, Transport,
+};
+use crate::{Client, lazy_channel};
+
+/// A call that can be repeated has time for so many silent servers.
+const ATTEMPTS: u32 = 4;
+/// After each server has failed once.
+const PAUSE: Duration = Duration::from_millis(100);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+struct Server {
+    address: String,
+    channel: Channel,
+}
+
+pub(super) struct Remote {
+    /// Never empty. The first is in use; one that fails goes to the back.
+    servers: Mutex<VecDeque<Server>>,
+    /// Knows the stores, unless the servers are fixed.
+    cluster: Option<Client>,
+}
+
+impl Remote {
+    pub(super) fn fixed(addresses: Vec<String>) -> MqResult<Remote> {
+        Ok(Remote { servers: Mutex::new(servers(addresses)?), cluster: None })
+    }
+
+    pub(super) async fn discover(cluster: Client) -> MqResult<Remote> {
+        Ok(Remote {
+            servers: Mutex::new(servers(stores(&cluster).await?)?),
+            cluster: Some(cluster),
+        })
+    }
+
+    async fn retry(&self, call: Call) -> MqResult<MqStream<Bytes>> {
+        let deadline = Instant::now() + call.timeout;
+        let patience = call.timeout / if call.effect == Effect::Write { 1 } else { ATTEMPTS };
+        let (mut failures, mut uncertain) = (0, false);
+        loop {
+            let server = self.servers.lock()[0].clone();
+            let attempt = self.attempt(server.channel, &call);
+            let error = match timeout_at(deadline.min(Instant::now() + patience), attempt).await {
+                Ok(Ok(responses)) => return Ok(responses),
+                Ok(Err(error)) => error,
+                Err(_) => MqError::unknown("no answer in time"),
+            };
+            match error.kind {
+                ErrorKind::Unknown => uncertain = call.effect != Effect::Read,
+                ErrorKind::Unavailable => {}
+                ErrorKind::Busy if uncertain => {}
+                // A refusal of this attempt says nothing about the one whose answer was lost.
+                _ if uncertain => {
+                    return Err(MqError::unknown(format!("no answer, and when repeated: {error}")));
+                }
+                _ => return Err(error),
+            }
+            failures += 1;
+            let all_failed = failures % self.pass_over(&server.address) == 0;
+            let repeatable = !uncertain || call.effect == Effect::Idempotent;
+            if all_failed && repeatable {
+                self.rediscover(deadline).await;
+                sleep_until(deadline.min(Instant::now() + PAUSE)).await;
+            }
+            if !repeatable || Instant::now() + PAUSE >= deadline {
+                let message = format!("{}: {}", server.address, error.message);
+                return Err(if uncertain { MqError::unknown } else { MqError::unavailable }(
+                    message,
+                ));
+            }
+        }
+    }
+
+    async fn attempt(&self, channel: Channel, call: &Call) -> MqResult<MqStream<Bytes>> {
+        let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        grpc.ready().await.map_err(|error| MqError::unavailable(error.to_string()))?;
+        let mut request = Request::new(call.request.clone());
+        if let Some(id) = self.cluster.as_ref().and_then(|client| client.cluster_id().parse().ok())
+        {
+            request.metadata_mut().insert("flotilla-cluster", id);
+        }
+        let path = PathAndQuery::from_static(call.path);
+        if call.streams {
+            let responses = grpc.server_streaming(request, path, RawCodec).await?.into_inner();
+            return Ok(responses.err_into().boxed());
+        }
+        Ok(stream::iter([Ok(grpc.unary(request, path, RawCodec).await?.into_inner())]).boxed())
+    }
+
+    /// Returns the number of servers.
+    fn pass_over(&self, address: &str) -> usize {
+        let mut servers = self.servers.lock();
+        if servers[0].address == address {
+            servers.rotate_left(1);
+        }
+        servers.len()
+    }
+
+    async fn rediscover(&self, deadline: Instant) {
+        let Some(cluster) = &self.cluster else { return };
+        let limit = deadline.min(Instant::now() + DISCOVERY_TIMEOUT);
+        let Ok(Ok(addresses)) = timeout_at(limit, stores(cluster)).await else { return };
+        let mut known = self.servers.lock();
+        let same = known.len() == addresses.len()
+            && known.iter().all(|server| addresses.contains(&server.address));
+        if !same && let Ok(found) = servers(addresses) {
+            *known = found;
+        }
+    }
+}
+
+impl Transport for Remote {
+    fn call(&self, call: Call) -> BoxFuture<'_, MqResult<MqStream<Bytes>>> {
+        Box::pin(self.retry(call))
+    }
+}
+
+/// In random order, so that clients spread over them; those that are down last.
+async fn stores(cluster: &Client) -> MqResult<Vec<String>> {
+    let mut stores = cluster.routes().await?.stores;
+    if stores.is_empty() {
+        return Err(MqError::unavailable("the cluster has no store yet"));
+    }
+    stores.shuffle(&mut rand::rng());
+    stores.sort_by_key(|store| store.state == "down");
+    Ok(stores.into_iter().map(|store| store.address).collect())
+}
+
+fn servers(addresses: Vec<String>) -> MqResult<VecDeque<Server>> {
+    if addresses.is_empty() {
+        return Err(MqError::invalid("no server is named: give at least one HOST:PORT"));
+    }
+    let server = |address: String| {
+        Ok(Server { channel: lazy_channel(&address).map_err(MqError::invalid)?, address })
+    };
+    addresses.into_iter().map(server).collect()
+}

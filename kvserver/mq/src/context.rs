@@ -1,0 +1,82 @@
+//! What all services of one server share.
+
+use crate::Settings;
+use flotilla_client::Client;
+use flotilla_client::scheduling::KeyGroup;
+use parking_lot::Mutex;
+use prometheus::Registry;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::sync::watch;
+
+/// Between attempts to declare a key group.
+const DECLARE_PAUSE: Duration = Duration::from_secs(10);
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct Context {
+    /// The only way to the cluster.
+    pub kv: Client,
+    /// This server among the others, the same after a restart: its address, unless it is embedded.
+    pub name: Arc<str>,
+    pub settings: Arc<Settings>,
+    pub metrics: Registry,
+    declared: Arc<Mutex<BTreeSet<Vec<u8>>>>,
+    running: watch::Receiver<()>,
+}
+
+impl Context {
+    /// Its tasks end when the sender is dropped.
+    pub fn new(
+        kv: Client,
+        name: &str,
+        settings: Settings,
+        metrics: Registry,
+    ) -> (Context, watch::Sender<()>) {
+        let (keep_running, running) = watch::channel(());
+        let (name, settings, declared) = (name.into(), Arc::new(settings), Arc::default());
+        (Context { kv, name, settings, metrics, declared, running }, keep_running)
+    }
+
+    /// Runs `job` until it ends or the services do.
+    pub fn spawn(&self, job: impl Future<Output = ()> + Send + 'static) {
+        let mut running = self.running.clone();
+        let job: futures::future::BoxFuture<'static, ()> = Box::pin(job);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = job => {}
+                _ = running.changed() => {}
+            }
+        });
+    }
+
+    /// Has placement keep these keys in one region, unless an operator has declared them already.
+    /// Nobody waits for that: requests do not depend on placement, and new keys are not yet cut.
+    pub fn keep_together(&self, group: KeyGroup) {
+        if !self.declared.lock().insert(group.prefix.to_vec()) {
+            return;
+        }
+        let kv = self.kv.clone();
+        self.spawn(async move {
+            let scheduling = kv.scheduling();
+            loop {
+                let declared = match scheduling.key_group(&group.prefix).await {
+                    Ok(None) => scheduling.add_key_group(group.clone()).await,
+                    known => known.map(drop),
+                };
+                let Err(error) = declared else { return };
+                tracing::warn!(prefix = ?group.prefix, %error, "a key group is not declared");
+                if matches!(error.kind(), "invalid" | "refused") {
+                    return;
+                }
+                tokio::time::sleep(DECLARE_PAUSE).await;
+            }
+        });
+    }
+}
+
+/// The wall clock in milliseconds since 1970. Clocks differ: safety must not rest on it.
+pub fn now_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+}

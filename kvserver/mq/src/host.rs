@@ -1,0 +1,214 @@
+//! Runs the services inside a server process, and serves them on its gRPC port.
+//!
+//! They have a thread of their own, since a store's network thread may also run its Raft groups. In a
+//! store without any of their settings nothing runs before the first call.
+
+use crate::context::Context;
+use crate::services::bind_rocketmq;
+use crate::{Services, Settings};
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use flotilla_client::Client;
+use flotilla_client::mq::{MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCodec};
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
+use prometheus::Registry;
+use std::net::TcpListener;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::server::{Grpc, ServerStreamingService};
+
+/// Of the requests that are being served, open streams among them. More are answered *busy*.
+const REQUEST_BYTES_MAX: usize = 128 << 20;
+/// What a request counts beside its own bytes.
+const CALL_BYTES: usize = 4 << 10;
+/// How long a call waits for the services to start.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_PAUSE: Duration = Duration::from_millis(200);
+
+/// The services of one process.
+pub struct Host {
+    name: String,
+    settings: Settings,
+    /// Placement members or stores.
+    addresses: Vec<String>,
+    cluster: OnceLock<String>,
+    rocketmq: Mutex<Option<TcpListener>>,
+    metrics: Registry,
+    runtime: OnceLock<MqResult<Handle>>,
+    services: SetOnce<MqResult<Services>>,
+    request_bytes: Arc<Semaphore>,
+}
+
+impl Host {
+    /// Takes RocketMQ's port, if the settings have one. The cluster is found through `addresses`.
+    pub fn bind(name: String, settings: Settings, addresses: Vec<String>) -> MqResult<Arc<Host>> {
+        Ok(Arc::new(Host {
+            rocketmq: Mutex::new(bind_rocketmq(&settings)?),
+            name,
+            settings,
+            addresses,
+            cluster: OnceLock::new(),
+            metrics: Registry::new(),
+            runtime: OnceLock::new(),
+            services: SetOnce::new(),
+            request_bytes: Arc::new(Semaphore::new(REQUEST_BYTES_MAX)),
+        }))
+    }
+
+    /// The gRPC routes, for the cluster of this id or the first that is found.
+    pub fn routes(self: &Arc<Self>, cluster: Option<String>) -> axum::Router {
+        if let Some(cluster) = cluster {
+            self.cluster.get_or_init(|| cluster);
+        }
+        let route = axum::routing::post(handle);
+        axum::Router::new()
+            .route("/flotilla.mq.v1.{service}/{method}", route)
+            .with_state(self.clone())
+    }
+
+    pub fn metrics(&self) -> Registry {
+        self.metrics.clone()
+    }
+
+    /// Starts the services, and waits until they have found the cluster.
+    pub async fn started(self: &Arc<Self>) -> MqResult<&Services> {
+        self.runtime()?;
+        self.services.wait().await.as_ref().map_err(MqError::clone)
+    }
+
+    /// Starts the services if a setting asks for them. Returns only if they cannot start.
+    pub async fn run_if_configured(self: &Arc<Self>) -> MqError {
+        if self.settings != Settings::default()
+            && let Err(error) = self.started().await
+        {
+            return error;
+        }
+        std::future::pending().await
+    }
+
+    fn runtime(self: &Arc<Self>) -> MqResult<&Handle> {
+        let start = || -> std::io::Result<Handle> {
+            let runtime = Builder::new_current_thread().thread_name("mq").enable_all().build()?;
+            let (handle, host) = (runtime.handle().clone(), Arc::clone(self));
+            std::thread::Builder::new()
+                .name("mq".into())
+                .spawn(move || runtime.block_on(host.run()))?;
+            Ok(handle)
+        };
+        let failed = |error| MqError::unavailable(format!("the services have no thread: {error}"));
+        self.runtime.get_or_init(|| start().map_err(failed)).as_ref().map_err(MqError::clone)
+    }
+
+    async fn run(&self) {
+        let services = self.connect().await.and_then(|kv| {
+            let context = Context::new(kv, &self.name, self.settings.clone(), self.metrics());
+            Services::start_on(self.rocketmq.lock().take(), context)
+        });
+        assert!(self.services.set(services).is_ok(), "the services start once");
+        std::future::pending().await
+    }
+
+    async fn connect(&self) -> MqResult<Client> {
+        loop {
+            let mut builder = Client::builder();
+            if let Some(cluster) = self.cluster.get() {
+                builder = builder.cluster(cluster);
+            }
+            if let Some(room) = &self.settings.room {
+                builder = builder.zone(room);
+            }
+            match builder.connect(&self.addresses).await {
+                Err(error) if error.kind() != "invalid" => {
+                    tracing::warn!(%error, "the metadata services wait for the cluster");
+                    tokio::time::sleep(CONNECT_PAUSE).await;
+                }
+                ended => return Ok(ended?),
+            }
+        }
+    }
+
+    async fn serve(
+        self: &Arc<Self>,
+        path: &str,
+        request: tonic::Request<Bytes>,
+    ) -> Result<MqStream<Bytes>, Status> {
+        let services = tokio::time::timeout(START_TIMEOUT, self.started()).await;
+        let services = services
+            .map_err(|_| MqError::unavailable("this server has not found the cluster yet"))??;
+        let cluster = services.context.kv.cluster_id();
+        let named = request.metadata().get("flotilla-cluster");
+        if named.is_some_and(|id| !id.as_bytes().eq_ignore_ascii_case(cluster.as_bytes())) {
+            return Err(MqError::unavailable(format!("this server is of cluster {cluster}")).into());
+        }
+        let handler = services.methods.get(path).ok_or_else(|| Status::unimplemented(path))?;
+        let bytes = (CALL_BYTES + request.get_ref().len()) as u32;
+        let permit = Arc::clone(&self.request_bytes).try_acquire_many_owned(bytes);
+        let permit =
+            permit.map_err(|_| MqError::busy("this server has too many calls: try later"))?;
+        let (streams, served) = (handler.streams, (handler.serve)(request.into_inner()));
+        let (mut caller, responses) = oneshot::channel();
+        self.runtime()?.spawn(async move {
+            let _permit = permit;
+            let served = tokio::select! {
+                served = served => served,
+                () = caller.closed() => return,
+            };
+            match served {
+                Ok(responses) if streams => {
+                    let (sender, receiver) = mpsc::channel(1);
+                    drop(caller.send(Ok(ReceiverStream::new(receiver).boxed())));
+                    pass_on(responses, sender).await;
+                }
+                served => drop(caller.send(served)),
+            }
+        });
+        Ok(responses.await.map_err(|_| MqError::unknown("the server has given the call up"))??)
+    }
+}
+
+/// Polls a stream on the services' thread, until it ends or its caller goes away.
+async fn pass_on(mut responses: MqStream<Bytes>, caller: mpsc::Sender<MqResult<Bytes>>) {
+    let all = async {
+        while let Ok(room) = caller.reserve().await
+            && let Some(response) = responses.next().await
+        {
+            room.send(response);
+        }
+    };
+    tokio::select! {
+        () = all => {}
+        () = caller.closed() => {}
+    }
+}
+
+/// On the wire a unary call is a stream of one response.
+async fn handle(State(host): State<Arc<Host>>, request: Request) -> Response {
+    let method = HostedMethod { host, path: request.uri().path().to_owned() };
+    let mut grpc = Grpc::new(RawCodec).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    grpc.server_streaming(method, request).await.into_response()
+}
+
+#[derive(Clone)]
+struct HostedMethod {
+    host: Arc<Host>,
+    path: String,
+}
+
+impl ServerStreamingService<Bytes> for HostedMethod {
+    type Response = Bytes;
+    type ResponseStream = BoxStream<'static, Result<Bytes, Status>>;
+    type Future = BoxFuture<'static, Result<tonic::Response<Self::ResponseStream>, Status>>;
+
+    fn call(&mut self, request: tonic::Request<Bytes>) -> Self::Future {
+        let HostedMethod { host, path } = self.clone();
+        Box::pin(async move { Ok(host.serve(&path, request).await?.err_into().boxed().into()) })
+    }
+}

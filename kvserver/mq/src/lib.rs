@@ -1,0 +1,25 @@
+//! The metadata services of message queues, and RocketMQ's name server and controller on them.
+//!
+//! All are clients of the KV API and keep no state of their own, so any number of equal servers may
+//! run: in stores, in `mqgate`, or in your program.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! use flotilla_mq::{Services, Settings};
+//!
+//! let kv = flotilla_client::Client::connect(&["127.0.0.1:7100"]).await?;
+//! let services = Services::start(kv, "broker-a", Settings::default())?;
+//! let mq = services.client(); // the same calls as over gRPC
+//! # Ok(()) }
+//! ```
+
+pub mod context;
+pub mod host;
+pub mod keys;
+pub mod rpc;
+mod services;
+mod settings;
+pub mod transact;
+
+pub use services::Services;
+pub use settings::Settings;

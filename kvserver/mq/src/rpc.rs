@@ -1,0 +1,90 @@
+//! The table from the methods of `mq.proto` to the functions that serve them.
+
+use bytes::Bytes;
+use flotilla_client::mq::{
+    Call, Effect, MESSAGE_BYTES_MAX, Method, MqError, MqResult, MqStream, Transport,
+};
+use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
+use prost::Message;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+type Responses = BoxFuture<'static, MqResult<MqStream<Bytes>>>;
+
+/// Serves one method.
+pub struct Handler {
+    /// Whether it has any number of responses, or one.
+    pub streams: bool,
+    pub serve: Box<dyn Fn(Bytes) -> Responses + Send + Sync>,
+}
+
+/// A function is dropped at any `await` when its caller goes away.
+#[derive(Default)]
+pub struct Methods(HashMap<&'static str, Handler>);
+
+impl Methods {
+    /// Adds a method, as in `methods.unary(&topics, Topics::put)` for
+    /// `async fn put(self: Arc<Self>, request: PutTopicRequest) -> MqResult<Topic>`.
+    pub fn unary<S, M, F>(&mut self, service: &Arc<S>, serve: fn(Arc<S>, M) -> F)
+    where
+        S: Send + Sync + 'static,
+        M: Method,
+        F: Future<Output = MqResult<M::Response>> + Send + 'static,
+    {
+        let service = Arc::clone(service);
+        let serve = Box::new(move |request| -> Responses {
+            let service = Arc::clone(&service);
+            Box::pin(async move {
+                let response = encode(serve(service, decode(request)?).await)?;
+                Ok(stream::iter([Ok(response)]).boxed())
+            })
+        });
+        self.0.insert(M::PATH, Handler { streams: false, serve });
+    }
+
+    /// Adds a method that streams. Its stream is polled at the pace of its caller.
+    pub fn stream<S, M, F>(&mut self, service: &Arc<S>, serve: fn(Arc<S>, M) -> F)
+    where
+        S: Send + Sync + 'static,
+        M: Method,
+        F: Future<Output = MqResult<MqStream<M::Response>>> + Send + 'static,
+    {
+        let service = Arc::clone(service);
+        let serve = Box::new(move |request| -> Responses {
+            let service = Arc::clone(&service);
+            Box::pin(async move { Ok(serve(service, decode(request)?).await?.map(encode).boxed()) })
+        });
+        self.0.insert(M::PATH, Handler { streams: true, serve });
+    }
+
+    /// The method of this gRPC path.
+    pub fn get(&self, path: &str) -> Option<&Handler> {
+        self.0.get(path)
+    }
+}
+
+impl Transport for Methods {
+    fn call(&self, call: Call) -> BoxFuture<'_, MqResult<MqStream<Bytes>>> {
+        Box::pin(async move {
+            let handler = self.get(call.path).expect("every method of mq.proto is served");
+            let late =
+                if call.effect == Effect::Read { MqError::unavailable } else { MqError::unknown };
+            let served = tokio::time::timeout(call.timeout, (handler.serve)(call.request)).await;
+            served.map_err(|_| late("no answer in time"))?
+        })
+    }
+}
+
+fn decode<M: Method>(request: Bytes) -> MqResult<M> {
+    M::decode(request).map_err(|error| MqError::invalid(error.to_string()))
+}
+
+fn encode(response: MqResult<impl Message>) -> MqResult<Bytes> {
+    match response?.encode_to_vec() {
+        bytes if bytes.len() <= MESSAGE_BYTES_MAX => Ok(bytes.into()),
+        _ => Err(MqError::invalid(format!(
+            "the response has more than {MESSAGE_BYTES_MAX} bytes: ask for less"
+        ))),
+    }
+}

@@ -1,0 +1,71 @@
+//! Starts all services of one server, each with those that it builds on.
+
+use crate::Settings;
+use crate::context::Context;
+use crate::rpc::Methods;
+use flotilla_client::Client;
+use flotilla_client::mq::{MqClient, MqError, MqResult, pb};
+use prometheus::Registry;
+use std::net::TcpListener;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// The running services. Dropping it ends their jobs.
+pub struct Services {
+    pub(crate) methods: Arc<Methods>,
+    pub(crate) context: Context,
+    _keep_running: watch::Sender<()>,
+}
+
+impl Services {
+    /// Starts them on the current tokio runtime. `name` tells this server from all others.
+    pub fn start(kv: Client, name: &str, settings: Settings) -> MqResult<Services> {
+        settings.validate().map_err(MqError::invalid)?;
+        let rocketmq = bind_rocketmq(&settings)?;
+        Services::start_on(rocketmq, Context::new(kv, name, settings, Registry::new()))
+    }
+
+    pub(crate) fn start_on(
+        rocketmq: Option<TcpListener>,
+        (context, keep_running): (Context, watch::Sender<()>),
+    ) -> MqResult<Services> {
+        let mut methods = Methods::default();
+        methods.unary(&Arc::new(context.clone()), describe_server);
+        drop(rocketmq);
+        Ok(Services { methods: Arc::new(methods), context, _keep_running: keep_running })
+    }
+
+    /// Calls these services without a network in between.
+    pub fn client(&self) -> MqClient {
+        MqClient::with_transport(self.methods.clone())
+    }
+
+    /// What they count, for Prometheus.
+    pub fn metrics(&self) -> Registry {
+        self.context.metrics.clone()
+    }
+}
+
+/// The port for RocketMQ's protocol, if the settings have one.
+pub(crate) fn bind_rocketmq(settings: &Settings) -> MqResult<Option<TcpListener>> {
+    let Some(address) = &settings.rocketmq_addr else { return Ok(None) };
+    let bound = TcpListener::bind(address.as_str());
+    bound.and_then(|listener| listener.set_nonblocking(true).map(|()| Some(listener))).map_err(
+        |error| {
+            MqError::refused(format!(
+                "address {address} cannot be used: {error}; choose another --rocketmq-addr"
+            ))
+        },
+    )
+}
+
+async fn describe_server(
+    context: Arc<Context>,
+    _: pb::DescribeServerRequest,
+) -> MqResult<pb::ServerDescription> {
+    Ok(pb::ServerDescription {
+        name: context.name.to_string(),
+        cluster_id: context.kv.cluster_id().to_owned(),
+        room: context.settings.room.clone().unwrap_or_default(),
+    })
+}

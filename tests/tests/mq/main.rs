@@ -1,0 +1,4 @@
+//! The metadata services of message queues, on real processes.
+
+mod harness;
+mod servers;

@@ -1,0 +1,29 @@
+//! Stores, gates and embedded services are equal.
+
+use crate::harness::{Gate, PATIENCE, cluster};
+use flotilla_client::mq::{ErrorKind, MqClient, pb};
+use flotilla_mq::{Services, Settings};
+use std::time::Duration;
+
+async fn answering(mq: &MqClient) -> String {
+    mq.describe_server(pb::DescribeServerRequest {}).await.unwrap().name
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_server_answers_and_a_client_leaves_a_dead_one() {
+    let (cluster, any_store) = cluster().await;
+    let name = answering(&any_store).await;
+    assert!(cluster.store_indexes().any(|index| cluster.store_address(index) == name));
+    assert!(cluster.kv(&["mq", "server", "--servers", &name]).contains(&name));
+    let embedded = Services::start(cluster.client().await, "mine", Settings::default()).unwrap();
+    assert_eq!(answering(&embedded.client()).await, "mine");
+
+    let mut gate = Gate::start(&cluster, &[]).await;
+    let both = MqClient::at(&[&gate.address, &name]).unwrap().with_timeout(PATIENCE);
+    assert_eq!(answering(&both).await, gate.address);
+    gate.process.kill();
+    assert_eq!(answering(&both).await, name);
+    let hasty = gate.mq.with_timeout(Duration::from_millis(300));
+    let error = hasty.describe_server(pb::DescribeServerRequest {}).await.unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
+}
