@@ -23,7 +23,7 @@ pub fn write(value: &Value) -> Vec<u8> {
 
 /// The dialect as strict JSON, line by line the same: integer keys (a number before `:`) get
 /// quotes, commas with nothing behind them become spaces.
-fn strict(text: &str) -> String {
+pub fn strict(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + text.len() / 8);
     let mut copied = 0;
     for token in tokens(text) {

@@ -23,7 +23,7 @@ mod folder;
 mod import;
 mod join;
 mod journal;
-mod json;
+pub mod json;
 pub mod keys;
 mod legacy;
 mod owner;
