@@ -7,6 +7,7 @@ mod client;
 mod error;
 mod method;
 mod remote;
+pub mod rooms;
 
 /// The messages of `proto/mq.proto`.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]

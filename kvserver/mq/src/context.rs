@@ -1,6 +1,7 @@
 //! What all services of one server share.
 
 use crate::Settings;
+use crate::write_fence::WriteFence;
 use flotilla_client::Client;
 use flotilla_client::scheduling::KeyGroup;
 use parking_lot::Mutex;
@@ -22,6 +23,7 @@ pub struct Context {
     pub name: Arc<str>,
     pub settings: Arc<Settings>,
     pub metrics: Registry,
+    pub write_fence: Arc<WriteFence>,
     declared: Arc<Mutex<BTreeSet<Vec<u8>>>>,
     running: watch::Receiver<()>,
 }
@@ -36,7 +38,8 @@ impl Context {
     ) -> (Context, watch::Sender<()>) {
         let (keep_running, running) = watch::channel(());
         let (name, settings, declared) = (name.into(), Arc::new(settings), Arc::default());
-        (Context { kv, name, settings, metrics, declared, running }, keep_running)
+        let write_fence = Arc::new(WriteFence::new(kv.clone()));
+        (Context { kv, name, settings, metrics, write_fence, declared, running }, keep_running)
     }
 
     /// Runs `job` until it ends or the services do.

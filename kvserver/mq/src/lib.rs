@@ -14,12 +14,14 @@
 //! ```
 
 pub mod context;
+pub mod drained;
 pub mod host;
 pub mod keys;
 pub mod rpc;
 mod services;
 mod settings;
 pub mod transact;
+pub mod write_fence;
 
 pub use services::Services;
 pub use settings::Settings;

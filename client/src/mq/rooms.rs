@@ -1,0 +1,107 @@
+//! Which room a process stands in, and which queues are near it. Without I/O, so that everybody who
+//! has the same queues and consumers gets the same answer.
+//!
+//! A name may begin with a room, as in `east@broker-a`. The empty room is that of all who name none.
+
+use std::collections::BTreeMap;
+
+use super::pb::{Allocation, ConsumerShare, RoomConsumer, RoomQueue, RoomShortage};
+use super::{MqError, MqResult};
+
+const ROOM_BYTES_MAX: usize = 100;
+
+/// Whether two names are of one room. As in RocketMQ's zones, case does not count.
+pub fn same_room(one: &str, other: &str) -> bool {
+    one.eq_ignore_ascii_case(other)
+}
+
+/// Checks the name of a room.
+pub fn check_room(room: &str) -> MqResult<()> {
+    let reserved = |character: char| character.is_control() || "@:".contains(character);
+    if room.is_empty() || room.len() > ROOM_BYTES_MAX || room.contains(reserved) {
+        let shown = &room[..room.floor_char_boundary(ROOM_BYTES_MAX)];
+        return Err(MqError::invalid(format!(
+            "room = {shown:?}: give 1 to {ROOM_BYTES_MAX} bytes without @, : and control characters"
+        )));
+    }
+    Ok(())
+}
+
+/// The room that a name begins with.
+pub fn home_room(name: &str) -> Option<&str> {
+    name.split_once('@').map(|(room, _)| room).filter(|room| check_room(room).is_ok())
+}
+
+/// The room in which a broker stands, from its set's name and its local configuration. Refused if
+/// the two disagree.
+///
+/// A replica away from its set's home is configured with both rooms: `west:east` stands in west, for
+/// east. Its role cannot tell it from a misconfigured broker, since a failover makes it the master.
+pub fn broker_room(broker: &str, configured: &str) -> MqResult<String> {
+    if configured.is_empty() {
+        return Ok(home_room(broker).unwrap_or_default().to_owned());
+    }
+    let (room, claimed_home) = configured.split_once(':').unwrap_or((configured, configured));
+    check_room(room).and(check_room(claimed_home))?;
+    match home_room(broker) {
+        Some(home) if !same_room(home, claimed_home) => Err(MqError::refused(format!(
+            "broker {broker} is named after room {home} and configured for room {claimed_home}: \
+             correct one of them, or give a cross-room replica the room {room}:{home}"
+        ))),
+        _ => Ok(room.to_owned()),
+    }
+}
+
+/// Near-produce: those of the `writable` queues that are in `room`. If it has none, all of them,
+/// unless `own_room_only`.
+pub fn near_queues(
+    mut writable: Vec<RoomQueue>,
+    room: &str,
+    own_room_only: bool,
+) -> Vec<RoomQueue> {
+    let near = |queue: &RoomQueue| same_room(&queue.room, room);
+    if own_room_only || writable.iter().any(near) {
+        writable.retain(near);
+    }
+    writable
+}
+
+/// Near-consume: a room's queues are averaged over its consumers, and those of a room without
+/// consumers over all. Each queue is given exactly once, in whatever order the arguments are.
+pub fn allocate(mut queues: Vec<RoomQueue>, mut consumers: Vec<RoomConsumer>) -> Allocation {
+    queues.sort_by(|a, b| (&a.broker, a.queue, &a.room).cmp(&(&b.broker, b.queue, &b.room)));
+    queues.dedup_by(|a, b| a.broker == b.broker && a.queue == b.queue);
+    consumers.sort_by(|a, b| (&a.id, &a.room).cmp(&(&b.id, &b.room)));
+    consumers.dedup_by(|a, b| a.id == b.id);
+    let (all_queues, all_consumers) = (queues.len(), consumers.len());
+    let mut rooms = BTreeMap::<String, Vec<RoomQueue>>::new();
+    for queue in queues {
+        rooms.entry(queue.room.to_ascii_lowercase()).or_default().push(queue);
+    }
+    let share =
+        |RoomConsumer { id, room }| ConsumerShare { consumer: id, room, queues: Vec::new() };
+    let mut shares: Vec<ConsumerShare> = consumers.into_iter().map(share).collect();
+    let mut shortages = Vec::new();
+    for queues in rooms.into_values() {
+        let room = queues[0].room.clone();
+        let (near, far): (Vec<_>, Vec<_>) =
+            shares.iter_mut().partition(|share| same_room(&share.room, &room));
+        let due = (all_consumers * queues.len() / all_queues).clamp(1, queues.len());
+        if near.len() * 2 <= due && !room.is_empty() {
+            let [queues, consumers, consumers_due] =
+                [queues.len(), near.len(), due].map(|count| count as u32);
+            shortages.push(RoomShortage { room, queues, consumers, consumers_due });
+        }
+        average(queues, if near.is_empty() { far } else { near });
+    }
+    Allocation { shares, shortages }
+}
+
+/// In runs of neighbours; the first takers get one more.
+fn average(queues: Vec<RoomQueue>, takers: Vec<&mut ConsumerShare>) {
+    let mut queues = queues.into_iter();
+    for (takers_left, taker) in (1..=takers.len()).rev().zip(takers) {
+        let count = queues.len().div_ceil(takers_left);
+        taker.queues.extend(queues.by_ref().take(count));
+    }
+}
