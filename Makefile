@@ -58,7 +58,7 @@ PROFILE_FLAGS ?=
 ## BUDGET_FLAGS: for budget: BUDGET_FLAGS="--rows unary-puts-512 --seconds 20"
 BUDGET_FLAGS ?=
 
-.PHONY: bench bench-full build-peers bench-api bench-peers bench-compare bench-report idle move restart active grow plan-sim powercuts inside microbench counts counts-update profile budget
+.PHONY: bench bench-full build-peers bench-api bench-mq bench-peers bench-compare bench-report idle move restart active grow plan-sim powercuts inside microbench counts counts-update profile budget
 .PHONY: deps deps-build announce build demo examples test fmt seams clippy doc configuration unit released sweep sim mutants clean help
 
 deps: ## install what a build and the tests need and is missing (without root: say how)
@@ -148,6 +148,9 @@ build-peers: deps-build announce
 
 bench-api: build-peers ## transactions, watches, scans and sessions, beside etcd (6 minutes)
 	$(BIN)/bench api $(API_FLAGS)
+
+bench-mq: build ## the metadata services of message queues; `bench mq --help` has the rows
+	$(BIN)/bench mq offsets
 
 bench-peers: build-peers ## the same load on etcd and Dragonboat, which it builds with Go (8 minutes)
 	$(BIN)/throughput peers --repeats 3 --seconds 4 --warmup 1 --out $(BENCH_OUT)/peers $(BENCH_FLAGS)

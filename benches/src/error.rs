@@ -33,6 +33,12 @@ impl From<flotilla_client::Error> for Error {
     }
 }
 
+impl From<flotilla_client::mq::MqError> for Error {
+    fn from(error: flotilla_client::mq::MqError) -> Self {
+        Error::Cluster(error.to_string())
+    }
+}
+
 impl Error {
     /// For `map_err`: wraps a system error with a description of what failed.
     pub fn system(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Error {

@@ -1,5 +1,5 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
-//! linked. Each but `api`, `compare` and `grow` can also be started by its own name (`../alias.rs`).
+//! linked. Each but `api`, `compare`, `grow` and `mq` can also be run by its own name (`../alias.rs`).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
 
@@ -13,6 +13,7 @@ mod grow;
 mod idle;
 mod inside;
 mod moved;
+mod mq;
 mod profile;
 mod restart;
 mod throughput;
@@ -44,6 +45,7 @@ enum Cli {
     Idle(idle::Cli),
     Inside(inside::Cli),
     Moved(moved::Cli),
+    Mq(mq::Cli),
     Profile(profile::Cli),
     Restart(restart::Cli),
     Throughput(throughput::Cli),
@@ -66,6 +68,7 @@ fn main() -> ExitCode {
         Cli::Idle(cli) => block_on(or_interrupted(idle::run(&cli))),
         Cli::Inside(cli) => inside::run(cli),
         Cli::Moved(cli) => block_on(or_interrupted(moved::run(&cli))),
+        Cli::Mq(cli) => block_on(or_interrupted(mq::run(&cli))),
         Cli::Profile(cli) => block_on(or_interrupted(profile::run(&cli))),
         Cli::Restart(cli) => block_on(or_interrupted(restart::run(&cli))),
         Cli::Throughput(cli) => block_on(throughput::run(&cli)),

@@ -1,0 +1,27 @@
+//! The metadata services of message queues, a file and a subcommand for each row.
+
+mod offsets;
+
+use clap::{Parser, Subcommand};
+use flotilla_benches::{Error, machine};
+
+/// Prints what the metadata services of message queues cost.
+#[derive(Debug, Parser)]
+#[command(name = "mq", version)]
+pub struct Cli {
+    #[command(subcommand)]
+    row: Row,
+}
+
+#[derive(Debug, Subcommand)]
+enum Row {
+    Offsets(offsets::Cli),
+}
+
+/// Runs the program.
+pub async fn run(cli: &Cli) -> Result<(), Error> {
+    println!("{}\n", machine::describe_with_temp_dir());
+    match &cli.row {
+        Row::Offsets(cli) => offsets::run(cli).await,
+    }
+}
