@@ -4,6 +4,8 @@
 //! [`RunArgs`] is what clap takes from the command line and the environment, [`File`] what the
 //! TOML file may hold, [`Settings`] the checked result. Nothing here touches the data folder.
 
+mod peers;
+
 use crate::kv::watch::WatchLimits;
 use crate::process;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -108,6 +110,10 @@ pub struct RunArgs {
     /// Members of the placement driver, comma-separated
     #[arg(long, env = "FLOTILLA_PLACEMENT", value_name = "HOST:PORT[,…]")]
     pub placement: Vec<Addresses>,
+    /// In place of --placement: all stores of a cluster that needs no other program, this one among
+    /// them. Each runs a placement member on its port + 1
+    #[arg(long, env = "FLOTILLA_PEERS", value_name = "HOST:PORT[,…]")]
+    pub peers: Vec<Addresses>,
     /// Where the store stands, such as zone=a,rack=3: placement keeps replicas apart by these
     #[arg(long, env = "FLOTILLA_LABELS", value_name = "NAME=VALUE[,…]")]
     pub labels: Option<String>,
@@ -152,6 +158,8 @@ pub struct File {
     pub advertise_addr: Option<Address>,
     /// As `--placement`, or as a list.
     pub placement: Addresses,
+    /// As `--peers`, or as a list.
+    pub peers: Addresses,
     /// As `--labels`.
     #[serde(deserialize_with = "unless_empty")]
     pub labels: Option<String>,
@@ -277,6 +285,8 @@ pub struct Settings {
     pub advertise: Address,
     /// Placement members, at least one.
     pub placement: Vec<Address>,
+    /// The one of them that runs in this process, with `--peers`.
+    pub placement_member: Option<flotilla_placement::config::Settings>,
     /// Where the store stands.
     pub labels: Labels,
     /// As asked for; `None` = what the folder holds, RocksDB for a new one.
@@ -325,13 +335,23 @@ impl Settings {
                  give --advertise-addr HOST:PORT as well"
             )));
         }
-        let placement: Vec<Address> = match args.placement.is_empty() {
-            true => file.placement.into_iter().collect(),
-            false => args.placement.into_iter().flatten().collect(),
+        let placement = addresses(args.placement, file.placement);
+        let peers = addresses(args.peers, file.peers);
+        let (placement, placement_member) = match (placement.first(), peers.first()) {
+            (None, None) => return Err(missing("placement", "PLACEMENT", "placement")),
+            (Some(_), None) => (placement, None),
+            (None, Some(_)) => {
+                let member = peers::member(&dir, &addr, &advertise, &peers)
+                    .map_err(|e| SettingsError::OutOfRange(format!("peers: {e}")))?;
+                (member.members.clone(), Some(member))
+            }
+            (Some(first), Some(_)) => {
+                return Err(SettingsError::OutOfRange(format!(
+                    "placement = {first}: peers have their own; leave out --peers, or --placement \
+                     and FLOTILLA_PLACEMENT"
+                )));
+            }
         };
-        if placement.is_empty() {
-            return Err(missing("placement", "PLACEMENT", "placement"));
-        }
         let labels = parse_labels(&args.labels.or(file.labels).unwrap_or_default())
             .map_err(|e| SettingsError::OutOfRange(format!("labels: {e}")))?;
         let mut kv = file.kv;
@@ -343,6 +363,7 @@ impl Settings {
             addr,
             advertise,
             placement,
+            placement_member,
             labels,
             storage: args.storage.or(file.storage),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
@@ -399,6 +420,13 @@ impl Settings {
             }
             None => Ok(()),
         }
+    }
+}
+
+fn addresses(flags: Vec<Addresses>, file: Addresses) -> Vec<Address> {
+    match flags.is_empty() {
+        true => file.into_iter().collect(),
+        false => flags.into_iter().flatten().collect(),
     }
 }
 

@@ -157,3 +157,21 @@ fn labels_come_from_the_flag_or_the_file_and_are_checked() {
     let error = merge(&["--labels", "zone"], ENOUGH).unwrap_err();
     assert!(error.contains("\"zone\"") && error.contains("NAME=VALUE"), "{error}");
 }
+
+#[test]
+fn peers_stand_in_for_placement() {
+    let file = "dir = 'd'\naddr = '0.0.0.0:70'\nadvertise_addr = 'a:80'\npeers = 'a:80,[::1]:80'";
+    let settings = merge(&[], file).unwrap();
+    assert!(settings.placement.iter().map(Address::as_str).eq(["a:81", "[::1]:81"]));
+    assert_eq!(settings.placement_member.unwrap().addr.as_str(), "0.0.0.0:71");
+    for (flag, expected) in [
+        ("--placement=p:1", "peers have their own"),
+        ("--peers=b:80", "this store is a:80"),
+        ("--peers=a:80,a:80", "each peer once"),
+        ("--peers=a:80,a:81", "at least 2 apart"),
+        ("--peers=a:80,b:65535", "choose a lower one"),
+    ] {
+        let error = merge(&[flag], file).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}

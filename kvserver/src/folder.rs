@@ -10,6 +10,7 @@
 //! DIR/describe.json  the state of every replica, as of the last SIGUSR2
 //! DIR/log            the Raft log
 //! DIR/data           the key-value data
+//! DIR/placement      with --peers: the folder of its placement member
 //! ```
 //! `identity` is the first file written, so that a folder without it but with other things in it
 //! is somebody else's and stays untouched.

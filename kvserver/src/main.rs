@@ -2,7 +2,7 @@
 
 use clap::{Parser, Subcommand};
 use flotilla_kvserver::config::{self, RunArgs, Settings};
-use flotilla_kvserver::node::NodeError;
+use flotilla_kvserver::node::{NodeError, RETIRED};
 use flotilla_kvserver::placement_agent::AgentError;
 use flotilla_kvserver::playground::{self, PlaygroundArgs, PlaygroundError};
 use flotilla_kvserver::process::{self, start_logging};
@@ -34,7 +34,7 @@ enum Command {
     /// SIGUSR1 change nothing: whoever started it holds its standard error, and rotates it.
     ///
     /// Ends with 0 after a stop, 2 after wrong usage, 1 after an error: then it may be started again. 4: its folder
-    /// is an older copy of one that another process runs on, and never starts again.
+    /// is an older copy of one that another process runs on, or that of a removed peer, and never starts again.
     #[command(after_long_help = config::tables_help())]
     Run(Box<RunArgs>),
     /// Have the groups of a stopped store go on without stores that are lost for good.
@@ -75,9 +75,6 @@ Exit codes:
     /// cluster.
     Playground(Box<PlaygroundArgs>),
 }
-
-/// The exit code of a store whose folder must never start again: supervisors must not restart it.
-const RETIRED: u8 = 4;
 
 /// Why the process ends: one line and the exit code.
 struct Failure(String, u8);

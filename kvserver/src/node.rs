@@ -1,6 +1,7 @@
 //! One store process from start to stop, in steps ([`Phase`] names them for probes).
 //!
 //! 1. Bind the port: a second process on it ends here, before anything is touched. Lock the folder.
+//!    With `--peers`, start a placement member (`member.rs`).
 //! 2. Answer on the port (`server.rs`): pages, and refusals for everything else.
 //! 3. Open log and data (`open.rs`).
 //! 4. Have placement confirm the start (`confirm.rs`): who the store is, and that its folder is its newest state.
@@ -9,6 +10,7 @@
 //!    stop the threads.
 
 mod confirm;
+mod member;
 mod open;
 mod running;
 mod serve;
@@ -27,6 +29,7 @@ use flotilla_placement::server::describe;
 use flotilla_placement::server::folder::FolderError;
 use flotilla_placement::server::health::Phase;
 use flotilla_raftstore::{Fatal, LogError, StartError, Store};
+use member::PlacementMember;
 use open::OpenedStore;
 use running::RunningStore;
 use server::StoreServer;
@@ -35,6 +38,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
+/// The exit code of a store whose folder must never start again: supervisors must not restart it.
+pub const RETIRED: u8 = 4;
 /// Time for tasks that still run when all requests are answered.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -113,12 +118,19 @@ pub fn run(settings: Settings) -> Result<(), NodeError> {
 /// says so. Nothing acknowledged is lost by that.
 pub fn run_embedded(settings: Settings, embedder: impl FnOnce(Embedded)) -> Result<(), NodeError> {
     let listener = bind(&settings.addr)?;
+    let member_port = settings.placement_member.as_ref().map(member::bind).transpose()?;
     let folder = Folder::open(&settings.dir, settings.storage, settings.log.engine)?;
+    let member = settings.placement_member.clone().zip(member_port);
+    let member =
+        member.map(|(settings, port)| PlacementMember::start(settings, port)).transpose()?;
     let runtime = runtime(settings.server.worker_threads)
         .map_err(|source| NodeError::Io { what: "starting the runtime", source })?;
     let result = runtime.block_on(run_store(settings, listener, folder, embedder));
     // Blocking calls may still run; nothing is lost if they are cut off.
     runtime.shutdown_timeout(FINISH_TIMEOUT);
+    if let Some(member) = member {
+        member.stop();
+    }
     result
 }
 

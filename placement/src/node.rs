@@ -319,6 +319,7 @@ fn member_state(
         clock,
         metrics: Metrics::new(connections.metrics())?,
         stores: settings.stores,
+        replicas: settings.replicas,
         layout: settings.layout.clone(),
         format: folder.format_file(),
         has_lost_regions: AtomicBool::new(false),

@@ -74,8 +74,8 @@ impl Layout {
 
 /// The stores of region number `i`: neighbours in a ring, so that every store holds the same share.
 #[must_use]
-pub fn stores_of(i: usize, stores: &[u64]) -> Vec<u64> {
-    let count = REPLICAS.min(stores.len());
+pub fn stores_of(i: usize, stores: &[u64], replicas: usize) -> Vec<u64> {
+    let count = replicas.min(stores.len());
     (0..count).map(|k| stores[(i + k) % stores.len()]).collect()
 }
 
@@ -123,7 +123,7 @@ mod tests {
             let stores: Vec<u64> = (1..=stores).collect();
             let mut held = vec![0; stores.len() + 1];
             for i in 0..stores.len() * 6 {
-                let of = stores_of(i, &stores);
+                let of = stores_of(i, &stores, REPLICAS);
                 assert_eq!(of.len(), stores.len().min(3));
                 of.iter().for_each(|s| held[*s as usize] += 1);
             }

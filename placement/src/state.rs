@@ -22,7 +22,7 @@ pub use rule::{ISOLATION_LEVELS, Labels, Rule, Selector, VOTERS_MAX, check_label
 pub use store::{STORE_MAX, StoreChange, StoreRecord};
 
 use crate::keys;
-use crate::regions::{Layout, stores_of};
+use crate::regions::{Layout, REPLICAS, stores_of};
 use flotilla_raftstore::{
     ClusterId, GroupId, ReplicaDesc, ReplicaId, ReplicaRole, StoreId, planted,
 };
@@ -106,7 +106,9 @@ impl ClusterMap {
                 self.change_store(store, |record| record.address = address)
             }
             Command::GiveUp { stores } => self.give_up(&stores),
-            Command::CreateRegions { stores, layout } => self.create_regions(stores, &layout),
+            Command::CreateRegions { stores, layout } => {
+                self.create_regions(stores, REPLICAS, &layout)
+            }
             Command::ChangeRegion { region } => self.change_region(region),
             Command::RaiseLevel { level } => {
                 self.level = self.level.max(level);
@@ -347,7 +349,18 @@ impl ClusterMap {
         CommandResult::Done
     }
 
-    fn create_regions(&mut self, stores: u32, layout: &Layout) -> CommandResult {
+    /// What creates the first regions. [`Command::CreateRegions`] gives them the default number of
+    /// replicas, so those with more are written out.
+    pub(crate) fn first_regions(&self, stores: u32, replicas: usize, layout: &Layout) -> Command {
+        if replicas <= REPLICAS {
+            return Command::CreateRegions { stores, layout: layout.clone() };
+        }
+        let mut copy = self.clone();
+        copy.create_regions(stores, replicas, layout);
+        Command::ChangeRegions { regions: copy.regions.iter().cloned().collect() }
+    }
+
+    fn create_regions(&mut self, stores: u32, replicas: usize, layout: &Layout) -> CommandResult {
         if !self.regions.is_empty() {
             return CommandResult::Done;
         }
@@ -359,7 +372,7 @@ impl ClusterMap {
         for (i, (start, end)) in layout.ranges().enumerate() {
             let region = next_id(&mut self.next.region);
             let group = GroupId(next_id(&mut self.next.group));
-            let replicas = stores_of(i, &joined)
+            let replicas = stores_of(i, &joined, replicas)
                 .into_iter()
                 .map(|store| ReplicaDesc {
                     replica: ReplicaId(next_id(&mut self.next.replica)),

@@ -26,7 +26,7 @@ A setting comes from the first of these that has it; one that is empty counts as
 3. the TOML file that `--config` names: `log_level = \"debug\"`
 4. the default
 
-`dir` and `addr` must be given, and `placement` for a store. Unknown fields of a file are refused, unknown variables
+`dir` and `addr` must be given, and `placement` or `peers` for a store. Unknown fields of a file are refused, unknown variables
 are not.
 
 ```toml

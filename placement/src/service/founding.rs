@@ -4,7 +4,8 @@
 use super::MemberState;
 use crate::driver::REGIONS_PER_COMMAND;
 use crate::recover::RecoveredState;
-use crate::state::{Command, SCHEDULING_LEVEL, Scheduler};
+use crate::regions::REPLICAS;
+use crate::state::{Command, Rule, SCHEDULING_LEVEL, Scheduler};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -28,6 +29,11 @@ impl MemberState {
         if let Some(recovered) = recovered {
             self.rebuild(recovered).await?;
             self.format.recovered().map_err(|e| Status::unavailable(e.to_string()))?;
+        } else if self.replicas > REPLICAS {
+            self.raise_level(SCHEDULING_LEVEL).await?;
+            let rule =
+                Rule { name: "peers".to_owned(), replicas: Some(self.replicas), ..Rule::default() };
+            self.replicated.execute(&Command::SetRule { rule }).await?;
         }
         self.set_address(self.member, self.peers.own.address.clone()).await
     }

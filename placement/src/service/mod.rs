@@ -45,8 +45,9 @@ pub(crate) struct MemberState {
     pub(crate) operating: tokio::sync::Mutex<()>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Metrics,
-    /// For the initial regions: how many stores must have joined, and where to split.
+    /// For the initial regions: how many stores must have joined, how many hold each, and where to split.
     pub(crate) stores: u32,
+    pub(crate) replicas: usize,
     pub(crate) layout: Layout,
     /// Of this member's folder.
     pub(crate) format: FormatFile,
@@ -102,7 +103,8 @@ impl MemberState {
         if self.has_lost_regions.load(Ordering::Relaxed) || !self.replicated.read(due) {
             return Ok(());
         }
-        let command = Command::CreateRegions { stores: self.stores, layout: self.layout.clone() };
+        let command =
+            self.replicated.read(|map| map.first_regions(self.stores, self.replicas, &self.layout));
         match self.replicated.execute(&command).await? {
             CommandResult::Refused { reason } => Err(Status::internal(reason)),
             _ => {

@@ -1,0 +1,53 @@
+//! `--peers`: the settings of the placement member that runs inside a store.
+
+use flotilla_client::Address;
+use flotilla_placement::config::{MEMBERS_MAX, RunArgs, Settings};
+use std::path::Path;
+
+/// For the store in `dir` that listens on `addr` and is known as `advertise`.
+pub(super) fn member(
+    dir: &Path,
+    addr: &Address,
+    advertise: &Address,
+    peers: &[Address],
+) -> Result<Settings, String> {
+    if peers.len() > MEMBERS_MAX {
+        return Err(format!(
+            "{} addresses: give at most {MEMBERS_MAX}, and start further stores with --placement",
+            peers.len()
+        ));
+    }
+    if !peers.contains(advertise) {
+        return Err(format!("this store is {advertise}: add that, or give --advertise-addr"));
+    }
+    let mut members = Vec::new();
+    for peer in peers {
+        let member = next_port(peer)?;
+        if !peer.reaches_one_host() || members.contains(&member) {
+            return Err(format!("{peer}: name each peer once, by the address that others use"));
+        }
+        if peers.contains(&member) {
+            return Err(format!("{peer} also needs {member}: choose ports at least 2 apart"));
+        }
+        members.push(member);
+    }
+    let args = RunArgs {
+        dir: Some(dir.join("placement")),
+        addr: Some(next_port(addr)?),
+        advertise_addr: Some(next_port(advertise)?),
+        members,
+        stores: Some(peers.len() as u32),
+        regions: Some(1),
+        ..RunArgs::default()
+    };
+    let settings = Settings::load(args).map_err(|error| error.to_string())?;
+    Ok(Settings { replicas: peers.len(), ..settings })
+}
+
+fn next_port(address: &Address) -> Result<Address, String> {
+    let (host, port) = address.as_str().rsplit_once(':').expect("an address has a port");
+    let next = port.parse::<u16>().ok().and_then(|port| port.checked_add(1));
+    let next =
+        next.ok_or_else(|| format!("{address} also needs the next port: choose a lower one"))?;
+    format!("{host}:{next}").parse()
+}
