@@ -3,8 +3,10 @@
 //! [`MqClient`] has a function for each method of `proto/mq.proto`, whose messages are in [`pb`]. They
 //! may get more fields: build them with `..Default::default()`.
 
+mod auth;
 mod client;
 mod error;
+pub mod key_file;
 mod method;
 mod remote;
 pub mod rooms;
@@ -15,6 +17,7 @@ pub mod pb {
     tonic::include_proto!("flotilla.mq.v1");
 }
 
+pub use auth::{USER_CHANGES_MAX, rocketmq_users};
 pub use client::MqClient;
 pub use error::{ErrorKind, MqError, MqResult};
 pub use method::MqStream;

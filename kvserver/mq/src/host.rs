@@ -112,6 +112,10 @@ impl Host {
             let context = Context::new(kv, &self.name, self.settings.clone(), self.metrics());
             Services::start_on(self.rocketmq.lock().take(), context)
         });
+        let services = match services {
+            Ok(services) => services.verify_key_file().await.map(|()| services),
+            failed => failed,
+        };
         assert!(self.services.set(services).is_ok(), "the services start once");
         std::future::pending().await
     }

@@ -13,6 +13,7 @@
 //! # Ok(()) }
 //! ```
 
+mod auth;
 pub mod context;
 pub mod drained;
 pub mod host;

@@ -1,6 +1,7 @@
 //! Starts all services of one server, each with those that it builds on.
 
 use crate::Settings;
+use crate::auth::Auth;
 use crate::context::Context;
 use crate::rpc::Methods;
 use flotilla_client::Client;
@@ -14,6 +15,7 @@ use tokio::sync::watch;
 pub struct Services {
     pub(crate) methods: Arc<Methods>,
     pub(crate) context: Context,
+    auth: Arc<Auth>,
     _keep_running: watch::Sender<()>,
 }
 
@@ -31,8 +33,14 @@ impl Services {
     ) -> MqResult<Services> {
         let mut methods = Methods::default();
         methods.unary(&Arc::new(context.clone()), describe_server);
+        let auth = Auth::start(&context, &mut methods)?;
         drop(rocketmq);
-        Ok(Services { methods: Arc::new(methods), context, _keep_running: keep_running })
+        Ok(Services { methods: Arc::new(methods), context, auth, _keep_running: keep_running })
+    }
+
+    /// Fails if the key file of the settings is not that of the cluster.
+    pub async fn verify_key_file(&self) -> MqResult<()> {
+        self.auth.verify_key_file().await
     }
 
     /// Calls these services without a network in between.

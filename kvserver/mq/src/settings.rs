@@ -3,6 +3,7 @@
 
 use clap::Args;
 use flotilla_client::Address;
+use flotilla_client::mq::key_file;
 use flotilla_client::settings::unless_empty;
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -59,6 +60,9 @@ impl Settings {
                 "rocketmq_addr = {address}: brokers cannot reach a controller there; \
                  give --rocketmq-advertise-addr HOST:PORT as well"
             ));
+        }
+        if let Some(path) = &self.secrets_key_file {
+            key_file::read(path).map_err(|why| format!("secrets_key_file = {why}"))?;
         }
         Ok(())
     }

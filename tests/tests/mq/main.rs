@@ -1,4 +1,8 @@
 //! The metadata services of message queues, on real processes.
 
+mod auth;
+mod auth_faults;
+mod faults;
 mod harness;
+mod network;
 mod servers;

@@ -66,6 +66,12 @@ pub async fn import(
     let seconds = started.elapsed().as_secs_f64();
     let rocketmq::Import { broker, records, counts, removed, writes, .. } = &import;
     notes.extend_from_slice(&import.notes);
+    if counts.get(&rocketmq::Kind::User).is_some_and(|users| *users > 0) {
+        notes.push(format!(
+            "users.json is stored as it is, so scans and dumps show its passwords; to encrypt them: \
+             kv mq user import DIR --cluster {cluster} --remove-plain"
+        ));
+    }
     if !out.json {
         notes.iter().for_each(|note| print_note(false, note));
     }

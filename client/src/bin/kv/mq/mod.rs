@@ -1,5 +1,7 @@
 //! `kv mq`: the metadata services of message queues, a file for each.
 
+mod auth;
+mod auth_import;
 mod context;
 
 use clap::{Args, Subcommand};
@@ -29,6 +31,8 @@ enum MqCommand {
     /// Print which server answers, and its room
     #[command(after_help = "Example:\n  kv mq server")]
     Server,
+    #[command(flatten)]
+    Auth(auth::AuthCommand),
 }
 
 impl MqArgs {
@@ -42,6 +46,7 @@ impl MqArgs {
         let cx = &mut Context { common, connector, out, named_cluster, servers };
         match &self.command {
             MqCommand::Server => server(cx).await,
+            MqCommand::Auth(command) => command.run(cx).await,
         }
     }
 }

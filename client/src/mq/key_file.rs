@@ -1,0 +1,74 @@
+//! The file of `--secrets-key-file`: a line `key-ID BASE64` for each key, the oldest first. Empty lines and
+//! those that begin with `#` do not count. Errors name the file and never quote it.
+
+use std::fs::{File, OpenOptions};
+use std::io::{Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// A key under which secrets are stored.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct SecretsKey {
+    /// Its name, which is no secret.
+    pub id: String,
+    /// The key itself.
+    pub bytes: [u8; 32],
+}
+
+/// The keys of a file: at least one.
+pub fn read(path: &Path) -> Result<Vec<SecretsKey>, String> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.map_err(|error| error.to_string()).and_then(|_| parse(&bytes)).map_err(|why| {
+        let remedy =
+            "copy the cluster's key file there, or make the first with `kv mq key add FILE`";
+        format!("{}: {why}; {remedy}", path.display())
+    })
+}
+
+/// Appends a random key, and returns its id. A new file can be read by its owner only.
+pub fn add_key(path: &Path) -> Result<String, String> {
+    let id = format!("key-{:08x}", rand::random::<u32>());
+    let mut line = format!("{id} {}\n", BASE64_STANDARD.encode(rand::random::<[u8; 32]>()));
+    if path.metadata().is_ok_and(|file| file.len() > 0) {
+        read(path)?;
+        // An editor may have left the last line open.
+        line.insert(0, '\n');
+    }
+    let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path);
+    file.and_then(|mut file| file.write_all(line.as_bytes()).and_then(|()| file.sync_all()))
+        .map_err(|error| format!("{}: {error}", path.display()))?;
+    Ok(id)
+}
+
+fn parse(bytes: &[u8]) -> Result<Vec<SecretsKey>, String> {
+    if bytes.len() as u64 >= FILE_BYTES_MAX {
+        return Err("it is too long for a key file".to_owned());
+    }
+    let text = str::from_utf8(bytes).map_err(|_| "it is not saved as UTF-8")?;
+    let mut keys: Vec<SecretsKey> = Vec::new();
+    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let key = parse_line(line)
+            .ok_or_else(|| format!("line {number} is not key-ID and 32 bytes in Base64"))?;
+        if keys.iter().any(|earlier| earlier.id == key.id) {
+            return Err(format!("line {number} has the id of an earlier one"));
+        }
+        keys.push(key);
+    }
+    if keys.is_empty() { Err("it has no key".to_owned()) } else { Ok(keys) }
+}
+
+fn parse_line(line: &str) -> Option<SecretsKey> {
+    let (id, key) =
+        line.split_once(char::is_whitespace).filter(|(id, _)| id.starts_with("key-"))?;
+    let bytes = BASE64_STANDARD.decode(key.trim()).ok()?.try_into().ok()?;
+    Some(SecretsKey { id: id.to_owned(), bytes })
+}

@@ -1,0 +1,99 @@
+//! Seals and opens secrets with the keys of this server's key file. The file is read again when a key is
+//! missing, so a rotation needs no restart.
+//!
+//! A server that lacks a key answers *unavailable*: another one may have it.
+
+use super::record::Sealed;
+use chacha20poly1305::aead::{Aead, Payload};
+use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
+use flotilla_client::escape::escape;
+use flotilla_client::mq::key_file::{self, SecretsKey};
+use flotilla_client::mq::{MqError, MqResult};
+use parking_lot::Mutex;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const REREAD_AFTER: Duration = Duration::from_secs(1);
+const NONCE_BYTES: usize = 24;
+
+pub struct Keyring {
+    path: Option<PathBuf>,
+    /// The oldest first.
+    keys: Mutex<Vec<SecretsKey>>,
+    reread_at: Mutex<Option<Instant>>,
+}
+
+impl Keyring {
+    pub fn load(path: Option<PathBuf>) -> MqResult<Keyring> {
+        let keys = path.as_deref().map(key_file::read).transpose().map_err(MqError::invalid)?;
+        Ok(Keyring {
+            path,
+            keys: Mutex::new(keys.unwrap_or_default()),
+            reread_at: Mutex::default(),
+        })
+    }
+
+    pub fn path(&self) -> MqResult<&Path> {
+        self.path.as_deref().ok_or_else(|| {
+            MqError::unavailable(
+                "this server has no key for secrets: start it with --secrets-key-file; \
+                 `kv mq key add FILE` makes the first",
+            )
+        })
+    }
+
+    pub fn newest(&self) -> MqResult<String> {
+        self.path()?;
+        Ok(self.keys.lock().last().expect("a key file has a key").id.clone())
+    }
+
+    pub fn is_older(&self, id: &str, than: &str) -> bool {
+        self.keys.lock().iter().skip_while(|key| key.id != id).skip(1).any(|key| key.id == than)
+    }
+
+    /// The result can be opened only as a part of the record with the key `record`.
+    pub fn seal(&self, key_id: &str, record: &[u8], secret: &[u8]) -> MqResult<Sealed> {
+        let nonce: [u8; NONCE_BYTES] = rand::random();
+        let sealed =
+            self.cipher(key_id)?.encrypt(&nonce.into(), Payload { msg: secret, aad: record });
+        let ciphertext = sealed.expect("secrets are short");
+        Ok(Sealed { key_id: key_id.to_owned(), nonce: nonce.into(), ciphertext })
+    }
+
+    pub fn open(&self, record: &[u8], sealed: &Sealed) -> MqResult<Vec<u8>> {
+        let cipher = self.cipher(&sealed.key_id)?;
+        let nonce = <[u8; NONCE_BYTES]>::try_from(&sealed.nonce[..]).ok();
+        let payload = Payload { msg: &sealed.ciphertext, aad: record };
+        nonce.and_then(|nonce| cipher.decrypt(&nonce.into(), payload).ok()).ok_or_else(|| {
+            MqError::refused(format!(
+                "{} does not decrypt {}: restore the key file or the record, whichever was altered",
+                sealed.key_id,
+                escape(record)
+            ))
+        })
+    }
+
+    fn cipher(&self, id: &str) -> MqResult<XChaCha20Poly1305> {
+        let path = self.path()?;
+        let find = || self.keys.lock().iter().find(|key| key.id == id).map(|key| key.bytes);
+        let key = find().or_else(|| {
+            self.reread(path);
+            find()
+        });
+        key.map(|key| XChaCha20Poly1305::new(&key.into())).ok_or_else(|| {
+            let path = path.display();
+            MqError::unavailable(format!("{path} has no {id:?}: copy the cluster's key file there"))
+        })
+    }
+
+    fn reread(&self, path: &Path) {
+        if self.reread_at.lock().is_some_and(|at| at.elapsed() < REREAD_AFTER) {
+            return;
+        }
+        *self.reread_at.lock() = Some(Instant::now());
+        match key_file::read(path) {
+            Ok(keys) => *self.keys.lock() = keys,
+            Err(error) => tracing::warn!(error, "the key file cannot be read again"),
+        }
+    }
+}
