@@ -18,6 +18,7 @@ pub mod context;
 pub mod drained;
 pub mod host;
 pub mod keys;
+pub mod remoting;
 pub mod rpc;
 mod services;
 mod settings;

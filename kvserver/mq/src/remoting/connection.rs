@@ -1,0 +1,96 @@
+//! Calls a broker, a name server or a controller.
+
+use super::command::{Command, ONEWAY_FLAG, RESPONSE_FLAG};
+use super::frame::{BODY_BYTES_MAX, PREFIX_BYTES, Prefix};
+use flotilla_client::mq::{MqError, MqResult};
+use std::io;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+/// Every error is *unavailable*, though the peer may have acted, and makes the connection useless.
+pub struct Connection {
+    socket: BufReader<TcpStream>,
+    address: String,
+    timeout: Duration,
+    opaque: i32,
+}
+
+/// One call on a connection of its own.
+pub async fn call(address: &str, request: Command, timeout: Duration) -> MqResult<Command> {
+    Connection::open(address, timeout).await?.call(request).await
+}
+
+/// One request that gets no response, on a connection of its own.
+pub async fn send_oneway(address: &str, request: Command, timeout: Duration) -> MqResult<()> {
+    Connection::open(address, timeout).await?.send_oneway(request).await
+}
+
+impl Connection {
+    /// `timeout` is for connecting, and later for each request and each response.
+    pub async fn open(address: &str, timeout: Duration) -> MqResult<Connection> {
+        let socket = within(address, timeout, TcpStream::connect(address)).await?;
+        let _ = socket.set_nodelay(true);
+        let (socket, address) = (BufReader::new(socket), address.to_owned());
+        Ok(Connection { socket, address, timeout, opaque: 0 })
+    }
+
+    /// The response, whatever its code. No other request may be under way.
+    pub async fn call(&mut self, request: Command) -> MqResult<Command> {
+        self.send(request).await?;
+        self.receive().await
+    }
+
+    pub async fn send_oneway(&mut self, request: Command) -> MqResult<()> {
+        self.send(Command { flag: ONEWAY_FLAG, ..request }).await.map(drop)
+    }
+
+    /// Returns the `opaque` that the response will have.
+    pub async fn send(&mut self, request: Command) -> MqResult<i32> {
+        self.opaque = self.opaque.wrapping_add(1);
+        let frame = Command { opaque: self.opaque, ..request }.encode();
+        within(&self.address, self.timeout, self.socket.write_all(&frame)).await?;
+        Ok(self.opaque)
+    }
+
+    /// The next response. The peer's own requests are skipped.
+    pub async fn receive(&mut self) -> MqResult<Command> {
+        let response = async {
+            loop {
+                let command = Command::read(&mut self.socket).await?;
+                if command.flag & RESPONSE_FLAG != 0 {
+                    return Ok(command);
+                }
+            }
+        };
+        within(&self.address, self.timeout, response).await
+    }
+}
+
+impl Command {
+    /// Reads one frame, and nothing behind it.
+    pub async fn read(socket: &mut (impl AsyncReadExt + Unpin)) -> io::Result<Command> {
+        let damaged = |error: MqError| io::Error::other(error.message);
+        let mut prefix = [0; PREFIX_BYTES];
+        socket.read_exact(&mut prefix).await?;
+        let prefix = Prefix::decode(prefix).ok().filter(|p| p.body_bytes <= BODY_BYTES_MAX);
+        let prefix = prefix.ok_or_else(|| {
+            io::Error::other(format!("it sends no RocketMQ frame of up to {BODY_BYTES_MAX} bytes"))
+        })?;
+        let (mut header, mut body) = (vec![0; prefix.header_bytes], vec![0; prefix.body_bytes]);
+        socket.read_exact(&mut header).await?;
+        socket.read_exact(&mut body).await?;
+        Ok(prefix.decode_header(&header).map_err(damaged)?.with_body(body))
+    }
+}
+
+async fn within<T>(
+    address: &str,
+    limit: Duration,
+    step: impl Future<Output = io::Result<T>>,
+) -> MqResult<T> {
+    match tokio::time::timeout(limit, step).await {
+        Ok(ended) => ended.map_err(|error| MqError::unavailable(format!("{address}: {error}"))),
+        Err(_) => Err(MqError::unavailable(format!("{address}: no answer within {limit:?}"))),
+    }
+}

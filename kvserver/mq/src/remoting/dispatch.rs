@@ -1,0 +1,126 @@
+//! From a request to its handlers, and from what they return to a frame.
+
+use super::budget::{Budget, Reservation};
+use super::code;
+use super::command::{Command, ONEWAY_FLAG, RESPONSE_FLAG};
+use super::incoming::Request;
+use flotilla_client::mq::{ErrorKind, MqError, MqResult};
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use prometheus::{IntCounter, Registry};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Further refusals are only counted.
+const LOG_LINES_PER_SECOND: u32 = 50;
+
+/// The other end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Peer {
+    /// No other connection of this server has it.
+    pub id: u64,
+    pub address: SocketAddr,
+}
+
+/// Serves some codes. Every handler of a code gets the request, and the first one's response is sent.
+pub trait Handler: Send + Sync {
+    fn serves(&self, code: i32) -> bool;
+
+    /// An error is logged, and answered as RocketMQ's *system error* or *system busy*.
+    fn handle(
+        self: Arc<Self>,
+        peer: Peer,
+        request: Command,
+    ) -> BoxFuture<'static, MqResult<Command>>;
+
+    /// The connection has ended, and so have its requests.
+    fn closed(self: Arc<Self>, _peer: Peer) {}
+}
+
+/// What all connections of a server share.
+pub struct Dispatcher {
+    pub handlers: Vec<Arc<dyn Handler>>,
+    pub budget: Budget,
+    requests: IntCounter,
+    refusals: IntCounter,
+    /// Since when how many lines were logged.
+    logged: Mutex<(Instant, u32)>,
+}
+
+pub struct Response {
+    pub frame: Vec<u8>,
+    _memory: Reservation,
+}
+
+impl Dispatcher {
+    pub fn new(handlers: Vec<Arc<dyn Handler>>, metrics: &Registry) -> Dispatcher {
+        let counter = |name: &str, help: &str| {
+            prometheus::register_int_counter_with_registry!(name, help, metrics)
+                .expect("the name is valid and new")
+        };
+        Dispatcher {
+            handlers,
+            budget: Budget::default(),
+            requests: counter("flotilla_mq_remoting_requests_total", "RocketMQ's requests."),
+            refusals: counter("flotilla_mq_remoting_refusals_total", "Those that were not served."),
+            logged: Mutex::new((Instant::now(), 0)),
+        }
+    }
+
+    /// `None` if nobody waits for a response.
+    pub async fn answer(self: Arc<Self>, peer: Peer, request: Request) -> Option<Response> {
+        let Command { code, opaque, flag, .. } = request.command;
+        if flag & RESPONSE_FLAG != 0 {
+            return None;
+        }
+        self.requests.inc();
+        let handled = self.handle(peer, request).await;
+        let response = handled.unwrap_or_else(|error| self.refuse(peer, Some(code), error));
+        (flag & ONEWAY_FLAG == 0).then(|| self.respond(peer, opaque, response))
+    }
+
+    async fn handle(&self, peer: Peer, Request { command, memory }: Request) -> MqResult<Command> {
+        let (_memory, code) = (memory?, command.code);
+        let serving = self.handlers.iter().filter(|handler| handler.serves(code));
+        let calls: Vec<_> =
+            serving.map(|handler| Arc::clone(handler).handle(peer, command.clone())).collect();
+        // A handler can free a large body as soon as it has read it.
+        drop(command);
+        let responses: MqResult<Vec<_>> = join_all(calls).await.into_iter().collect();
+        Ok(responses?.into_iter().next().unwrap_or_else(|| {
+            // RocketMQ's own words, with their leading space.
+            let error = MqError::invalid(format!(" request type {code} not supported"));
+            Command { code: code::NOT_SUPPORTED, ..self.refuse(peer, Some(code), error) }
+        }))
+    }
+
+    /// Logs the error, and makes a response of it.
+    pub fn refuse(&self, peer: Peer, code: Option<i32>, error: MqError) -> Command {
+        self.refusals.inc();
+        if self.may_log() {
+            tracing::warn!(peer = %peer.address, code, error = error.message, "a RocketMQ request is refused");
+        }
+        let busy = error.kind == ErrorKind::Busy;
+        Command::error(if busy { code::SYSTEM_BUSY } else { code::SYSTEM_ERROR }, error.message)
+    }
+
+    pub fn respond(&self, peer: Peer, opaque: i32, response: Command) -> Response {
+        let encode = |response| Command { opaque, flag: RESPONSE_FLAG, ..response }.encode();
+        let mut frame = encode(response);
+        let mut memory = self.budget.open(frame.len());
+        if let Err(busy) = memory.grow(frame.len()) {
+            frame = encode(self.refuse(peer, None, busy));
+        }
+        Response { frame, _memory: memory }
+    }
+
+    fn may_log(&self) -> bool {
+        let (since, lines) = &mut *self.logged.lock();
+        if since.elapsed() >= Duration::from_secs(1) {
+            (*since, *lines) = (Instant::now(), 0);
+        }
+        *lines += 1;
+        *lines <= LOG_LINES_PER_SECOND
+    }
+}

@@ -1,0 +1,23 @@
+//! RocketMQ's protocol over TCP, without what its requests mean.
+//!
+//! 1. `server` accepts a connection, and `incoming` reads its frames within a `budget` of memory.
+//! 2. `frame` makes a [`Command`] of each; `json` reads and writes their bodies.
+//! 3. `dispatch` gives it to the [`Handler`]s of its code. Responses leave as they become ready.
+//!
+//! `connection` is the other side: it calls brokers and name servers.
+
+mod budget;
+pub mod code;
+mod command;
+mod connection;
+mod dispatch;
+mod frame;
+mod incoming;
+pub mod json;
+mod server;
+
+pub use command::Command;
+pub use connection::{Connection, call, send_oneway};
+pub use dispatch::{Handler, Peer};
+pub use frame::BODY_BYTES_MAX;
+pub use server::serve;
