@@ -18,6 +18,8 @@ pub mod context;
 pub mod drained;
 pub mod host;
 pub mod keys;
+mod name_server;
+pub mod registry;
 pub mod remoting;
 pub mod rpc;
 mod services;

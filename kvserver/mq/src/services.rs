@@ -3,7 +3,9 @@
 use crate::Settings;
 use crate::auth::Auth;
 use crate::context::Context;
+use crate::name_server::NameServer;
 use crate::rpc::Methods;
+use crate::{registry, remoting};
 use flotilla_client::Client;
 use flotilla_client::mq::{MqClient, MqError, MqResult, pb};
 use prometheus::Registry;
@@ -34,7 +36,10 @@ impl Services {
         let mut methods = Methods::default();
         methods.unary(&Arc::new(context.clone()), describe_server);
         let auth = Auth::start(&context, &mut methods)?;
-        drop(rocketmq);
+        let registry = registry::Registry::start(&context, &mut methods);
+        if let Some(listener) = rocketmq {
+            remoting::serve(&context, listener, vec![NameServer::start(&context, &registry)])?;
+        }
         Ok(Services { methods: Arc::new(methods), context, auth, _keep_running: keep_running })
     }
 

@@ -3,6 +3,7 @@
 mod auth;
 mod auth_import;
 mod context;
+mod registry;
 
 use clap::{Args, Subcommand};
 use flotilla_client::Addresses;
@@ -28,6 +29,8 @@ pub struct MqArgs {
 
 #[derive(Subcommand, Debug)]
 enum MqCommand {
+    #[command(flatten)]
+    Registry(registry::RegistryCommand),
     /// Print which server answers, and its room
     #[command(after_help = "Example:\n  kv mq server")]
     Server,
@@ -45,6 +48,7 @@ impl MqArgs {
         let (named_cluster, servers) = (self.cluster.as_deref(), &self.servers);
         let cx = &mut Context { common, connector, out, named_cluster, servers };
         match &self.command {
+            MqCommand::Registry(command) => command.run(cx).await,
             MqCommand::Server => server(cx).await,
             MqCommand::Auth(command) => command.run(cx).await,
         }

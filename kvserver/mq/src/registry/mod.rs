@@ -1,0 +1,32 @@
+//! Which brokers are alive, and which queues they serve.
+//!
+//! 1. `mirror` follows all keys into a `view`, from which `routes` are answered.
+//! 2. A write (`service`) waits until the view is current, lets `set` decide what the brokers of one
+//!    name become, and has `store` commit that if nobody else was first. A broker registers at all
+//!    gates at once: one of them writes, and the others then find nothing to change.
+//! 3. `sweep` removes the brokers whose sessions have expired, and the pages that no set names.
+//!
+//! The keys are one key group, `/mq-registry/`. Names in them are escaped.
+//!
+//! | key | value |
+//! |---|---|
+//! | `set/NAME` | protobuf `SetRecord`: the brokers, and the pages that are current |
+//! | `page/NAME/HASH` | protobuf `PageRecord`: a run of its `topics`; never changed |
+//! | `alive/NAME/ADDRESS` | milliseconds to live, in digits; ends with the broker's session |
+//! | `config/NAMESPACE/KEY` | text |
+//! | `changes` | counts the writes of sets and configuration, so that one read confirms a view |
+//! | `purges` | counts the deletions of pages that have left no newer set record |
+//! | `drained-rooms` | see [`crate::drained`] |
+
+mod methods;
+mod mirror;
+mod routes;
+mod service;
+pub mod set;
+pub mod store;
+mod sweep;
+pub mod topics;
+pub mod view;
+
+pub use mirror::AGE_MAX;
+pub use service::{Change, Registry, off_thread};

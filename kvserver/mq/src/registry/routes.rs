@@ -1,0 +1,130 @@
+//! Routes and listings, made from a view.
+
+use super::mirror::AGE_MAX;
+use super::service::{Registry, off_thread};
+use super::set::{MASTER_ID, Set};
+use super::topics::WRITE;
+use super::view::View;
+use crate::drained::Drained;
+use crate::keys;
+use flotilla_client::mq::rooms::same_room;
+use flotilla_client::mq::{MqError, MqResult, pb};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+impl Set {
+    /// Its part of a route, without queues. It must have a broker.
+    pub fn entry(&self) -> pb::RouteEntry {
+        let pb::RegisteredBroker { cluster, name, room, acting_master, .. } =
+            self.brokers[0].clone();
+        let addresses = self.brokers.iter().map(|broker| (broker.id, broker.address.clone()));
+        let addresses = addresses.collect();
+        pb::RouteEntry { cluster, name, room, addresses, acting_master, queues: None }
+    }
+
+    fn entry_for(&self, topic: &str, drained: &Drained) -> Option<pb::RouteEntry> {
+        let (mut queues, entry) = (self.topics.get(topic)?.clone(), self.entry());
+        if drained.contains(&entry.room) || (entry.acting_master && self.master().is_none()) {
+            queues.permission &= !WRITE;
+        }
+        Some(pb::RouteEntry { queues: Some(queues), ..entry })
+    }
+}
+
+impl View {
+    /// Empty if there is no such topic. A client in `room` gets the near brokers, if it can write to
+    /// one. Those that are drained or have no master stay, so that their messages are consumed.
+    pub fn route(&self, topic: &str, room: &str) -> Vec<pb::RouteEntry> {
+        let entries = self.sets.values().filter_map(|set| set.entry_for(topic, &self.drained));
+        let mut entries: Vec<_> = entries.collect();
+        let has_master = |entry: &pb::RouteEntry| entry.addresses.contains_key(&MASTER_ID);
+        let takes_writes = |entry: &pb::RouteEntry| {
+            has_master(entry) && entry.queues.iter().any(|queues| queues.permission & WRITE != 0)
+        };
+        let mut own = entries.iter().filter(|entry| same_room(&entry.room, room));
+        if !room.is_empty() && own.any(takes_writes) {
+            entries.retain(|entry| {
+                same_room(&entry.room, room)
+                    || !has_master(entry)
+                    || self.drained.contains(&entry.room)
+            });
+        }
+        entries
+    }
+}
+
+impl Registry {
+    /// Looks into a view that is no older than `age`. It finds nothing only in a current one, since
+    /// RocketMQ's producers create a topic that has no route.
+    pub async fn find<T>(
+        &self,
+        age: Duration,
+        look: impl Fn(&View) -> Option<T>,
+    ) -> MqResult<Option<T>> {
+        if self.mirror.age() < age
+            && let Some(found) = look(&self.mirror.view())
+        {
+            return Ok(Some(found));
+        }
+        self.read(look).await
+    }
+
+    /// Linearizable.
+    pub async fn read<T>(&self, look: impl FnOnce(&View) -> T) -> MqResult<T> {
+        self.mirror.sync().await?;
+        Ok(look(&self.mirror.view()))
+    }
+
+    pub async fn route(&self, request: &pb::GetRouteRequest) -> MqResult<pb::Route> {
+        let pb::GetRouteRequest { topic, room, age_ms_max } = request;
+        keys::name("topic", topic)?;
+        let route = self.find(age_ms_max.map_or(AGE_MAX, Duration::from_millis), |view| {
+            let (entries, age_ms) = (view.route(topic, room), self.mirror.age().as_millis() as u64);
+            (!entries.is_empty()).then_some(pb::Route { entries, age_ms })
+        });
+        route.await?.ok_or_else(|| MqError::not_found(format!("no broker has the topic {topic}")))
+    }
+
+    /// All topics of a cluster (empty = of all), ascending. Each route is made when it is taken.
+    pub async fn routes(
+        &self,
+        cluster: &str,
+    ) -> MqResult<impl Iterator<Item = (String, pb::Route)> + Send + use<>> {
+        let (sets, drained) =
+            self.read(|view| (view.sets_of(cluster), view.drained.clone())).await?;
+        let topics = self.topic_names(sets.clone(), |_| true).await?;
+        Ok(topics.into_iter().map(move |topic| {
+            let entries = sets.iter().filter_map(|set| set.entry_for(&topic, &drained)).collect();
+            (topic, pb::Route { entries, age_ms: 0 })
+        }))
+    }
+
+    /// Ascending: the topics of these sets whose system flags are `wanted`.
+    pub async fn topic_names(
+        &self,
+        sets: Vec<Arc<Set>>,
+        wanted: fn(i32) -> bool,
+    ) -> MqResult<Vec<String>> {
+        let _turn = self.listing.lock().await;
+        off_thread(move || {
+            let mut flags = BTreeMap::new();
+            for topic in sets.iter().flat_map(|set| set.topics.iter()) {
+                flags.entry(&topic.topic).or_insert(topic.system_flags);
+            }
+            let topics = flags.into_iter().filter(|(_, flags)| wanted(*flags));
+            Ok(topics.map(|(topic, _)| topic.clone()).collect())
+        })
+        .await
+    }
+
+    /// Those of a cluster (empty = of all), by name and id.
+    pub async fn brokers(&self, cluster: &str) -> MqResult<Vec<pb::RegisteredBroker>> {
+        let sets = self.read(|view| view.sets_of(cluster)).await?;
+        let brokers = sets.iter().flat_map(|set| {
+            let topics = set.topics.count();
+            set.brokers.iter().map(move |broker| pb::RegisteredBroker { topics, ..broker.clone() })
+        });
+        Ok(brokers.collect())
+    }
+}
