@@ -8,11 +8,13 @@ use futures::StreamExt;
 use prost::Message;
 
 use super::remote::Remote;
-use super::{Call, MESSAGE_BYTES_MAX, Method, MqError, MqResult, MqStream, Transport};
+use super::{Call, Effect, MESSAGE_BYTES_MAX, Method, MqError, MqResult, MqStream, Transport};
 use crate::Client;
 
 /// Outlasts a silent server and an election.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Of `fixed64 call_id = 1000`.
+const CALL_ID_TAG: [u8; 2] = [0xc1, 0x3e];
 
 /// Calls the metadata services. Cheap to clone.
 ///
@@ -62,7 +64,14 @@ impl MqClient {
     }
 
     fn encode<M: Method>(&self, request: M, streams: bool) -> MqResult<Call> {
-        let request = Bytes::from(request.encode_to_vec());
+        let mut encoded = Vec::new();
+        if M::EFFECT == Effect::Idempotent {
+            // In front, because the last value of a field counts: a caller's own id wins.
+            encoded.extend(CALL_ID_TAG.into_iter().chain(rand::random::<[u8; 8]>()));
+        }
+        encoded.reserve(request.encoded_len());
+        request.encode(&mut encoded).expect("a Vec takes every message");
+        let request = Bytes::from(encoded);
         if request.len() > MESSAGE_BYTES_MAX {
             let bytes = request.len();
             let message =

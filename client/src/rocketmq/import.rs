@@ -10,7 +10,7 @@ use super::journal::{self, ImportMarker};
 use super::split::split;
 use super::stored::{self, Stored};
 use super::writer::Writer;
-use super::{Error, keys, owner, replace};
+use super::{Error, Kind, keys, owner, replace};
 use crate::Client;
 use crate::pb::Write;
 
@@ -50,7 +50,8 @@ impl Import {
         Ok(Import::new(broker, stored, contents, keep_removed)?)
     }
 
-    fn new(
+    /// The part of [`Self::plan`] that only computes.
+    pub fn new(
         broker: String,
         stored: Stored,
         contents: Contents,
@@ -92,6 +93,22 @@ impl Import {
         let writes = replace::writes(&existing, &after);
         let removed = counts::removed(prefix, &before, &after);
         Ok(Import { broker, records, counts, removed, notes, writes, stored })
+    }
+
+    /// The topics and groups that it changes, with what they were: empty if they are new. None in a
+    /// broker's first import.
+    pub fn replaced_configs(&self) -> Vec<(Kind, String, Bytes)> {
+        let Stored { prefix, found, brokers, .. } = &self.stored;
+        if !brokers.contains(&self.broker) {
+            return Vec::new();
+        }
+        let replaced = |write: &Write| {
+            let keys::Key { kind, mut parts, broker } = keys::decode(prefix, &write.key)?;
+            let before = found.get(&write.key).cloned().unwrap_or_default();
+            (broker.is_some() && matches!(kind, Kind::Topic | Kind::Group))
+                .then(|| (kind, parts.remove(0), before))
+        };
+        self.writes.iter().filter_map(replaced).collect()
     }
 
     /// Applies all writes atomically, in the steps that `journal` describes, at most `in_flight` at

@@ -32,12 +32,14 @@
 //! static topic (`static/TOPIC`, `static/TOPIC/QUEUE`). They are recognized by their first word and
 //! number of pieces. They are still read, and the next import converts them: see `owner`.
 //!
+//! The services of `flotilla-mq` keep further records here, which imports and exports pass over.
+//!
 //! An i64 is 8 bytes, big-endian. Numbers in keys (queues, levels, places) have 10 digits, so that
 //! they sort as numbers.
 //!
 //! Names are UTF-8 and stand as they are, except that `.` is written `.0` and `/` is written `.1`.
 //! So a name never holds a `/`: all offsets of a group are the keys that start with
-//! `/mq/CLUSTER/offset/GROUP/`, and nothing else starts with that. Both escapes sort where the
+//! `/mq/CLUSTER/offset/GROUP/`, and no other group's do. Both escapes sort where the
 //! character itself would, between `-` and `0`: names keep their order. Only where one name is the
 //! beginning of another (`a` and `a-b`), what follows the first may sort behind the second, because
 //! `-` and a few others sort before `/`; their records never mix.

@@ -17,6 +17,7 @@
 //! the file's own record as it is.
 
 mod counts;
+pub mod diff;
 mod export;
 pub mod files;
 mod folder;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::journal::{self, ImportMarker};
 use super::legacy::LegacyRecords;
-use super::writer::{self, ATTEMPTS_MAX};
+use super::writer::ATTEMPTS_MAX;
 use super::{Error, Records, keys, owner, replace};
 use crate::{Client, Refusal};
 
@@ -167,8 +167,15 @@ async fn range(
     mut take: impl FnMut(Bytes, Bytes),
 ) -> crate::Result<()> {
     let mut scanner = client.scanner(prefix.to_owned(), keys::prefix_end(prefix));
-    while let Some(page) = writer::read(async || scanner.page().await).await? {
-        page.records.into_iter().for_each(|record| take(record.key, record.value));
+    let mut attempt = 1;
+    loop {
+        match scanner.page().await {
+            Ok(Some(page)) => {
+                page.records.into_iter().for_each(|record| take(record.key, record.value));
+                attempt = 1;
+            }
+            Err(_) if attempt < ATTEMPTS_MAX => attempt += 1,
+            end => return end.map(drop),
+        }
     }
-    Ok(())
 }

@@ -6,10 +6,11 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{StreamExt, stream};
 
 use crate::pb::Write;
-use crate::{Client, Error, Result};
+use crate::{Client, Error, Got, Result};
 
 /// Attempts after the client itself has given up: half a minute without a leader.
 pub const ATTEMPTS_MAX: u32 = 6;
@@ -62,7 +63,7 @@ async fn write_until_certain(client: &Client, write: Write) -> Result<u64> {
         let Err(error) = result else { return Ok(unknowns) };
         if let Error::Unknown { .. } = error {
             unknowns += 1;
-            let got = read(async || client.get(write.key.clone()).await).await.map_err(during)?;
+            let got = read(client, &write.key).await.map_err(during)?;
             if got.value == write.value {
                 return Ok(unknowns);
             }
@@ -76,11 +77,11 @@ async fn write_until_certain(client: &Client, write: Write) -> Result<u64> {
 }
 
 /// A read that is tried again after the client itself has given up.
-pub async fn read<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+async fn read(client: &Client, key: &Bytes) -> Result<Got> {
     for _ in 1..ATTEMPTS_MAX {
-        if let Ok(answer) = attempt().await {
+        if let Ok(answer) = client.get(key.clone()).await {
             return Ok(answer);
         }
     }
-    attempt().await
+    client.get(key.clone()).await
 }

@@ -14,11 +14,13 @@
 //! ```
 
 mod auth;
+pub mod catalog;
 pub mod context;
 pub mod drained;
 pub mod host;
 pub mod keys;
 mod name_server;
+pub mod offsets;
 pub mod registry;
 pub mod remoting;
 pub mod rpc;

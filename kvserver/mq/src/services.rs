@@ -2,8 +2,10 @@
 
 use crate::Settings;
 use crate::auth::Auth;
+use crate::catalog::Catalog;
 use crate::context::Context;
 use crate::name_server::NameServer;
+use crate::offsets::Offsets;
 use crate::rpc::Methods;
 use crate::{registry, remoting};
 use flotilla_client::Client;
@@ -35,6 +37,8 @@ impl Services {
     ) -> MqResult<Services> {
         let mut methods = Methods::default();
         methods.unary(&Arc::new(context.clone()), describe_server);
+        let catalog = Catalog::start(&context, &mut methods);
+        Offsets::start(&context, &mut methods, &catalog);
         let auth = Auth::start(&context, &mut methods)?;
         let registry = registry::Registry::start(&context, &mut methods);
         if let Some(listener) = rocketmq {

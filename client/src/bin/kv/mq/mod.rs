@@ -2,7 +2,11 @@
 
 mod auth;
 mod auth_import;
+mod catalog;
 mod context;
+mod diff;
+mod history;
+mod offsets;
 mod registry;
 
 use clap::{Args, Subcommand};
@@ -30,6 +34,16 @@ pub struct MqArgs {
 #[derive(Subcommand, Debug)]
 enum MqCommand {
     #[command(flatten)]
+    Catalog(catalog::CatalogCommand),
+    /// Consumer offsets, lag and delay offsets
+    #[command(subcommand, after_help = "Example:\n  kv mq offset list billing")]
+    Offset(offsets::OffsetCommand),
+    /// Compare two versions, brokers or queue clusters, or a config folder with what is stored
+    #[command(after_help = "Example:\n  kv mq diff brokers broker-a broker-b")]
+    Diff(diff::DiffArgs),
+    #[command(flatten)]
+    History(history::HistoryCommand),
+    #[command(flatten)]
     Registry(registry::RegistryCommand),
     /// Print which server answers, and its room
     #[command(after_help = "Example:\n  kv mq server")]
@@ -48,6 +62,10 @@ impl MqArgs {
         let (named_cluster, servers) = (self.cluster.as_deref(), &self.servers);
         let cx = &mut Context { common, connector, out, named_cluster, servers };
         match &self.command {
+            MqCommand::Catalog(command) => command.run(cx).await,
+            MqCommand::Offset(command) => command.run(cx).await,
+            MqCommand::Diff(command) => command.run(cx).await,
+            MqCommand::History(command) => command.run(cx).await,
             MqCommand::Registry(command) => command.run(cx).await,
             MqCommand::Server => server(cx).await,
             MqCommand::Auth(command) => command.run(cx).await,

@@ -1,0 +1,238 @@
+//! Changes a topic or group on all its brokers: record, data version, history and audit log at once.
+
+use super::Catalog;
+use super::audit::AuditLog;
+use super::config::Patch;
+use super::history::{self, Entries, Entry};
+use super::layout::{DEFAULT, Kind, Subject, optional_name};
+use crate::context::now_ms;
+use crate::keys;
+use flotilla_client::mq::{MqError, MqResult, pb};
+use flotilla_client::rocketmq::Import;
+use flotilla_client::{Condition, Op, Txn};
+use prost::Message;
+use std::sync::Arc;
+
+/// A transaction has four conditions and operations for each.
+const BROKERS_MAX: usize = 250;
+/// So that one import does not fill the audit log.
+const IMPORTED_CHANGES_MAX: usize = 1_000;
+
+enum Edit {
+    Put(Patch),
+    Delete,
+    RollBack(Option<u64>),
+    /// It is written already.
+    Imported {
+        before: String,
+    },
+}
+
+struct Change {
+    subject: Subject,
+    edit: Edit,
+    if_version: Option<u64>,
+    actor: String,
+    call_id: u64,
+}
+
+type Changed = MqResult<pb::ConfigChanges>;
+
+impl Catalog {
+    pub(super) async fn put_topic(self: Arc<Self>, request: pb::PutTopicRequest) -> Changed {
+        let pb::PutTopicRequest { if_version, actor, call_id, config, .. } = request;
+        let subject = Subject::new(&request.cluster, Kind::Topic, &request.name, &request.broker)?;
+        let edit = Edit::Put(Patch::topic(config.unwrap_or_default(), &request.patch_json)?);
+        self.change(Change { subject, edit, if_version, actor, call_id }).await
+    }
+
+    pub(super) async fn put_group(self: Arc<Self>, request: pb::PutGroupRequest) -> Changed {
+        let pb::PutGroupRequest { if_version, actor, call_id, config, .. } = request;
+        let subject = Subject::new(&request.cluster, Kind::Group, &request.name, &request.broker)?;
+        let edit = Edit::Put(Patch::group(config.unwrap_or_default(), &request.patch_json)?);
+        self.change(Change { subject, edit, if_version, actor, call_id }).await
+    }
+
+    pub(super) async fn put_producer_group(
+        self: Arc<Self>,
+        request: pb::PutProducerGroupRequest,
+    ) -> Changed {
+        let pb::PutProducerGroupRequest { if_version, actor, call_id, config, .. } = request;
+        let subject = Subject::new(&request.cluster, Kind::Producer, &request.name, "")?;
+        let edit = Edit::Put(Patch::producer(config.unwrap_or_default(), &request.patch_json)?);
+        self.change(Change { subject, edit, if_version, actor, call_id }).await
+    }
+
+    pub(super) async fn delete(self: Arc<Self>, request: pb::DeleteConfigRequest) -> Changed {
+        let pb::DeleteConfigRequest { if_version, actor, call_id, name, broker, .. } = request;
+        let subject = Subject::new(&request.cluster, Kind::parse(&request.kind)?, &name, &broker)?;
+        self.change(Change { subject, edit: Edit::Delete, if_version, actor, call_id }).await
+    }
+
+    pub(super) async fn roll_back(self: Arc<Self>, request: pb::RollBackConfigRequest) -> Changed {
+        let pb::RollBackConfigRequest { if_version, actor, call_id, name, broker, .. } = request;
+        let subject = Subject::new(&request.cluster, Kind::parse(&request.kind)?, &name, &broker)?;
+        let edit = Edit::RollBack(request.version);
+        self.change(Change { subject, edit, if_version, actor, call_id }).await
+    }
+
+    /// Adds to histories and audit logs what a committed import has changed.
+    pub async fn record_import(&self, cluster: &str, import: &Import, actor: &str) -> MqResult<()> {
+        for (kind, name, before) in import.replaced_configs().into_iter().take(IMPORTED_CHANGES_MAX)
+        {
+            // An import takes names that no request can have.
+            let subject = Subject::new(cluster, Kind::parse(kind.word())?, &name, &import.broker);
+            let Ok(subject) = subject else { continue };
+            let edit = Edit::Imported { before: String::from_utf8_lossy(&before).into_owned() };
+            self.change(Change {
+                subject,
+                edit,
+                if_version: None,
+                actor: actor.into(),
+                call_id: 0,
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn change(&self, change: Change) -> Changed {
+        let subject = &change.subject;
+        optional_name("actor", &change.actor)?;
+        let homes = match change.edit {
+            Edit::Put(_) => self.homes(subject).await?,
+            _ => Vec::new(),
+        };
+        let log = AuditLog::new(&subject.cluster, subject.kind);
+        let decide =
+            |read: &_, sequence| change.decide(history::entries(subject, read)?, &homes, sequence);
+        let changes = self
+            .guard(&subject.cluster, self.audited(&log, history::read(subject), &decide))
+            .await?;
+        self.changes.inc_by(changes.len() as u64);
+        Ok(pb::ConfigChanges { changes })
+    }
+
+    /// The brokers on which it is created if it is new.
+    async fn homes(&self, subject: &Subject) -> MqResult<Vec<String>> {
+        if !subject.broker.is_empty() || subject.kind == Kind::Producer {
+            return Ok(vec![subject.broker.clone()]);
+        }
+        let known = self.brokers(&subject.cluster).await?.into_keys();
+        // Beside named brokers, that one has only a name server's files.
+        let named: Vec<String> = known.filter(|broker| broker != DEFAULT).collect();
+        Ok(if named.is_empty() { vec![DEFAULT.into()] } else { named })
+    }
+}
+
+impl Change {
+    /// Returns the changes, and the transaction that makes them if one is needed.
+    fn decide(
+        &self,
+        mut entries: Entries,
+        homes: &[String],
+        sequence: u64,
+    ) -> MqResult<(Vec<pb::ConfigChange>, Option<Txn>)> {
+        let Change { subject, call_id, .. } = self;
+        let past = entries.values().flat_map(|entry| &entry.history.changes);
+        let mut changes: Vec<_> =
+            past.filter(|past| *call_id != 0 && past.call_id == *call_id).cloned().collect();
+        if !changes.is_empty() {
+            return Ok((changes, None));
+        }
+        self.select(&mut entries, homes)?;
+        let (mut txn, time_ms) = (None::<Txn>, now_ms());
+        for (broker, mut entry) in entries {
+            let (action, json) = self.edit(&broker, &entry)?;
+            let (action, actor, call_id) = (action.into(), self.actor.clone(), *call_id);
+            let change = pb::ConfigChange {
+                action,
+                actor,
+                time_ms,
+                json,
+                sequence,
+                call_id,
+                ..Default::default()
+            };
+            let Some(change) = entry.push(subject, &broker, change).cloned() else { continue };
+            txn = Some(self.write(txn.unwrap_or_default(), &entry, &change));
+            changes.push(change);
+        }
+        Ok((changes, txn))
+    }
+
+    /// Leaves the entries that are to change, with their histories up to date.
+    fn select(&self, entries: &mut Entries, homes: &[String]) -> MqResult<()> {
+        let subject = &self.subject;
+        if let Edit::Imported { before } = &self.edit {
+            let entry = entries.entry(subject.broker.clone()).or_default();
+            if entry.last().is_none() || !entry.ends_with(&entry.json) {
+                entry.notice(subject, &subject.broker, before.clone());
+            }
+            return Ok(());
+        }
+        for (broker, entry) in entries.iter_mut() {
+            entry.notice(subject, broker, entry.json.clone());
+        }
+        let exists = entries.values().any(|entry| entry.version() > 0);
+        match self.edit {
+            Edit::RollBack(_) if entries.is_empty() => return Err(subject.not_found()),
+            Edit::RollBack(Some(_)) => {}
+            Edit::RollBack(None) => {
+                // An import over an earlier version has no sequence, and counts as the last change.
+                let order = |entry: &Entry| {
+                    entry.last().map(|last| (last.sequence == 0 && last.version > 1, last.sequence))
+                };
+                let last = entries.values().filter_map(order).max();
+                entries.retain(|_, entry| order(entry) == last);
+            }
+            _ if exists => entries.retain(|_, entry| entry.version() > 0),
+            Edit::Put(_) => {
+                let entry =
+                    |home: &String| (home.clone(), entries.remove(home).unwrap_or_default());
+                *entries = homes.iter().map(entry).collect();
+            }
+            // Nothing to delete, but the version is still checked.
+            _ => *entries = [(subject.broker.clone(), Entry::default())].into(),
+        }
+        match entries.len() {
+            ..=BROKERS_MAX => Ok(()),
+            brokers => Err(MqError::invalid(format!(
+                "{brokers} brokers would change, and at most {BROKERS_MAX} can at once: name one"
+            ))),
+        }
+    }
+
+    /// The action, and the new configuration.
+    fn edit(&self, broker: &str, entry: &Entry) -> MqResult<(&'static str, String)> {
+        let Subject { kind, name, .. } = &self.subject;
+        let (what, version) = (self.subject.on(broker), entry.version());
+        if let Some(expected) = self.if_version.filter(|expected| *expected != version) {
+            return Err(MqError::conflict(format!("{what} has version {version}, not {expected}")));
+        }
+        let (action, json) = match &self.edit {
+            Edit::Put(patch) if version == 0 => ("create", patch.apply(*kind, name, "")?),
+            Edit::Put(patch) => ("update", patch.apply(*kind, name, &entry.json)?),
+            Edit::Delete => ("delete", String::new()),
+            Edit::RollBack(to) => ("rollback", entry.earlier(&what, *to)?),
+            Edit::Imported { .. } => ("import", entry.json.clone()),
+        };
+        Ok((if json.is_empty() { "delete" } else { action }, json))
+    }
+
+    fn write(
+        &self,
+        txn: Txn,
+        entry: &Entry,
+        pb::ConfigChange { broker, json, .. }: &pb::ConfigChange,
+    ) -> Txn {
+        let Subject { cluster, kind, .. } = &self.subject;
+        let key = self.subject.config_key(broker);
+        let txn = txn
+            .when(Condition::mod_revision(key.clone(), entry.mod_revision))
+            .then(if json.is_empty() { Op::delete(key) } else { Op::put(key, json.clone()) })
+            .then(Op::put(self.subject.history_key(broker), entry.history.encode_to_vec()));
+        let version = format!("{}-version/{}", kind.key_group(cluster), keys::escape(broker));
+        if *kind == Kind::Producer { txn } else { txn.then(Op::add(version, 1)) }
+    }
+}

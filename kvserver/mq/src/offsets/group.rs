@@ -1,0 +1,373 @@
+//! The transactions on the offsets of one group. No clock and no runtime: the simulator runs them, too.
+//!
+//! A commit reads nothing as a rule. It is decided on the state that the server remembers, and its
+//! conditions say that this still holds; only if they fail, or it would be refused, the group is read.
+
+use super::layout::{self, STATE, VERSION, value};
+use crate::catalog::layout::Cluster;
+use crate::catalog::records::{ATTEMPTS_MAX, contended, in_part};
+use crate::keys;
+use crate::transact::Transact;
+use bytes::Bytes;
+use flotilla_client::mq::{MqError, MqResult, pb};
+use flotilla_client::{Condition, KeyRange, KeyValue, KvError, Op, Txn, TxnResult};
+use flotilla_raftstore::planted;
+use prost::Message;
+use std::sync::Arc;
+
+pub const NEWEST: &str = "newest";
+pub const FORWARD: &str = "forward";
+/// Of one transaction.
+const QUEUES_MAX: usize = 1_000;
+const MEMBERS_MAX: usize = 1_000;
+const RESETS_REMEMBERED: usize = 16;
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Rules {
+    /// Its members are sorted.
+    #[prost(message, required, tag = "1")]
+    pub generation: pb::Generation,
+    #[prost(message, required, tag = "2")]
+    pub policy: pb::OffsetPolicy,
+    /// The ids of the last calls that have reset it, the newest first.
+    #[prost(fixed64, repeated, tag = "3")]
+    resets: Vec<u64>,
+}
+
+/// What a server knows of a group. It may be out of date.
+#[derive(Clone, Default)]
+pub struct State {
+    pub(super) revision: u64,
+    pub(super) rules: Arc<Rules>,
+}
+
+pub struct Group<'a> {
+    kv: &'a dyn Transact,
+    cluster: Cluster,
+    name: &'a str,
+    prefix: String,
+}
+
+impl State {
+    fn of(record: Option<&KeyValue>) -> MqResult<State> {
+        let Some(KeyValue { key, value, mod_revision, .. }) = record else {
+            return Ok(State::default());
+        };
+        Ok(State { revision: *mod_revision, rules: Arc::new(keys::decode(key, value)?) })
+    }
+}
+
+impl Rules {
+    fn admit(
+        &self,
+        pb::CommitOffsetsRequest { group, generation, member, .. }: &pb::CommitOffsetsRequest,
+    ) -> MqResult<()> {
+        let pb::Generation { number, members } = &self.generation;
+        let why = match members.is_empty() {
+            true if *generation == 0 => return Ok(()),
+            true => format!("has no members, so none of generation {generation}"),
+            false if generation != number => format!("is in generation {number}, not {generation}"),
+            false if members.binary_search(member).is_err() => format!("has no member {member:?}"),
+            false => return Ok(()),
+        };
+        Err(MqError::fenced(format!("group {group} {why}: join it again")))
+    }
+
+    /// Members would commit over what an operator does.
+    pub fn check_empty(&self, group: &str) -> MqResult<()> {
+        if self.generation.members.is_empty() {
+            return Ok(());
+        }
+        Err(MqError::refused(format!(
+            "group {group} has members: stop them, and begin a generation without any"
+        )))
+    }
+}
+
+/// The fields of `policy` that are set, and else those of `defaults`.
+pub fn overlay(policy: &pb::OffsetPolicy, defaults: &pb::OffsetPolicy) -> pb::OffsetPolicy {
+    pb::OffsetPolicy {
+        rule: policy.rule.as_ref().or(defaults.rule.as_ref()).cloned(),
+        retention_ms: policy.retention_ms.or(defaults.retention_ms),
+    }
+}
+
+impl<'a> Group<'a> {
+    pub fn new(kv: &'a dyn Transact, cluster: &str, name: &'a str) -> MqResult<Group<'a>> {
+        let cluster = Cluster::new(cluster)?;
+        Ok(Group { kv, prefix: layout::group_prefix(&cluster, name)?, cluster, name })
+    }
+
+    /// The offsets on `topic`, or on all, with the group's own policy.
+    pub async fn read(&self, topic: &str) -> MqResult<pb::GroupOffsets> {
+        let offsets = Op::get(self.key(&layout::topic_piece(topic)?)).prefix();
+        let read =
+            self.kv.transact(self.head().then(offsets)).await.map_err(|error| match error {
+                KvError::TooLarge { .. } => MqError::refused(format!(
+                    "group {} has too many offsets for one read: name a topic, or list them",
+                    self.name
+                )),
+                other => other.into(),
+            })?;
+        let Rules { generation, policy, .. } =
+            Arc::unwrap_or_clone(State::of(read.record(0))?.rules);
+        let mut found = pb::GroupOffsets {
+            generation: Some(generation),
+            policy: Some(policy),
+            ..Default::default()
+        };
+        if let Some(KeyValue { key, value, mod_revision, .. }) = read.record(1) {
+            (found.data_version, found.changed_ms) =
+                (*mod_revision, layout::number(key, value)? as u64);
+        }
+        for record in &read.results[2].records {
+            found.offsets.extend(layout::offset(&self.cluster, &record.key, &record.value)?);
+        }
+        Ok(found)
+    }
+
+    pub async fn commit(
+        &self,
+        request: &pb::CommitOffsetsRequest,
+        defaults: &pb::OffsetPolicy,
+        state: &mut State,
+        now_ms: u64,
+    ) -> MqResult<pb::OffsetsCommitted> {
+        layout::check_count("offsets", request.offsets.len(), 1, QUEUES_MAX)?;
+        let keys = self.keys(&request.offsets)?;
+        let mut read = None;
+        for _ in 0..ATTEMPTS_MAX {
+            let rule = state.rules.policy.rule.as_ref().or(defaults.rule.as_ref());
+            let txn = self.change(state, now_ms);
+            planted!("offset_fence_cached", let txn = self.touch(now_ms));
+            let plan = match state.rules.admit(request) {
+                Err(fenced) if read.is_some() => return Err(fenced),
+                Err(_) => None,
+                Ok(()) if rule.is_some_and(|rule| rule == FORWARD) => {
+                    Some(self.forward(txn, &keys, &request.offsets, read.as_ref())?)
+                }
+                Ok(()) => Some((
+                    keys.iter().zip(&request.offsets).map(put).fold(txn, Txn::then),
+                    Vec::new(),
+                )),
+            };
+            if let Some((txn, kept)) = plan {
+                let written = self.kv.transact(txn).await?;
+                if written.succeeded {
+                    return Ok(pb::OffsetsCommitted { data_version: written.revision, kept });
+                }
+            }
+            let gets = keys.iter().cloned().map(Op::get).fold(self.head(), Txn::then);
+            *state = State::of(read.insert(self.kv.transact(gets).await?).record(0))?;
+        }
+        Err(contended(self.name))
+    }
+
+    /// Adds the puts that do not go backwards, and returns the stored offsets that stay. Until they
+    /// are `read`, it takes all of them to be behind.
+    fn forward(
+        &self,
+        mut txn: Txn,
+        keys: &[Bytes],
+        offsets: &[pb::QueueOffset],
+        read: Option<&TxnResult>,
+    ) -> MqResult<(Txn, Vec<pb::QueueOffset>)> {
+        let revision = |record: Option<&KeyValue>| record.map_or(0, |record| record.mod_revision);
+        let (mut conditions, mut kept) = (Vec::with_capacity(keys.len()), Vec::new());
+        for (at, (key, new)) in keys.iter().zip(offsets).enumerate() {
+            let record = read.and_then(|read| read.record(2 + at));
+            let stored = record.map_or(Ok(-1), |record| layout::number(key, &record.value))?;
+            if stored > new.offset {
+                conditions.push(Condition::value(key.clone(), value(new.offset as u64)).greater());
+                kept.push(pb::QueueOffset { offset: stored, ..new.clone() });
+                continue;
+            }
+            // An absent offset, or a negative one from a file, does not compare by value.
+            conditions.push(match read.is_some() && stored < 0 {
+                true => Condition::mod_revision(key.clone(), revision(record)),
+                false => Condition::value(key.clone(), value(new.offset as u64 + 1)).less(),
+            });
+            txn = txn.then(put((key, new)));
+        }
+        if 2 * keys.len() > QUEUES_MAX {
+            // Without room for a condition each, nothing in the group may have changed since a read.
+            let version = read.map_or(u64::MAX, |read| revision(read.record(1)));
+            conditions = vec![Condition::mod_revision(self.key(VERSION), version)];
+        }
+        planted!("offset_forward_unguarded", conditions.retain(|_| read.is_none()));
+        Ok((conditions.into_iter().fold(txn, Txn::when), kept))
+    }
+
+    /// Sets offsets whatever the rule. Returns `false` if this call has done so before.
+    pub async fn reset(
+        &self,
+        offsets: &[pb::QueueOffset],
+        call_id: u64,
+        now_ms: u64,
+    ) -> MqResult<bool> {
+        planted!("offset_reset_repeats", let call_id = 0);
+        let puts: Vec<Op> = self.keys(offsets)?.iter().zip(offsets).map(put).collect();
+        self.operate(&puts, call_id, now_ms).await
+    }
+
+    /// Applies `ops`, page by page, while the group has no members.
+    pub(super) async fn operate(&self, ops: &[Op], call_id: u64, now_ms: u64) -> MqResult<bool> {
+        for (at, page) in ops.chunks(QUEUES_MAX).enumerate() {
+            let edit = |rules: &mut Rules| {
+                if rules.resets.contains(&call_id) {
+                    return Ok(false);
+                }
+                if call_id != 0 && (at + 1) * QUEUES_MAX >= ops.len() {
+                    rules.resets.insert(0, call_id);
+                    rules.resets.truncate(RESETS_REMEMBERED);
+                }
+                rules.check_empty(self.name).map(|()| true)
+            };
+            match self.update(&edit, page, now_ms).await {
+                Ok(true) => {}
+                Err(error) if at > 0 => return Err(in_part(error)),
+                other => return other,
+            }
+        }
+        Ok(true)
+    }
+
+    pub async fn begin_generation(
+        &self,
+        mut next: pb::Generation,
+        now_ms: u64,
+    ) -> MqResult<pb::Generation> {
+        if next.number == 0 {
+            return Err(MqError::invalid("generation = 0: they count from 1"));
+        }
+        layout::check_count("members", next.members.len(), 0, MEMBERS_MAX)?;
+        next.members.iter().try_for_each(|member| keys::name("member", member).map(drop))?;
+        next.members.sort_unstable();
+        next.members.dedup();
+        let edit = |rules: &mut Rules| {
+            let before = std::mem::replace(&mut rules.generation, next.clone());
+            planted!("offset_generation_goes_back", return Ok(true));
+            if before.number < next.number || before == next {
+                return Ok(before != next);
+            }
+            let (group, number) = (self.name, before.number);
+            Err(MqError::fenced(format!(
+                "group {group} is in generation {number}: give a greater one"
+            )))
+        };
+        self.update(&edit, &[], now_ms).await?;
+        Ok(next)
+    }
+
+    /// Changes the fields that are set.
+    pub async fn set_policy(&self, policy: &pb::OffsetPolicy, now_ms: u64) -> MqResult<()> {
+        let edit = |rules: &mut Rules| {
+            rules.policy = overlay(policy, &rules.policy);
+            Ok(true)
+        };
+        self.update(&edit, &[], now_ms).await.map(drop)
+    }
+
+    /// Deletes the offsets if the group has no members, and still this data version. Its rules stay.
+    pub async fn expire(&self, data_version: u64) -> MqResult<bool> {
+        if self.state().await?.rules.check_empty(self.name).is_err() {
+            return Ok(false);
+        }
+        let unchanged = Txn::new().when(Condition::mod_revision(self.key(VERSION), data_version));
+        let KeyRange { start, end } = KeyRange::prefix(self.key(""));
+        let around = [(start, self.key(STATE)), (KeyRange::key(self.key(VERSION)).end, end)];
+        let pages =
+            around.map(|(start, end)| Op::delete(start).up_to(end).limit(QUEUES_MAX as u32));
+        let delete = pages.into_iter().fold(unchanged.clone(), Txn::then);
+        let mut expired = false;
+        loop {
+            let written = self.kv.transact(delete.clone()).await?;
+            expired |= written.succeeded;
+            if written.results.iter().all(|page| page.next.is_none() || page.deleted == 0) {
+                break;
+            }
+        }
+        self.kv
+            .transact(unchanged.then(Op::delete(self.key(VERSION))))
+            .await
+            .map_err(|error| in_part(error.into()))?;
+        Ok(expired)
+    }
+
+    pub(super) async fn state(&self) -> MqResult<State> {
+        State::of(self.kv.transact(Op::get(self.key(STATE)).into()).await?.record(0))
+    }
+
+    /// Writes the edited rules and `ops`, if `edit` returns `true`.
+    async fn update(
+        &self,
+        edit: &(dyn Fn(&mut Rules) -> MqResult<bool> + Sync),
+        ops: &[Op],
+        now_ms: u64,
+    ) -> MqResult<bool> {
+        for _ in 0..ATTEMPTS_MAX {
+            let state = self.state().await?;
+            let mut rules = Rules::clone(&state.rules);
+            if !edit(&mut rules)? {
+                return Ok(false);
+            }
+            let edited =
+                (rules != *state.rules).then(|| Op::put(self.key(STATE), rules.encode_to_vec()));
+            let txn =
+                edited.iter().chain(ops).cloned().fold(self.change(&state, now_ms), Txn::then);
+            if self.kv.transact(txn).await?.succeeded {
+                return Ok(true);
+            }
+        }
+        Err(contended(self.name))
+    }
+
+    /// The beginning of every change.
+    fn change(&self, state: &State, now_ms: u64) -> Txn {
+        self.touch(now_ms).when(Condition::mod_revision(self.key(STATE), state.revision))
+    }
+
+    fn touch(&self, now_ms: u64) -> Txn {
+        Op::put(self.key(VERSION), value(now_ms)).into()
+    }
+
+    /// The beginning of every read.
+    fn head(&self) -> Txn {
+        Txn::new().then(Op::get(self.key(STATE))).then(Op::get(self.key(VERSION)))
+    }
+
+    pub(super) fn key(&self, rest: &str) -> Bytes {
+        [&self.prefix, rest].concat().into()
+    }
+
+    /// Checks the offsets, and returns their keys.
+    fn keys(&self, offsets: &[pb::QueueOffset]) -> MqResult<Vec<Bytes>> {
+        let mut keys = Vec::with_capacity(offsets.len());
+        for run in offsets.chunk_by(|a, b| a.topic == b.topic && a.broker == b.broker) {
+            let piece = layout::queues_piece(&run[0].topic, &run[0].broker)?;
+            for pb::QueueOffset { queue, offset, .. } in run {
+                layout::not_negative("offset", *offset)?;
+                if i32::try_from(*queue).is_err() {
+                    return Err(MqError::invalid(format!(
+                        "queue = {queue}: give at most {}",
+                        i32::MAX
+                    )));
+                }
+                keys.push(layout::queue_key(&self.prefix, &piece, *queue));
+            }
+        }
+        let mut sorted: Vec<_> = keys.iter().zip(offsets).collect();
+        sorted.sort_unstable_by_key(|(key, _)| *key);
+        if let Some(twice) = sorted.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+            let pb::QueueOffset { topic, queue, .. } = twice[0].1;
+            return Err(MqError::invalid(format!(
+                "offsets: queue {queue} of {topic} twice; give it once"
+            )));
+        }
+        Ok(keys)
+    }
+}
+
+fn put((key, new): (&Bytes, &pb::QueueOffset)) -> Op {
+    Op::put(key.clone(), value(new.offset as u64))
+}
