@@ -5,6 +5,7 @@
 
 mod auth;
 mod client;
+pub mod election;
 mod error;
 pub mod key_file;
 mod method;

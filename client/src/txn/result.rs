@@ -43,7 +43,8 @@ impl TxnResult {
         self.results.into_iter().flat_map(|result| result.records).next()
     }
 
-    pub(crate) fn new(region: u64, result: pb::TxnResult) -> Self {
+    #[doc(hidden)]
+    pub fn new(region: u64, result: pb::TxnResult) -> Self {
         let pb::TxnResult { succeeded, revision, results, joined, .. } = result;
         let results = results.into_iter().map(|pb::OpResult { records, deleted, next }| OpResult {
             records: records.into_iter().map(Into::into).collect(),

@@ -16,7 +16,9 @@
 mod auth;
 pub mod catalog;
 pub mod context;
+mod controller;
 pub mod drained;
+pub mod election;
 pub mod host;
 pub mod keys;
 mod name_server;

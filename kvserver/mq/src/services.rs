@@ -4,6 +4,8 @@ use crate::Settings;
 use crate::auth::Auth;
 use crate::catalog::Catalog;
 use crate::context::Context;
+use crate::controller::Controller;
+use crate::election::Election;
 use crate::name_server::NameServer;
 use crate::offsets::Offsets;
 use crate::rpc::Methods;
@@ -41,8 +43,11 @@ impl Services {
         Offsets::start(&context, &mut methods, &catalog);
         let auth = Auth::start(&context, &mut methods)?;
         let registry = registry::Registry::start(&context, &mut methods);
+        let election = Election::start(&context, &mut methods);
         if let Some(listener) = rocketmq {
-            remoting::serve(&context, listener, vec![NameServer::start(&context, &registry)])?;
+            let name_server = NameServer::start(&context, &registry);
+            let controller = Controller::start(&context, &election);
+            remoting::serve(&context, listener, vec![name_server, controller])?;
         }
         Ok(Services { methods: Arc::new(methods), context, auth, _keep_running: keep_running })
     }

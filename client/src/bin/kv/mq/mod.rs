@@ -5,6 +5,7 @@ mod auth_import;
 mod catalog;
 mod context;
 mod diff;
+mod election;
 mod history;
 mod offsets;
 mod registry;
@@ -50,6 +51,9 @@ enum MqCommand {
     Server,
     #[command(flatten)]
     Auth(auth::AuthCommand),
+    /// Broker sets: their masters, members and policies
+    #[command(subcommand, after_help = "Example:\n  kv mq set list")]
+    Set(election::SetCommand),
 }
 
 impl MqArgs {
@@ -69,6 +73,7 @@ impl MqArgs {
             MqCommand::Registry(command) => command.run(cx).await,
             MqCommand::Server => server(cx).await,
             MqCommand::Auth(command) => command.run(cx).await,
+            MqCommand::Set(command) => command.run(cx).await,
         }
     }
 }
