@@ -127,6 +127,10 @@ fuzz: deps-build announce ## the unit tests with 100,000 damaged inputs for each
 placement-kills: build ## kill placement's leader every 5 s under load (2 minutes)
 	PLACEMENT_KILLS=24 cargo test $(CARGO_FLAGS) --workspace --test placement_members no_data_request_fails -- --nocapture
 
+.PHONY: log-set
+log-set: build ## the set test on a commit log: 5 peers, 30 clients, five kinds of fault (10 minutes)
+	LOG_SET_SECONDS=600 cargo test $(CARGO_FLAGS) --workspace --test mq log_set -- --nocapture
+
 powercuts: build ## 100 real power cuts of stores on file systems of their own; needs root (10 minutes)
 	$(BIN)/powercuts $(POWERCUTS_FLAGS)
 
@@ -151,6 +155,7 @@ bench-api: build-peers ## transactions, watches, scans and sessions, beside etcd
 
 bench-mq: build ## the metadata services of message queues; `bench mq --help` has the rows
 	$(BIN)/bench mq offsets
+	$(BIN)/bench mq log
 
 bench-peers: build-peers ## the same load on etcd and Dragonboat, which it builds with Go (8 minutes)
 	$(BIN)/throughput peers --repeats 3 --seconds 4 --warmup 1 --out $(BENCH_OUT)/peers $(BENCH_FLAGS)

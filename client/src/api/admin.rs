@@ -139,10 +139,12 @@ impl Admin<'_> {
     /// write.
     pub async fn change_members(&self, request: pb::ChangeMembersRequest) -> Result<()> {
         let group = request.group;
-        let send = async |channel| {
+        // With an async closure that borrows, the compiler cannot show that this future is `Send`.
+        let client = self.client.clone();
+        let send = move |channel| {
             let mut admin = AdminClient::new(channel);
-            let request = self.client.request(request.clone());
-            admin.change_members(request).await.map(|answer| answer.into_inner().error)
+            let request = client.request(request.clone());
+            async move { admin.change_members(request).await.map(|answer| answer.into_inner().error) }
         };
         self.send_request(group, AdminTarget::Leader(0), OnLostReply::Retry, send).await
     }

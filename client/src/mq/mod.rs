@@ -8,6 +8,8 @@ mod client;
 pub mod election;
 mod error;
 pub mod key_file;
+mod log;
+mod metering;
 mod method;
 mod remote;
 pub mod rooms;
@@ -21,6 +23,8 @@ pub mod pb {
 pub use auth::{USER_CHANGES_MAX, rocketmq_users};
 pub use client::MqClient;
 pub use error::{ErrorKind, MqError, MqResult};
+pub use log::{LogAppender, LogReader};
+pub use metering::UsageRecorder;
 pub use method::MqStream;
 #[doc(hidden)]
 pub use method::{Call, Effect, MESSAGE_BYTES_MAX, Method, RawCodec, Transport};

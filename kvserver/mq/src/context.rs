@@ -5,7 +5,7 @@ use crate::write_fence::WriteFence;
 use flotilla_client::Client;
 use flotilla_client::scheduling::KeyGroup;
 use parking_lot::Mutex;
-use prometheus::Registry;
+use prometheus::{IntCounter, Registry};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -40,6 +40,13 @@ impl Context {
         let (name, settings, declared) = (name.into(), Arc::new(settings), Arc::default());
         let write_fence = Arc::new(WriteFence::new(kv.clone()));
         (Context { kv, name, settings, metrics, write_fence, declared, running }, keep_running)
+    }
+
+    /// A new counter among this server's metrics.
+    pub fn counter(&self, name: &str, help: &str) -> IntCounter {
+        let counter = IntCounter::new(name, help).expect("the name is valid");
+        self.metrics.register(Box::new(counter.clone())).expect("the name is unique");
+        counter
     }
 
     /// Runs `job` until it ends or the services do.

@@ -21,6 +21,8 @@ pub mod drained;
 pub mod election;
 pub mod host;
 pub mod keys;
+pub mod log;
+pub mod metering;
 mod name_server;
 pub mod offsets;
 pub mod registry;

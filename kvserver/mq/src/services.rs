@@ -6,6 +6,8 @@ use crate::catalog::Catalog;
 use crate::context::Context;
 use crate::controller::Controller;
 use crate::election::Election;
+use crate::log::Logs;
+use crate::metering::Metering;
 use crate::name_server::NameServer;
 use crate::offsets::Offsets;
 use crate::rpc::Methods;
@@ -41,6 +43,8 @@ impl Services {
         methods.unary(&Arc::new(context.clone()), describe_server);
         let catalog = Catalog::start(&context, &mut methods);
         Offsets::start(&context, &mut methods, &catalog);
+        Logs::start(&context, &mut methods);
+        Metering::start(&context, &mut methods)?;
         let auth = Auth::start(&context, &mut methods)?;
         let registry = registry::Registry::start(&context, &mut methods);
         let election = Election::start(&context, &mut methods);

@@ -4,5 +4,8 @@ mod auth;
 mod auth_faults;
 mod faults;
 mod harness;
+mod log;
+mod log_set;
+mod metering;
 mod network;
 mod servers;

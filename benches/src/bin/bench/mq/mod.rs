@@ -1,5 +1,6 @@
 //! The metadata services of message queues, a file and a subcommand for each row.
 
+mod log;
 mod offsets;
 
 use clap::{Parser, Subcommand};
@@ -15,6 +16,7 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Row {
+    Log(log::Cli),
     Offsets(offsets::Cli),
 }
 
@@ -22,6 +24,7 @@ enum Row {
 pub async fn run(cli: &Cli) -> Result<(), Error> {
     println!("{}\n", machine::describe_with_temp_dir());
     match &cli.row {
+        Row::Log(cli) => log::run(cli).await,
         Row::Offsets(cli) => offsets::run(cli).await,
     }
 }

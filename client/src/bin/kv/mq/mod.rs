@@ -7,6 +7,8 @@ mod context;
 mod diff;
 mod election;
 mod history;
+mod log;
+mod meter;
 mod offsets;
 mod registry;
 
@@ -54,6 +56,12 @@ enum MqCommand {
     /// Broker sets: their masters, members and policies
     #[command(subcommand, after_help = "Example:\n  kv mq set list")]
     Set(election::SetCommand),
+    /// Replicated commit logs, and their consume queues
+    #[command(subcommand, after_help = "Example:\n  kv mq log append orders hello")]
+    Log(log::LogCommand),
+    /// API metering: calls by tenant, summed in windows
+    #[command(subcommand, after_help = "Example:\n  kv mq meter sum")]
+    Meter(meter::MeterCommand),
 }
 
 impl MqArgs {
@@ -74,6 +82,8 @@ impl MqArgs {
             MqCommand::Server => server(cx).await,
             MqCommand::Auth(command) => command.run(cx).await,
             MqCommand::Set(command) => command.run(cx).await,
+            MqCommand::Log(command) => command.run(cx).await,
+            MqCommand::Meter(command) => command.run(cx).await,
         }
     }
 }
