@@ -154,6 +154,7 @@ bench-api: build-peers ## transactions, watches, scans and sessions, beside etcd
 	$(BIN)/bench api $(API_FLAGS)
 
 bench-mq: build ## the metadata services of message queues; `bench mq --help` has the rows
+	$(BIN)/bench mq auth
 	$(BIN)/bench mq offsets
 	$(BIN)/bench mq log
 

@@ -1,5 +1,6 @@
 //! The metadata services of message queues, a file and a subcommand for each row.
 
+mod auth;
 mod log;
 mod offsets;
 
@@ -17,6 +18,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 enum Row {
     Log(log::Cli),
+    Auth(auth::Cli),
     Offsets(offsets::Cli),
 }
 
@@ -25,6 +27,7 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
     println!("{}\n", machine::describe_with_temp_dir());
     match &cli.row {
         Row::Log(cli) => log::run(cli).await,
+        Row::Auth(cli) => auth::run(cli).await,
         Row::Offsets(cli) => offsets::run(cli).await,
     }
 }
