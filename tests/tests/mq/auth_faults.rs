@@ -141,6 +141,12 @@ async fn three_peers_lose_one_are_parted_and_grow_to_five() {
     let mut run = Run::start(3).await;
     run.survives_kills(1).await;
 
+    // No election delays this change: only the wait for the leases does.
+    let members = run.whole().await;
+    run.peers.partition(&members[2..]);
+    run.peers.mq(members[0]).apply_user_changes(vec![user("other", "s")]).await.unwrap();
+    run.assert_silent(members[2]).await;
+
     let members = run.whole().await;
     members[1..].iter().for_each(|other| run.peers.cut(*other, members[0]));
     run.survives("the leader hears nobody").await;
