@@ -5,7 +5,7 @@
 //! TOML file may hold, [`Settings`] the checked result. Nothing here touches the data folder.
 
 use crate::keys;
-use crate::regions::{Layout, REGIONS_MAX, REPLICAS};
+use crate::regions::{Layout, REGIONS_MAX};
 use crate::server::process;
 use clap::Args;
 use flotilla_client::settings::{given, unless_empty};
@@ -166,8 +166,8 @@ pub struct Settings {
     pub members: Vec<Address>,
     /// Stores that must have joined before the first regions are created.
     pub stores: u32,
-    /// Of the first regions. With a number above the default a new cluster gets the rule `peers`.
-    pub replicas: usize,
+    /// Whether every member runs inside a store. Each founding store then holds the first regions.
+    pub in_stores: bool,
     /// The first regions.
     pub layout: Layout,
     /// Stores that know what a lost folder knew.
@@ -207,7 +207,7 @@ impl Settings {
             addr,
             members: if args.members.is_empty() { file.members } else { args.members },
             stores: args.stores.or(file.stores).unwrap_or(3),
-            replicas: REPLICAS,
+            in_stores: false,
             layout: layout(args.regions.or(file.regions), args.split_at.or(file.split_at))?,
             recover_from: match args.recover_from.is_empty() {
                 true => file.recover_from,

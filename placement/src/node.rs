@@ -319,7 +319,7 @@ fn member_state(
         clock,
         metrics: Metrics::new(connections.metrics())?,
         stores: settings.stores,
-        replicas: settings.replicas,
+        in_stores: settings.in_stores,
         layout: settings.layout.clone(),
         format: folder.format_file(),
         has_lost_regions: AtomicBool::new(false),

@@ -40,7 +40,7 @@ impl Member {
             advertise_addr: address.parse().unwrap(),
             members: Vec::new(),
             stores: 3,
-            replicas: 3,
+            in_stores: false,
             layout: Layout::even(24).unwrap(),
             recover_from: Vec::new(),
             store_down_after_ms,

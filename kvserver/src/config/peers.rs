@@ -41,7 +41,7 @@ pub(super) fn member(
         ..RunArgs::default()
     };
     let settings = Settings::load(args).map_err(|error| error.to_string())?;
-    Ok(Settings { replicas: peers.len(), ..settings })
+    Ok(Settings { in_stores: true, ..settings })
 }
 
 fn next_port(address: &Address) -> Result<Address, String> {

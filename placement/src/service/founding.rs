@@ -5,7 +5,7 @@ use super::MemberState;
 use crate::driver::REGIONS_PER_COMMAND;
 use crate::recover::RecoveredState;
 use crate::regions::REPLICAS;
-use crate::state::{Command, Rule, SCHEDULING_LEVEL, Scheduler};
+use crate::state::{Command, KEY_GROUPS_LEVEL, Rule, SCHEDULING_LEVEL, Scheduler};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -29,13 +29,21 @@ impl MemberState {
         if let Some(recovered) = recovered {
             self.rebuild(recovered).await?;
             self.format.recovered().map_err(|e| Status::unavailable(e.to_string()))?;
-        } else if self.replicas > REPLICAS {
-            self.raise_level(SCHEDULING_LEVEL).await?;
-            let rule =
-                Rule { name: "peers".to_owned(), replicas: Some(self.replicas), ..Rule::default() };
-            self.replicated.execute(&Command::SetRule { rule }).await?;
+        } else if self.in_stores {
+            self.prepare_for_peers().await?;
         }
         self.set_address(self.member, self.peers.own.address.clone()).await
+    }
+
+    /// Every program that knows `--peers` has this level, so transactions work from the first moment.
+    async fn prepare_for_peers(&self) -> Result<(), Status> {
+        self.raise_level(KEY_GROUPS_LEVEL).await?;
+        let replicas = Some(self.stores as usize);
+        if replicas > Some(REPLICAS) {
+            let rule = Rule { name: "peers".to_owned(), replicas, ..Rule::default() };
+            self.replicated.execute(&Command::SetRule { rule }).await?;
+        }
+        Ok(())
     }
 
     async fn rebuild(&self, recovered: &RecoveredState) -> Result<(), Status> {

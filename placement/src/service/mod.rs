@@ -22,7 +22,7 @@ use crate::metrics::Metrics;
 use crate::observe::Freshness;
 use crate::pb::placement_server::Placement;
 use crate::pb::{HeartbeatRequest, HeartbeatResponse, RegisterRequest, RegisterResponse};
-use crate::regions::Layout;
+use crate::regions::{Layout, REPLICAS};
 use crate::replicated::{ReplicatedMap, Unavailable};
 use crate::state::{ClusterMap, Command, CommandResult};
 use flotilla_raftstore::{Clock, ClusterId, Nanos, StoreId};
@@ -45,9 +45,9 @@ pub(crate) struct MemberState {
     pub(crate) operating: tokio::sync::Mutex<()>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Metrics,
-    /// For the initial regions: how many stores must have joined, how many hold each, and where to split.
+    /// For the initial regions: how many stores must have joined, whether they are peers, and where to split.
     pub(crate) stores: u32,
-    pub(crate) replicas: usize,
+    pub(crate) in_stores: bool,
     pub(crate) layout: Layout,
     /// Of this member's folder.
     pub(crate) format: FormatFile,
@@ -103,8 +103,9 @@ impl MemberState {
         if self.has_lost_regions.load(Ordering::Relaxed) || !self.replicated.read(due) {
             return Ok(());
         }
+        let replicas = if self.in_stores { self.stores as usize } else { REPLICAS };
         let command =
-            self.replicated.read(|map| map.first_regions(self.stores, self.replicas, &self.layout));
+            self.replicated.read(|map| map.first_regions(self.stores, replicas, &self.layout));
         match self.replicated.execute(&command).await? {
             CommandResult::Refused { reason } => Err(Status::internal(reason)),
             _ => {

@@ -187,7 +187,8 @@ impl Peers {
         eventually("a whole cluster", async || {
             let members = client.admin().placement_members().await.ok()?;
             let voters = members.iter().filter(|m| m.role == "voter" && m.state == "up");
-            client.txn(Op::put("probe", "")).await.ok()?;
+            let written = client.txn(Op::put("probe", "")).await;
+            written.inspect_err(|error| assert_ne!(error.kind(), "refused", "{error}")).ok()?;
             (voters.count() == count
                 && client.routes().await.ok()?.regions.iter().all(whole)
                 && block_in_place(|| self.members().into_iter().all(ready)))
