@@ -1,14 +1,25 @@
 //! Partitions without root: every peer is reached through proxies on loopback, which look up in `/proc`
 //! which peer has dialled. A connection that is cut stays open and silent, as when packets are dropped.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
-use std::path::PathBuf;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OnceCell, watch};
-use tokio::task::JoinSet;
+use tokio::sync::{Mutex, OnceCell, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::sleep;
+
+/// Lets new connections gather for the next reading of the table.
+const READ_PAUSE: Duration = Duration::from_millis(50);
+/// The inode of a socket that no process holds.
+const CLOSED: &str = "0";
+
+/// Of a caller and of a proxy.
+type Ports = (u16, u16);
 
 #[derive(Default)]
 pub struct Links {
@@ -16,6 +27,7 @@ pub struct Links {
     pub pids: BTreeMap<usize, u32>,
     /// Who dials, and whom.
     pub cuts: BTreeSet<(usize, usize)>,
+    callers: Arc<Mutex<Callers>>,
 }
 
 /// Passes connections on to the port `behind` of `peer`, until it is dropped.
@@ -24,8 +36,13 @@ pub async fn proxy(listener: TcpListener, behind: u16, peer: usize, links: watch
     loop {
         let Ok((mut caller, from)) = listener.accept().await else { continue };
         let ports = (from.port(), listener.local_addr().unwrap().port());
-        let connection =
-            Connection { ports, from: OnceCell::new(), to: peer, links: links.clone() };
+        let connection = Connection {
+            ports,
+            accepted: Instant::now(),
+            from: OnceCell::new(),
+            to: peer,
+            links: links.clone(),
+        };
         while connections.try_join_next().is_some() {}
         connections.spawn(async move {
             let mut callee = TcpStream::connect(("127.0.0.1", behind)).await?;
@@ -40,8 +57,8 @@ pub async fn proxy(listener: TcpListener, behind: u16, peer: usize, links: watch
 }
 
 struct Connection {
-    /// Of the caller and of the proxy.
-    ports: (u16, u16),
+    ports: Ports,
+    accepted: Instant,
     /// `None` is a client. Looked up at the first cut, since that takes milliseconds.
     from: OnceCell<Option<usize>>,
     to: usize,
@@ -62,32 +79,57 @@ impl Connection {
     }
 
     async fn wait_while_cut(&self) {
-        if self.links.borrow().cuts.is_empty() {
-            return;
+        if self.links.borrow().cuts.iter().any(|(_, to)| *to == self.to)
+            && let Some(from) = *self.from.get_or_init(|| self.caller()).await
+        {
+            let mut links = self.links.clone();
+            let _ = links.wait_for(|links| !links.cuts.contains(&(from, self.to))).await;
         }
-        let look_up = || async {
-            let (ports, pids) = (self.ports, self.links.borrow().pids.clone());
-            tokio::task::spawn_blocking(move || caller(ports, &pids)).await.ok()?
-        };
-        if let Some(from) = *self.from.get_or_init(look_up).await {
-            let _ =
-                self.links.clone().wait_for(|links| !links.cuts.contains(&(from, self.to))).await;
+    }
+
+    async fn caller(&self) -> Option<usize> {
+        let (shared, mut after) = (Arc::clone(&self.links.borrow().callers), Some(self.accepted));
+        // The table is read in pieces, and may leave a row out while others come and go.
+        for _ in 0..3 {
+            let mut callers = shared.lock().await;
+            if callers.read_at <= after {
+                let pids = self.links.borrow().pids.clone();
+                *callers = spawn_blocking(move || Callers::read(&pids)).await.ok()?;
+                sleep(READ_PAUSE).await;
+            }
+            if let Some(caller) = callers.by_ports.get(&self.ports) {
+                return *caller;
+            }
+            after = callers.read_at;
         }
+        None
     }
 }
 
-/// The peer that holds the socket from one of these ports to the other.
-fn caller((from, to): (u16, u16), pids: &BTreeMap<usize, u32>) -> Option<usize> {
-    let ends = format!("0100007F:{from:04X} 0100007F:{to:04X}");
-    // The table is read in pieces, and may leave a row out while others come and go.
-    let socket = (0..3).find_map(|_| {
+/// The last reading of the kernel's table of sockets, which all connections share. With a reading for
+/// each, a loaded machine falls behind, peers dial again, and it never catches up.
+#[derive(Default)]
+struct Callers {
+    read_at: Option<Instant>,
+    /// `None` is a client.
+    by_ports: HashMap<Ports, Option<usize>>,
+}
+
+impl Callers {
+    fn read(pids: &BTreeMap<usize, u32>) -> Callers {
+        let (read_at, mut owners) = (Some(Instant::now()), HashMap::new());
+        for (peer, pid) in pids {
+            let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+            owners.extend(files.filter_map(|file| Some((fs::read_link(file.path()).ok()?, *peer))));
+        }
+        let port = |address: &str| u16::from_str_radix(address.strip_prefix("0100007F:")?, 16).ok();
+        let socket = |row: &str| {
+            let mut cells = row.split_ascii_whitespace();
+            let ports = (port(cells.nth(1)?)?, port(cells.next()?)?);
+            let inode = cells.nth(6).filter(|inode| *inode != CLOSED)?;
+            Some((ports, owners.get(Path::new(&format!("socket:[{inode}]"))).copied()))
+        };
         let table = fs::read_to_string("/proc/self/net/tcp").unwrap();
-        let inode = table.lines().find(|row| row.contains(&ends))?.split_whitespace().nth(9)?;
-        Some(PathBuf::from(format!("socket:[{inode}]")))
-    })?;
-    let holds = |pid: u32| {
-        let mut files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target == socket))
-    };
-    pids.iter().find(|(_, pid)| holds(**pid)).map(|(peer, _)| *peer)
+        Callers { read_at, by_ports: table.lines().filter_map(socket).collect() }
+    }
 }
