@@ -13,7 +13,7 @@ pub const USER_CHANGES_MAX: usize = 250;
 const BATCH_BYTES: usize = 1 << 20;
 
 impl MqClient {
-    /// Calls [`change_users`](Self::change_users) with a new call id for every 250 changes or 1 MiB.
+    /// Calls [`change_users`](Self::change_users) for every 250 changes or 1 MiB.
     /// If only some of these calls are applied, the outcome is unknown.
     pub async fn apply_user_changes(&self, changes: Vec<pb::UserChange>) -> MqResult<()> {
         let (mut left, mut done) = (changes.into_iter(), 0);
@@ -26,8 +26,9 @@ impl MqClient {
                 bytes += change.encoded_len();
                 changes.push(change);
             }
-            let (count, call_id) = (changes.len(), rand::random_range(1..=u64::MAX));
-            match self.change_users(pb::ChangeUsersRequest { call_id, changes }).await {
+            let count = changes.len();
+            match self.change_users(pb::ChangeUsersRequest { changes, ..Default::default() }).await
+            {
                 Ok(_) => done += count,
                 Err(error) if done == 0 => return Err(error),
                 Err(error) => return Err(MqError::unknown(format!("after {done} users: {error}"))),

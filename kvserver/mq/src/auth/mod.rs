@@ -47,22 +47,15 @@ pub struct Auth {
 
 impl Auth {
     pub fn start(context: &Context, methods: &mut Methods) -> MqResult<Arc<Auth>> {
-        let counter = |name: &str, help: &str| {
-            let counter = IntCounter::new(name, help).expect("the name is valid");
-            context.metrics.register(Box::new(counter.clone())).expect("the name is unique");
-            counter
-        };
         let auth = Arc::new(Auth {
             context: context.clone(),
             kv: context.kv.with_consistency(Consistency::Linearizable).with_timeout(KV_TIMEOUT),
             keyring: Keyring::load(context.settings.secrets_key_file.clone())?,
             cache: OnceLock::new(),
-            checks: counter("flotilla_mq_auth_checks_total", "Answered checks of access."),
-            denials: counter("flotilla_mq_auth_denials_total", "Checks that denied."),
-            leader_reads: counter(
-                "flotilla_mq_auth_leader_reads_total",
-                "Checks without the cache.",
-            ),
+            checks: context.counter("flotilla_mq_auth_checks_total", "Answered checks of access."),
+            denials: context.counter("flotilla_mq_auth_denials_total", "Checks that denied."),
+            leader_reads: context
+                .counter("flotilla_mq_auth_leader_reads_total", "Checks without the cache."),
         });
         methods.unary(&auth, Auth::change_users);
         methods.unary(&auth, Auth::get_user);
