@@ -8,6 +8,7 @@ use flotilla_mq::{Services, Settings};
 use flotilla_tests::cluster::Cluster;
 use futures::TryStreamExt;
 use futures::future::join_all;
+use prost::Message;
 use std::collections::BTreeMap;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -22,6 +23,7 @@ async fn commit_logs() {
     Box::pin(bad_input_is_refused(&mq)).await;
     Box::pin(servers_append_and_dispatch_side_by_side(&kv, &servers)).await;
     Box::pin(too_much_pending_is_busy(&mut cluster, &servers[0])).await;
+    Box::pin(the_tail_stays_in_order_and_bounded(&kv, &mq)).await;
     Box::pin(retention_moves_the_begin(&kv, &mq)).await;
     Box::pin(a_reader_outlives_its_server_but_not_its_log(&cluster, &kv, &mq)).await;
     commands(&cluster);
@@ -168,6 +170,23 @@ async fn too_much_pending_is_busy(cluster: &mut Cluster, mq: &MqClient) {
     cluster.store_indexes().for_each(|store| cluster.store(store).resume());
     assert!(pending.await.iter().all(Result::is_ok));
     assert_eq!(appender.append("one more").await, Ok(10_000));
+}
+
+async fn the_tail_stays_in_order_and_bounded(kv: &Client, mq: &MqClient) {
+    create(mq, "stuck").await;
+    let (log, appender) = (Log::new(kv, "/mq-log/", "stuck").unwrap(), mq.log_appender("stuck"));
+    let _no_upkeep = kv.lock(log.key("upkeep")).acquire().await.unwrap();
+    // As if it were loaded, without its revisions, from a cluster that had come further.
+    let mut dispatched = log.head().await.unwrap().dispatched;
+    dispatched.revision = 1 << 30;
+    kv.put(log.key("dispatched"), dispatched.encode_to_vec()).await.unwrap();
+    for _ in 0..201 {
+        appender.append_batch(vec![pb::LogEntry::default(); 1_000]).await.unwrap();
+    }
+    assert!(records(kv, &log.key("tail/")).await <= 200);
+    for index in [0, 200_999] {
+        assert_eq!(get(mq, "stuck", index).await.unwrap().index, index);
+    }
 }
 
 async fn retention_moves_the_begin(kv: &Client, mq: &MqClient) {

@@ -4,10 +4,10 @@
 //! side by side, and die at any step.
 
 use super::block::Block;
-use super::head::{Head, Log, numbered};
+use super::head::{Head, Log, Position, numbered, stored};
 use super::queues::Queue;
 use flotilla_client::Op;
-use flotilla_client::mq::MqResult;
+use flotilla_client::mq::{MqResult, pb};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use prost::Message;
@@ -36,34 +36,41 @@ impl Log {
             if blocks.is_empty() {
                 return Ok(head);
             }
-            self.write_data(&head, blocks).await?;
+            let entries = self.write_data(&head, blocks).await?;
             let after = |revision: u64| numbered(&self.key("tail/"), revision + 1);
             let txn = self
                 .replace(&head, "dispatched", &head.dispatched, &end)
                 .then(Op::delete(after(head.dispatched.revision)).up_to(after(end.revision)))
-                .otherwise(Op::get(self.key("id")));
+                .otherwise(Op::get(self.key("id")))
+                .otherwise(Op::get(self.key("begin")));
             let result = self.kv.txn(txn).await?;
             if result.succeeded {
                 return Ok(Head { dispatched: end, ..head });
             }
+            // These writes may have come after a deletion of the log, or after retention.
             if result.record(0).is_none_or(|id| id.value != head.id) {
-                // The deletion may have been here before these writes.
                 self.kv.delete_prefix(self.data_key(&head.id, "")).await?;
                 return Err(self.missing());
+            }
+            let begin: Position = stored(result.record(1))?;
+            if begin.index > head.dispatched.index {
+                self.delete_data(&Head { begin, ..head.clone() }, &entries).await?;
             }
             Ok(head)
         })
     }
 
-    async fn write_data(&self, head: &Head, blocks: Vec<Block>) -> MqResult<()> {
+    /// Returns their entries.
+    async fn write_data(&self, head: &Head, blocks: Vec<Block>) -> MqResult<Vec<pb::LogEntry>> {
         let prefix = self.data_key(&head.id, "block/");
         let record = |block: &Block| (numbered(&prefix, block.end()), block.encode_to_vec());
         let records: Vec<_> = blocks.iter().map(record).collect();
         self.kv.put_list(records).await?;
-        let queues =
-            Queue::of_entries(self, head, blocks.into_iter().flat_map(Block::into_entries));
+        let entries: Vec<_> = blocks.into_iter().flat_map(Block::into_entries).collect();
+        let queues = Queue::of_entries(self, head, &entries);
         let writes: Vec<_> =
             queues.into_iter().map(|(queue, indexes)| queue.extend(indexes).boxed()).collect();
-        stream::iter(writes).buffer_unordered(QUEUES_IN_FLIGHT).try_collect().await
+        stream::iter(writes).buffer_unordered(QUEUES_IN_FLIGHT).try_collect::<()>().await?;
+        Ok(entries)
     }
 }

@@ -53,11 +53,11 @@ impl<'a> Queue<'a> {
     pub fn of_entries(
         log: &'a Log,
         head: &'a Head,
-        entries: impl IntoIterator<Item = pb::LogEntry>,
+        entries: &[pb::LogEntry],
     ) -> Vec<(Queue<'a>, Vec<u64>)> {
         let mut queues = BTreeMap::<_, Vec<u64>>::new();
-        for entry in entries.into_iter().filter(|entry| !entry.topic.is_empty()) {
-            queues.entry((entry.topic, entry.queue)).or_default().push(entry.index);
+        for entry in entries.iter().filter(|entry| !entry.topic.is_empty()) {
+            queues.entry((entry.topic.clone(), entry.queue)).or_default().push(entry.index);
         }
         let open = |((topic, queue), indexes)| (Queue { log, head, topic, queue }, indexes);
         queues.into_iter().map(open).collect()

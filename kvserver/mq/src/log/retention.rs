@@ -48,13 +48,14 @@ impl Log {
                 break;
             }
             head.begin = begin;
-            self.delete_data(&head, gone).await?;
+            self.delete_data(&head, &gone).await?;
             blocks = PAGE_BLOCKS.min(16 * blocks);
         }
         Ok(())
     }
 
-    async fn delete_data(&self, head: &Head, gone: Vec<pb::LogEntry>) -> MqResult<()> {
+    /// Deletes what is before the begin: blocks, and chunks of the queues that `gone` names.
+    pub(super) async fn delete_data(&self, head: &Head, gone: &[pb::LogEntry]) -> MqResult<()> {
         self.delete_through(&self.data_key(&head.id, "block/"), head.begin.index).await?;
         let queues = Queue::of_entries(self, head, gone);
         let trims: Vec<_> = queues.into_iter().map(|(queue, _)| queue.trim().boxed()).collect();

@@ -14,10 +14,11 @@ use prometheus::IntCounter;
 use prost::Message;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Between two attempts to write files.
 const FILES_PAUSE: Duration = Duration::from_secs(1);
+const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
 /// API metering, as one server serves it.
 pub struct Metering {
@@ -67,15 +68,15 @@ impl Metering {
     }
 
     async fn write_files(self: Arc<Self>, mut files: Files) {
-        let mut reported = None;
+        let mut quiet_until = Instant::now();
         loop {
             let ended = match self.progress().await {
                 Ok(Some(_)) => files.follow(&self.ledger.windows).await,
                 other => other.map(drop),
             };
-            if let Some(error) = ended.err().filter(|error| reported.as_ref() != Some(error)) {
+            if let Some(error) = ended.err().filter(|_| Instant::now() >= quiet_until) {
                 tracing::warn!(%error, "the metering files fall behind");
-                reported = Some(error);
+                quiet_until = Instant::now() + WARNING_PAUSE;
             }
             tokio::time::sleep(FILES_PAUSE).await;
         }
