@@ -2,10 +2,14 @@
 
 mod auth;
 mod auth_faults;
+mod bad_input;
 mod faults;
 mod harness;
 mod log;
 mod log_set;
 mod metering;
+mod mock_broker;
+mod name_server;
 mod network;
+mod registry;
 mod servers;

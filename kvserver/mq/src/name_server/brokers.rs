@@ -7,7 +7,7 @@ use crate::registry::{AGE_MAX, Change, off_thread};
 use crate::remoting::{self, Command, Peer, code};
 use flotilla_client::mq::{MqResult, pb};
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -88,7 +88,8 @@ impl NameServer {
     pub(super) fn probe_brokers_of(&self, peer: Peer) {
         let brokers = self.connected.lock().remove(&peer);
         for (name, address) in brokers.into_iter().flatten() {
-            let is_peers = |port: &SocketAddr| port.ip() == peer.address.ip().to_canonical();
+            let is_peers =
+                |port: &SocketAddr| is_one_machine(peer.address.ip().to_canonical(), port.ip());
             let Some(port) = address.parse().ok().filter(is_peers) else { continue };
             let registry = Arc::clone(&self.registry);
             self.context.spawn(async move {
@@ -124,6 +125,11 @@ impl NameServer {
             }
         }
     }
+}
+
+/// A broker beside its gate comes through the loopback interface, and may name another.
+fn is_one_machine(peer: IpAddr, named: IpAddr) -> bool {
+    named == peer || (peer.is_loopback() && UdpSocket::bind((named, 0)).is_ok())
 }
 
 async fn refuses_connections(port: SocketAddr) -> bool {

@@ -17,6 +17,8 @@ use std::collections::BTreeMap;
 
 pub const PREFIX_BYTES: usize = 8;
 const HEADER_BYTES_MAX: usize = 256 << 10;
+/// It would pass for the length of a huge frame.
+const TLS_HANDSHAKE: &[u8] = &[0x16, 0x03];
 const FIELDS_MAX: usize = 64;
 /// Four times RocketMQ's default, which a registration of 100,000 topics exceeds.
 pub const BODY_BYTES_MAX: usize = 64 << 20;
@@ -61,7 +63,7 @@ impl Prefix {
         let mut rest = &bytes[..];
         let (length, form) = (rest.get_u32() as usize, rest.get_u8());
         let header_bytes = rest.get_uint(3) as usize;
-        if form > 1 || length < 4 + header_bytes {
+        if form > 1 || length < 4 + header_bytes || bytes.starts_with(TLS_HANDSHAKE) {
             return Err(MqError::invalid(format!(
                 "\"{}\" begins no frame: this port speaks RocketMQ's remoting protocol, without TLS",
                 bytes.escape_ascii()
