@@ -3,6 +3,7 @@
 mod auth;
 mod auth_faults;
 mod bad_input;
+mod catalog;
 mod faults;
 mod harness;
 mod log;
@@ -11,5 +12,6 @@ mod metering;
 mod mock_broker;
 mod name_server;
 mod network;
+mod offsets;
 mod registry;
 mod servers;
