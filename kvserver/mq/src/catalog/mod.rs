@@ -54,7 +54,8 @@ impl Catalog {
             context: context.clone(),
             turns: Default::default(),
             converted: Mutex::default(),
-            changes: counter(context, "flotilla_mq_config_changes_total", "of topics and groups"),
+            changes: context
+                .counter("flotilla_mq_config_changes_total", "Changes of topics and groups"),
         });
         methods.unary(&catalog, Catalog::put_topic);
         methods.unary(&catalog, Catalog::put_group);
@@ -98,10 +99,4 @@ impl Catalog {
         converted.insert(name.clone());
         Ok(())
     }
-}
-
-pub(crate) fn counter(context: &Context, name: &str, help: &str) -> IntCounter {
-    let counter = IntCounter::new(name, help).expect("names of metrics are valid");
-    context.metrics.register(Box::new(counter.clone())).expect("names of metrics are unique");
-    counter
 }

@@ -3,7 +3,7 @@
 
 use super::{Group, Offsets, State, layout};
 use crate::catalog::layout::Cluster;
-use crate::catalog::{counter, records};
+use crate::catalog::records;
 use crate::context::{Context, now_ms};
 use bytes::Bytes;
 use flotilla_client::mq::pb::groups_committed::Outcome;
@@ -47,8 +47,11 @@ impl Commits {
             pending: Semaphore::new(PENDING_MAX),
             waiting,
             states: Mutex::default(),
-            committed: counter(context, "flotilla_mq_offsets_committed_total", "offsets of queues"),
-            fenced: counter(context, "flotilla_mq_commits_fenced_total", "commits of groups"),
+            committed: context.counter(
+                "flotilla_mq_offsets_committed_total",
+                "Offsets that commits have written",
+            ),
+            fenced: context.counter("flotilla_mq_commits_fenced_total", "Commits that were fenced"),
         }
     }
 

@@ -22,16 +22,20 @@ pub struct Cli {
     #[arg(long, default_value_t = 16, value_parser = value_parser!(u32).range(1..=1_000))]
     queues: u32,
     /// Rounds of 5 s that are measured for each row
-    #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=1_000))]
+    #[arg(long, default_value_t = 6, value_parser = value_parser!(u32).range(1..=1_000))]
     rounds: u32,
     /// Groups in a call, a row for each
     #[arg(long, default_value = "1,100", value_delimiter = ',',
           value_parser = value_parser!(u32).range(1..=1_000))]
     per_call: Vec<u32>,
+    /// Between the stores' checkpoints [default: theirs]
+    #[arg(long)]
+    sync_interval_ms: Option<u32>,
 }
 
 pub async fn run(cli: &Cli) -> Result<(), Error> {
-    let playground = Playground::start(&Options::default()).await?;
+    let config = cli.sync_interval_ms.map(|ms| format!("[raft]\nsync_interval_ms = {ms}"));
+    let playground = Playground::start(&Options { config, ..Options::default() }).await?;
     let mut servers = playground.servers()?;
     servers.retain(|server| server.name != LOAD);
     servers.push(Server::load());
