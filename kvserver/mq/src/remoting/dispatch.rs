@@ -4,10 +4,11 @@ use super::budget::{Budget, Reservation};
 use super::code;
 use super::command::{Command, ONEWAY_FLAG, RESPONSE_FLAG};
 use super::incoming::Request;
+use crate::context::Context;
 use flotilla_client::mq::{ErrorKind, MqError, MqResult};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use prometheus::{IntCounter, Registry};
+use prometheus::IntCounter;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,16 +55,14 @@ pub struct Response {
 }
 
 impl Dispatcher {
-    pub fn new(handlers: Vec<Arc<dyn Handler>>, metrics: &Registry) -> Dispatcher {
-        let counter = |name: &str, help: &str| {
-            prometheus::register_int_counter_with_registry!(name, help, metrics)
-                .expect("the name is valid and new")
-        };
+    pub fn new(handlers: Vec<Arc<dyn Handler>>, context: &Context) -> Dispatcher {
         Dispatcher {
             handlers,
             budget: Budget::default(),
-            requests: counter("flotilla_mq_remoting_requests_total", "RocketMQ's requests."),
-            refusals: counter("flotilla_mq_remoting_refusals_total", "Those that were not served."),
+            requests: context
+                .counter("flotilla_mq_remoting_requests_total", "RocketMQ's requests."),
+            refusals: context
+                .counter("flotilla_mq_remoting_refusals_total", "Those that were not served."),
             logged: Mutex::new((Instant::now(), 0)),
         }
     }

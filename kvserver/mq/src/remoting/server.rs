@@ -38,7 +38,7 @@ pub fn serve(
         .map_err(|error| MqError::refused(format!("--rocketmq-addr cannot be served: {error}")))?;
     let (name, help) = ("flotilla_mq_remoting_connections", "Connections of RocketMQ's programs.");
     let open = prometheus::register_int_gauge_with_registry!(name, help, context.metrics);
-    let dispatcher = Arc::new(Dispatcher::new(handlers, &context.metrics));
+    let dispatcher = Arc::new(Dispatcher::new(handlers, context));
     context.spawn(accept(listener, dispatcher, open.expect("the name is valid and new")));
     Ok(())
 }
