@@ -12,7 +12,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use flotilla_client::Addresses;
 use flotilla_client::settings::{given, unless_empty};
-use flotilla_placement::state::{Labels, parse_labels};
+use flotilla_placement::state::{Labels, check_labels, parse_labels};
 use flotilla_raftstore::log::LogEngine;
 use flotilla_raftstore::transport::grpc::GrpcConfig;
 use serde::{Deserialize, Serialize};
@@ -313,6 +313,17 @@ pub struct Settings {
     pub mq: flotilla_mq::Settings,
 }
 
+/// A store's room is its zone, so that placement keeps replicas in different rooms.
+fn with_zone(mut labels: Labels, room: Option<&str>) -> Result<Labels, String> {
+    let Some(room) = room else { return Ok(labels) };
+    match labels.insert("zone".to_owned(), room.to_owned()) {
+        Some(zone) if zone != room => {
+            Err(format!("zone={zone} is not room {room}: give only one of them"))
+        }
+        _ => check_labels(&labels).map(|()| labels).map_err(|e| format!("the room as a {e}")),
+    }
+}
+
 impl Settings {
     /// Reads the file that `args` names, if any, lays flags and environment over it and checks
     /// everything.
@@ -352,7 +363,9 @@ impl Settings {
                 )));
             }
         };
+        let mq = args.mq.or(file.mq);
         let labels = parse_labels(&args.labels.or(file.labels).unwrap_or_default())
+            .and_then(|labels| with_zone(labels, mq.room.as_deref()))
             .map_err(|e| SettingsError::OutOfRange(format!("labels: {e}")))?;
         let mut kv = file.kv;
         if let Some(mib) = args.kv_table_mib {
@@ -375,7 +388,7 @@ impl Settings {
             limits: file.limits,
             watch: file.watch,
             server: file.server,
-            mq: args.mq.or(file.mq),
+            mq,
         };
         settings.validate().map_err(SettingsError::OutOfRange)?;
         Ok(settings)

@@ -149,6 +149,13 @@ fn an_unreadable_file_is_named() {
 }
 
 #[test]
+fn the_room_is_the_zone() {
+    assert_eq!(merge(&["--room", "east"], ENOUGH).unwrap().labels["zone"], "east");
+    assert!(merge(&["--room", "east", "--labels", "zone=east"], ENOUGH).is_ok());
+    assert!(merge(&["--room", "east", "--labels", "zone=west"], ENOUGH).is_err());
+}
+
+#[test]
 fn labels_come_from_the_flag_or_the_file_and_are_checked() {
     let file = format!("{ENOUGH}labels = 'zone=a,rack=3'\n");
     assert_eq!(merge(&[], &file).unwrap().labels["rack"], "3");

@@ -345,6 +345,7 @@ fn routes(settings: &Settings, health: &Health, shared: &Arc<MemberState>) -> Ro
         .add_service(shared.peers.transport.service())
         .into_axum_router()
         .route_layer(axum::middleware::from_fn_with_state(Arc::clone(shared), to_leader))
+        .merge(crate::console::queues::routes(settings.advertise_addr.to_string()))
         .merge(gateway::routes(health, shared.cluster.to_string(), addresses))
         .into()
 }

@@ -105,3 +105,90 @@ fn average(queues: Vec<RoomQueue>, takers: Vec<&mut ConsumerShare>) {
         taker.queues.extend(queues.by_ref().take(count));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn queues(rooms: &[(&str, u32)]) -> Vec<RoomQueue> {
+        let queue = |room: &str, queue| RoomQueue { broker: room.into(), queue, room: room.into() };
+        rooms.iter().flat_map(|(room, count)| (0..*count).map(|id| queue(room, id))).collect()
+    }
+
+    /// A consumer's room is the first letter of its id.
+    fn allocated(rooms: &[(&str, u32)], ids: &[&str]) -> Allocation {
+        let consumer = |id: &&str| RoomConsumer { id: (*id).into(), room: id[..1].into() };
+        allocate(queues(rooms), ids.iter().map(consumer).collect())
+    }
+
+    fn text(queues: &[RoomQueue]) -> String {
+        queues.iter().map(|queue| queue.room.clone() + &queue.queue.to_string()).collect()
+    }
+
+    fn shares(rooms: &[(&str, u32)], ids: &[&str]) -> Vec<String> {
+        allocated(rooms, ids).shares.iter().map(|share| text(&share.queues)).collect()
+    }
+
+    #[test]
+    fn queues_are_averaged_in_their_room_or_taken_over() {
+        assert_eq!(shares(&[("A", 8)], &["a1", "a2", "a3"]), ["A0A1A2", "A3A4A5", "A6A7"]);
+        assert_eq!(shares(&[("A", 2)], &["a1", "a2", "a3"]), ["A0", "A1", ""]);
+        let two = [("A", 4), ("B", 4)];
+        assert_eq!(shares(&two, &["a1", "a2"]), ["A0A1B0B1", "A2A3B2B3"]);
+        assert_eq!(shares(&two, &["a1", "a2", "b1"]), ["A0A1", "A2A3", "B0B1B2B3"]);
+    }
+
+    #[test]
+    fn each_queue_is_given_once_whatever_the_order() {
+        let all = ["a1", "a2", "a2", "b1", "b2", "c1"];
+        for (present, count) in (1..64).flat_map(|bits| (0..9).map(move |count| (bits, count))) {
+            let mut ids: Vec<_> =
+                (0..6).filter(|bit| present >> bit & 1 == 1).map(|bit| all[bit]).collect();
+            let rooms = [("A", count), ("B", 3)];
+            let allocation = allocated(&rooms, &ids);
+            ids.reverse();
+            assert_eq!(allocation, allocated(&[rooms[1], rooms[0], rooms[1]], &ids));
+            let mut given: Vec<_> =
+                allocation.shares.into_iter().flat_map(|share| share.queues).collect();
+            given.sort_by_key(|queue| (queue.broker.clone(), queue.queue));
+            assert_eq!(given, queues(&rooms));
+        }
+    }
+
+    #[test]
+    fn rooms_with_too_few_consumers_are_named() {
+        let short = |ids: &[&str]| -> String {
+            allocated(&[("A", 4), ("B", 4)], ids)
+                .shortages
+                .into_iter()
+                .map(|one| one.room)
+                .collect()
+        };
+        assert_eq!(short(&[]), "AB");
+        assert_eq!(short(&["a1", "a2"]), "B");
+        assert_eq!(short(&["a1", "a2", "b1"]), "");
+        assert_eq!(short(&["a1", "a2", "a3", "b1"]), "B");
+    }
+
+    #[test]
+    fn producers_leave_their_room_only_if_they_must_and_may() {
+        let near = |room, only| text(&near_queues(queues(&[("A", 2), ("B", 1)]), room, only));
+        assert_eq!([near("A", false), near("C", false), near("C", true)], ["A0A1", "A0A1B0", ""]);
+    }
+
+    #[test]
+    fn name_and_configuration_must_agree() {
+        for (name, configured, room) in [
+            ("a", "", Some("")),
+            ("a", "west", Some("west")),
+            ("east@a", "", Some("east")),
+            ("East@a", "east", Some("east")),
+            ("east@a", "west:east", Some("west")),
+            ("east@a", "west", None),
+            ("east@a", "east:west", None),
+            ("east@a", ":east", None),
+        ] {
+            assert_eq!(broker_room(name, configured).ok().as_deref(), room, "{name} {configured}");
+        }
+    }
+}

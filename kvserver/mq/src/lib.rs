@@ -15,11 +15,14 @@
 
 mod auth;
 pub mod catalog;
+mod cluster_role;
 pub mod context;
 mod controller;
 pub mod drained;
 pub mod election;
 pub mod host;
+mod import;
+mod jobs;
 pub mod keys;
 pub mod log;
 pub mod metering;
@@ -27,9 +30,11 @@ mod name_server;
 pub mod offsets;
 pub mod registry;
 pub mod remoting;
+mod rooms;
 pub mod rpc;
 mod services;
 mod settings;
+mod standby;
 pub mod transact;
 pub mod write_fence;
 

@@ -4,6 +4,7 @@
 use clap::Args;
 use flotilla_client::Address;
 use flotilla_client::mq::key_file;
+use flotilla_client::mq::rooms::check_room;
 use flotilla_client::settings::unless_empty;
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -60,6 +61,9 @@ impl Settings {
                 "rocketmq_addr = {address}: brokers cannot reach a controller there; \
                  give --rocketmq-advertise-addr HOST:PORT as well"
             ));
+        }
+        if let Some(room) = &self.room {
+            check_room(room).map_err(|error| error.message)?;
         }
         if let Some(path) = &self.secrets_key_file {
             key_file::read(path).map_err(|why| format!("secrets_key_file = {why}"))?;

@@ -4,10 +4,12 @@
 //! 1. `orders` reads an order, which the driver takes or refuses.
 //! 2. `heat` samples the load over the key space, in a task of the leading member.
 //! 3. `report` describes the driver's state, for the service and for `page`.
+//! 4. `queues` adds what the stores know of message queues.
 
 mod heat;
 mod orders;
 mod page;
+pub(crate) mod queues;
 mod report;
 
 use crate::service::MemberState;

@@ -1,7 +1,9 @@
-// Shows /overview. Texts of the cluster only ever become text nodes, never markup.
+// Shows /overview and /queues. Texts of the cluster only ever become text nodes, never markup.
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 5000;
+const QUEUES_REFRESH_MS = 5000;
+const QUEUES_TIMEOUT_MS = 15000;
 const KEY_LABEL_PX = 120;
 const LEADER_LABEL_PX = 20;
 // Requests a second: without a floor, a single request would glow red in an idle cluster.
@@ -9,6 +11,7 @@ const HEAT_SCALE_MIN = 1000;
 const TONES = {
   up: 'good', done: 'good', running: 'busy', draining: 'busy', drained: 'busy', slow: 'warn',
   hot: 'warn', 'timed-out': 'warn', refused: 'warn', down: 'bad', lost: 'bad', full: 'bad', 'not reached': 'bad',
+  master: 'good', routed: 'good', primary: 'good', standby: 'busy', promoting: 'warn', demoted: 'warn',
 };
 
 const byId = (id) => document.getElementById(id);
@@ -161,11 +164,65 @@ async function update() {
   show('failure');
 }
 
-async function refresh() {
-  if (!byId('pause').checked && !document.hidden) {
-    await update().catch((error) => show('failure', `No news from placement: ${error.message}`));
-  }
-  setTimeout(refresh, REFRESH_MS);
+function showFirst(id, { rows, more }, whenEmpty, columns) {
+  showTable(id, rows, whenEmpty, columns);
+  if (more) byId(id).prepend(element('p', '', `Only the first ${rows.length} are shown.`));
 }
 
-refresh();
+function showQueues({ clusters, cluster, standby, rooms, brokers, topics, groups }) {
+  // Replacing the options would close their list under the pointer.
+  if (document.activeElement !== byId('queue-cluster')) {
+    show('queue-cluster', ...clusters.map((name) => new Option(name, name, false, name === cluster)));
+  }
+  const behind = standby.lag_ms === null ? '' : `lag ${time(standby.lag_ms)}`;
+  show('standby', badge(standby.role), element('small', '', behind));
+  show('queue-failure', standby.error);
+  const isDrained = (name) => rooms.some((room) => room.drained && room.name.toLowerCase() === name.toLowerCase());
+  showFirst('brokers', brokers, 'No broker is registered.', {
+    Broker: (one) => key(one.name),
+    Role: (one) => badge(one.id ? `slave ${one.id}` : 'master'),
+    Room: (one) => [one.room, ' ', isDrained(one.room) ? badge('drained') : ''],
+    Address: (one) => key(one.address),
+    Topics: (one) => count(one.topics),
+  });
+  showFirst('topics', topics, 'None.', {
+    Topic: (one) => key(one.name),
+    State: (one) => badge(one.routed ? 'routed' : 'no route'),
+    Brokers: (one) => count(one.brokers),
+    Queues: (one) => count(one.queues),
+  });
+  const lag = bars(groups.rows, (one) => one.lag);
+  showFirst('groups', groups, 'None.', {
+    Group: (one) => key(one.name),
+    Topics: (one) => count(one.topics),
+    Queues: (one) => count(one.queues),
+    Lag: (one) => (one.lag === null ? element('small', '', 'not known') : [...lag(one), one.queues_without_end ? '+' : '']),
+  });
+}
+
+let queuesRequest;
+
+async function updateQueues() {
+  queuesRequest?.abort();
+  queuesRequest = new AbortController();
+  const signal = AbortSignal.any([queuesRequest.signal, AbortSignal.timeout(QUEUES_TIMEOUT_MS)]);
+  const body = JSON.stringify({ cluster: byId('queue-cluster').value, prefix: byId('prefix').value });
+  try {
+    const response = await fetch('queues', { method: 'POST', body, signal });
+    if (!response.ok) throw new Error(await response.text());
+    const queues = await response.json();
+    byId('queues').hidden = !queues.clusters.length;
+    if (queues.clusters.length) showQueues(queues);
+  } catch (error) {
+    if (error.name !== 'AbortError') show('queue-failure', `No news of the queues: ${error.message}`);
+  }
+}
+
+async function repeat(pauseMs, step) {
+  if (!byId('pause').checked && !document.hidden) await step();
+  setTimeout(() => repeat(pauseMs, step), pauseMs);
+}
+
+byId('queues').oninput = updateQueues;
+repeat(REFRESH_MS, () => update().catch((error) => show('failure', `No news from placement: ${error.message}`)));
+repeat(QUEUES_REFRESH_MS, updateQueues);

@@ -29,7 +29,7 @@ pub(super) fn routes(
         .route("/overview", get(overview))
 }
 
-fn respond(kind: &'static str, body: impl IntoResponse) -> Response {
+pub(super) fn respond(kind: &'static str, body: impl IntoResponse) -> Response {
     let headers = [
         (header::CONTENT_TYPE, kind),
         (header::CONTENT_SECURITY_POLICY, SECURITY_POLICY),

@@ -7,10 +7,13 @@ mod context;
 mod diff;
 mod election;
 mod history;
+mod import;
 mod log;
 mod meter;
 mod offsets;
 mod registry;
+mod rooms;
+mod standby;
 
 use clap::{Args, Subcommand};
 use flotilla_client::Addresses;
@@ -48,6 +51,18 @@ enum MqCommand {
     History(history::HistoryCommand),
     #[command(flatten)]
     Registry(registry::RegistryCommand),
+    /// The rooms of data centres: near queues, drain and restore
+    #[command(subcommand, after_help = "Example:\n  kv mq room list")]
+    Room(rooms::RoomCommand),
+    /// Follow a queue cluster in another Flotilla cluster, and take its place
+    #[command(subcommand, after_help = "Example:\n  kv mq standby status")]
+    Standby(standby::StandbyCommand),
+    /// Copy topics, groups and offsets from a running RocketMQ cluster
+    #[command(after_help = "Example:\n  kv mq import --from 127.0.0.1:9876 --dry-run")]
+    Import(import::ImportArgs),
+    /// Import the RocketMQ brokers that are registered here, again and again
+    #[command(subcommand, after_help = "Example:\n  kv mq auto-import on")]
+    AutoImport(import::AutoImportCommand),
     /// Print which server answers, and its room
     #[command(after_help = "Example:\n  kv mq server")]
     Server,
@@ -79,6 +94,10 @@ impl MqArgs {
             MqCommand::Diff(command) => command.run(cx).await,
             MqCommand::History(command) => command.run(cx).await,
             MqCommand::Registry(command) => command.run(cx).await,
+            MqCommand::Room(command) => command.run(cx).await,
+            MqCommand::Standby(command) => command.run(cx).await,
+            MqCommand::Import(command) => command.run(cx).await,
+            MqCommand::AutoImport(command) => command.run(cx).await,
             MqCommand::Server => server(cx).await,
             MqCommand::Auth(command) => command.run(cx).await,
             MqCommand::Set(command) => command.run(cx).await,

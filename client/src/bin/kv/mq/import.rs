@@ -1,0 +1,106 @@
+//! `kv mq import` and `auto-import`: the metadata of running RocketMQ brokers.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::{Args, Subcommand};
+use flotilla_client::mq::{MqError, pb};
+use flotilla_client::{Address, Addresses};
+use futures::TryStreamExt;
+
+use super::context::Context;
+use crate::common::parse_timeout;
+use crate::failure::Failure;
+
+#[derive(Args, Debug)]
+pub struct ImportArgs {
+    /// RocketMQ's name servers. All their clusters are imported, unless --cluster names one
+    #[arg(long, value_name = "HOST:PORT[,…]")]
+    from: Addresses,
+    /// Only print what would be written
+    #[arg(long)]
+    dry_run: bool,
+    /// Delete what a broker no longer has; never of a broker that does not answer
+    #[arg(long)]
+    prune: bool,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum AutoImportCommand {
+    /// Switch it on, or change its settings
+    #[command(after_help = "Example:\n  kv mq auto-import on --every 10s")]
+    On {
+        /// The pause between rounds
+        #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_timeout)]
+        every: Duration,
+        /// Delete what a broker no longer has
+        #[arg(long)]
+        prune: bool,
+    },
+    /// Switch it off
+    #[command(after_help = "Example:\n  kv mq auto-import off")]
+    Off,
+    /// Print its settings and its last round
+    #[command(after_help = "Example:\n  kv mq auto-import status")]
+    Status,
+}
+
+impl ImportArgs {
+    pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
+        let ImportArgs { ref from, dry_run, prune } = *self;
+        let name_servers = from.into_iter().map(Address::to_string).collect();
+        let cluster = cx.named_cluster.unwrap_or_default().to_owned();
+        let request = pb::ImportClusterRequest { name_servers, cluster, dry_run, prune };
+        let mut reports = cx.mq().await?.import_cluster(request).await?;
+        let mut failed = Vec::new();
+        while let Some(report) = reports.try_next().await? {
+            cx.result(&report, &describe(&report, dry_run))?;
+            cx.out.flush()?;
+            failed.extend((!report.error.is_empty()).then_some(report.broker));
+        }
+        if failed.is_empty() {
+            return Ok(());
+        }
+        let message = format!("the import lacks {}: run it again", failed.join(", "));
+        Err(if dry_run { MqError::unavailable(message) } else { MqError::unknown(message) }.into())
+    }
+}
+
+impl AutoImportCommand {
+    pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
+        let mq = cx.mq().await?;
+        let auto = match *self {
+            AutoImportCommand::On { every, prune } => {
+                let interval_ms = every.as_millis().max(1).try_into().unwrap_or(u64::MAX);
+                mq.set_auto_import(pb::SetAutoImportRequest { interval_ms, prune }).await?
+            }
+            AutoImportCommand::Off => mq.set_auto_import(Default::default()).await?,
+            AutoImportCommand::Status => mq.get_auto_import(pb::GetAutoImportRequest {}).await?,
+        };
+        let mut parts = vec![match auto.interval_ms {
+            0 => "off".to_owned(),
+            pause => format!("on, every {:?}", Duration::from_millis(pause)),
+        }];
+        parts.extend(auto.prune.then(|| "prunes".to_owned()));
+        if auto.last_round_ms > 0 {
+            let ended = UNIX_EPOCH + Duration::from_millis(auto.last_round_ms);
+            let age = ended.elapsed().unwrap_or_default().as_secs();
+            parts.push(format!("broker sets imported {age} s ago: {}", auto.imported));
+        }
+        parts.extend(auto.failed.iter().map(|report| describe(report, false)));
+        cx.result(&auto, &parts.join("; "))
+    }
+}
+
+fn describe(report: &pb::BrokerImport, dry_run: bool) -> String {
+    let pb::BrokerImport { cluster, broker, error, written, pruned, .. } = report;
+    if !error.is_empty() {
+        return format!("{cluster}/{broker} failed: {error}");
+    }
+    let pb::BrokerImport { topics, groups, offsets, queue_ends, .. } = report;
+    let would = if dry_run { " would be" } else { "" };
+    let summary = format!(
+        "{cluster}/{broker}: {topics} topics, {groups} groups, {offsets} offsets, {queue_ends} queue \
+         ends; {written} records{would} written, {pruned} pruned"
+    );
+    report.notes.iter().fold(summary, |line, note| line + "; " + note)
+}

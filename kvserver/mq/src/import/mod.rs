@@ -1,0 +1,236 @@
+//! Imports running RocketMQ brokers into the catalog.
+//!
+//! 1. A name server tells the masters; for `periodic` the registry does.
+//! 2. `broker` reads a master's metadata in the form of its files.
+//! 3. They are stored as by `kv import rocketmq`, under the lock `/mq-import/broker/CLUSTER/NAME`.
+//!
+//! `/mq-import/settings` and `/mq-import/last-round` are each a part of an `AutoImport`.
+
+mod broker;
+mod periodic;
+
+use crate::catalog::Catalog;
+use crate::context::Context;
+use crate::offsets::Offsets;
+use crate::registry::Registry;
+use crate::remoting::{self, Command, code};
+use crate::rpc::Methods;
+use crate::{jobs, keys};
+use flotilla_client::mq::{MqError, MqResult, MqStream, pb};
+use flotilla_client::rocketmq::{self, Folder, Import, Kind, Stored};
+use futures::StreamExt;
+use prometheus::IntCounter;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+
+const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
+const NAME_SERVERS_MAX: usize = 32;
+const LOCK_WAIT: Duration = Duration::from_secs(60);
+/// Calls at a time in one server, each with a broker's metadata in memory.
+const CALLS_MAX: usize = 2;
+const WRITES_IN_FLIGHT: usize = 1_000;
+const ENDS_PER_REPORT: usize = 10_000;
+
+pub struct Imports {
+    context: Context,
+    registry: Arc<Registry>,
+    catalog: Arc<Catalog>,
+    offsets: Arc<Offsets>,
+    calls: Arc<Semaphore>,
+    attempts: IntCounter,
+    failures: IntCounter,
+}
+
+#[derive(Clone, Copy)]
+struct Mode {
+    dry_run: bool,
+    prune: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ClusterInfo {
+    broker_addr_table: BTreeMap<String, BrokerData>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct BrokerData {
+    cluster: String,
+    broker_addrs: BTreeMap<String, String>,
+}
+
+impl Imports {
+    pub fn start(
+        context: &Context,
+        methods: &mut Methods,
+        registry: &Arc<Registry>,
+        catalog: &Arc<Catalog>,
+        offsets: &Arc<Offsets>,
+    ) {
+        let imports = Arc::new(Imports {
+            context: context.clone(),
+            registry: registry.clone(),
+            catalog: catalog.clone(),
+            offsets: offsets.clone(),
+            calls: Arc::new(Semaphore::new(CALLS_MAX)),
+            attempts: context.counter("flotilla_mq_imports_total", "Imports of a running broker"),
+            failures: context.counter("flotilla_mq_import_failures_total", "Imports that failed"),
+        });
+        methods.stream(&imports, Imports::import_cluster);
+        methods.unary(&imports, Imports::set_auto);
+        methods.unary(&imports, Imports::get_auto);
+        jobs::supervise(context, &imports);
+    }
+
+    async fn import_cluster(
+        self: Arc<Self>,
+        request: pb::ImportClusterRequest,
+    ) -> MqResult<MqStream<pb::BrokerImport>> {
+        let pb::ImportClusterRequest { name_servers, cluster, dry_run, prune } = request;
+        if !(1..=NAME_SERVERS_MAX).contains(&name_servers.len()) {
+            let count = name_servers.len();
+            return Err(MqError::invalid(format!(
+                "name_servers has {count} addresses: give 1 to {NAME_SERVERS_MAX}"
+            )));
+        }
+        let permit = self.calls.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| {
+            MqError::busy(format!("this server runs {CALLS_MAX} imports: try later"))
+        })?;
+        let (caller, reports) = mpsc::channel(1);
+        // A task of its own, so that a caller who goes away leaves no broker half written.
+        self.context.clone().spawn(async move {
+            let _permit = permit;
+            let masters = match masters(&name_servers, &cluster).await {
+                Ok(masters) => masters,
+                Err(error) => return drop(caller.send(Err(error)).await),
+            };
+            for master in masters {
+                let Ok(slot) = caller.reserve().await else { return };
+                slot.send(Ok(self.import_broker(master, Mode { dry_run, prune }).await));
+            }
+        });
+        Ok(ReceiverStream::new(reports).boxed())
+    }
+
+    /// Fills in the report that names the broker.
+    async fn import_broker(&self, mut report: pb::BrokerImport, mode: Mode) -> pb::BrokerImport {
+        let imported = match mode.dry_run {
+            true => self.copy(&mut report, mode).await,
+            false => self.copy_alone(&mut report, mode).await,
+        };
+        self.attempts.inc();
+        if let Err(error) = imported {
+            tracing::warn!(broker = report.broker, %error, "a broker is not imported");
+            self.failures.inc();
+            report.error = error.message;
+        }
+        report
+    }
+
+    async fn copy_alone(&self, report: &mut pb::BrokerImport, mode: Mode) -> MqResult<()> {
+        let cluster = report.cluster.clone();
+        let name = format!(
+            "/mq-import/broker/{}/{}",
+            keys::name("cluster", &cluster)?,
+            keys::name("broker", &report.broker)?
+        );
+        let guard = self.context.kv.lock(name).acquire_within(LOCK_WAIT).await?;
+        tokio::select! {
+            biased;
+            () = guard.lost() => Err(MqError::unknown("the import has lost its lock")),
+            copied = self.context.write_fence.guard(&cluster, self.copy(report, mode)) => copied,
+        }
+    }
+
+    async fn copy(&self, report: &mut pb::BrokerImport, mode: Mode) -> MqResult<()> {
+        if report.address.is_empty() {
+            return Err(MqError::refused("it has no master, and a slave's metadata may be old"));
+        }
+        let (kv, cluster, broker) = (&self.context.kv, &report.cluster, &report.broker);
+        let broker::Metadata { documents, ends, notes } = broker::read(&report.address).await?;
+        let stored = Stored::read(kv, cluster, Some(broker)).await.map_err(not_stored)?;
+        let (name, mut contents) = (broker.clone(), Folder::default().contents);
+        contents.documents = documents;
+        let import = aside(move || {
+            Import::new(name, stored, contents, !mode.prune).map_err(MqError::refused)
+        })
+        .await?;
+        if !mode.dry_run {
+            import.commit(kv, WRITES_IN_FLIGHT, &|_, _| {}).await.map_err(not_stored)?;
+            self.catalog.record_import(cluster, &import, &report.address).await?;
+            for queues in ends.chunks(ENDS_PER_REPORT) {
+                let (cluster, broker, queues) = (cluster.clone(), broker.clone(), queues.to_vec());
+                self.offsets
+                    .clone()
+                    .report_ends(pb::ReportQueueEndsRequest { cluster, broker, queues, time_ms: 0 })
+                    .await?;
+            }
+        }
+        [report.topics, report.groups, report.offsets] =
+            [Kind::Topic, Kind::Group, Kind::Offset].map(|kind| import.counts[&kind]);
+        report.queue_ends = ends.len() as u64;
+        report.written = import.writes.iter().filter(|write| write.value.is_some()).count() as u64;
+        report.pruned = import.removed.values().sum();
+        report.notes = [notes, import.notes].concat();
+        Ok(())
+    }
+}
+
+/// Every broker set that the name server knows; one without a master has no address.
+async fn masters(name_servers: &[String], cluster: &str) -> MqResult<Vec<pb::BrokerImport>> {
+    let mut masters = Vec::new();
+    for (broker, mut data) in cluster_info(name_servers).await?.broker_addr_table {
+        if cluster.is_empty() || data.cluster == cluster {
+            let address = data.broker_addrs.remove("0").unwrap_or_default();
+            masters.push(pb::BrokerImport {
+                cluster: data.cluster,
+                broker,
+                address,
+                ..Default::default()
+            });
+        }
+    }
+    if masters.is_empty() {
+        let which = if cluster.is_empty() { "any cluster" } else { cluster };
+        return Err(MqError::not_found(format!(
+            "the name server has no broker of {which}: see `mqadmin clusterList`"
+        )));
+    }
+    Ok(masters)
+}
+
+async fn cluster_info(name_servers: &[String]) -> MqResult<ClusterInfo> {
+    let mut failures = Vec::new();
+    for address in name_servers {
+        let response =
+            remoting::call(address, Command::new(code::GET_CLUSTER_INFO), NAME_SERVER_TIMEOUT)
+                .await;
+        match response.and_then(|response| response.ok()?.json()) {
+            Ok(info) => return Ok(info),
+            Err(error) => failures.push(error.message),
+        }
+    }
+    Err(MqError::unavailable(format!("no name server answers: {}", failures.join("; "))))
+}
+
+/// Runs `work` off the services' thread.
+async fn aside<T: Send + 'static>(
+    work: impl FnOnce() -> MqResult<T> + Send + 'static,
+) -> MqResult<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| MqError::unavailable(error.to_string()))?
+}
+
+fn not_stored(error: rocketmq::Error) -> MqError {
+    match error {
+        rocketmq::Error::Client(error) => error.into(),
+        other => MqError::refused(other.to_string()),
+    }
+}
