@@ -206,9 +206,9 @@ async function updateQueues() {
   queuesRequest?.abort();
   queuesRequest = new AbortController();
   const signal = AbortSignal.any([queuesRequest.signal, AbortSignal.timeout(QUEUES_TIMEOUT_MS)]);
-  const body = JSON.stringify({ cluster: byId('queue-cluster').value, prefix: byId('prefix').value });
+  const query = new URLSearchParams({ cluster: byId('queue-cluster').value, prefix: byId('prefix').value });
   try {
-    const response = await fetch('queues', { method: 'POST', body, signal });
+    const response = await fetch(`queues?${query}`, { signal });
     if (!response.ok) throw new Error(await response.text());
     const queues = await response.json();
     byId('queues').hidden = !queues.clusters.length;

@@ -1,17 +1,16 @@
-//! `/queues`: what the page shows of message queues. A POST has a [`Selection`] as JSON.
+//! `/queues?cluster=…&prefix=…`: what the page shows of message queues.
 //!
 //! Names are found in the keys, a few of each list. Only then are the stores' metadata services asked,
 //! since their first call starts them.
 
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
 use flotilla_client::mq::{ErrorKind, MqClient, MqError, MqResult, pb};
 use flotilla_client::rocketmq::keys::{self, escape, unescape};
 use flotilla_client::{Client, KeyRange};
 use futures::TryStreamExt;
 use futures::future::try_join_all;
-use serde::Deserialize;
+use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,11 +21,10 @@ use tokio::sync::{Mutex, OnceCell};
 const ROWS_MAX: usize = 50;
 const BROKERS_MAX: usize = 500;
 const SCAN_KEYS: usize = 256;
-const SELECTION_BYTES_MAX: usize = 2 << 10;
+const NAME_BYTES_MAX: usize = 1 << 10;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Default)]
 struct Selection {
     /// Empty: the first.
     cluster: String,
@@ -50,16 +48,31 @@ pub(crate) fn routes(address: String) -> axum::Router {
         mq: OnceCell::new(),
         turn: Mutex::new(()),
     });
-    let serve = move |body: Bytes| async move { queues.serve(&body).await };
-    let limit = axum::extract::DefaultBodyLimit::max(SELECTION_BYTES_MAX);
-    axum::Router::new().route("/queues", axum::routing::get(serve.clone()).post(serve).layer(limit))
+    let serve = move |uri: Uri| async move { queues.serve(uri.query().unwrap_or_default()).await };
+    axum::Router::new().route("/queues", axum::routing::get(serve))
+}
+
+impl Selection {
+    fn parse(query: &str) -> Option<Selection> {
+        let mut selection = Selection::default();
+        for pair in query.split_terminator('&') {
+            let (field, value) = match pair.split_once('=')? {
+                ("cluster", value) => (&mut selection.cluster, value),
+                ("prefix", value) => (&mut selection.prefix, value),
+                _ => return None,
+            };
+            *field = percent_decode_str(&value.replace('+', " ")).decode_utf8().ok()?.into();
+        }
+        (selection.prefix.len() <= NAME_BYTES_MAX).then_some(selection)
+    }
 }
 
 impl Queues {
-    async fn serve(&self, body: &[u8]) -> Response {
-        let selection = match serde_json::from_slice(if body.is_empty() { b"{}" } else { body }) {
-            Ok(selection) => selection,
-            Err(error) => return (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
+    async fn serve(&self, query: &str) -> Response {
+        let Some(selection) = Selection::parse(query) else {
+            let usage =
+                format!("the query takes cluster= and prefix= of up to {NAME_BYTES_MAX} bytes");
+            return (StatusCode::BAD_REQUEST, usage).into_response();
         };
         let report = tokio::time::timeout(TIMEOUT, self.report(selection)).await;
         match report.unwrap_or_else(|_| Err(MqError::unavailable("the stores do not answer"))) {

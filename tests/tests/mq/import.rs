@@ -3,11 +3,11 @@
 use crate::harness::{Gate, PATIENCE, eventually};
 use flotilla_mq::remoting::{self, Command, code};
 use flotilla_tests::cluster::{Cluster, Options};
-use flotilla_tests::playground::{http_get, kv};
+use flotilla_tests::playground::{http_get, kv, try_http_get};
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 
 #[derive(Default)]
@@ -66,7 +66,9 @@ impl Broker {
             .with("brokerAddr", listener.local_addr().unwrap())
             .with("haServerAddr", listener.local_addr().unwrap())
             .with("heartbeatTimeoutMillis", 600_000)
-            .with_json(&json!({"topicConfigSerializeWrapper": topic_table(&["orders"], 0)}));
+            .with_json(
+                &json!({"topicConfigSerializeWrapper": topic_table(&["orders", "payments"], 0)}),
+            );
         let broker = Arc::new(Mutex::new(self));
         let shared = broker.clone();
         tokio::spawn(async move {
@@ -98,16 +100,8 @@ fn topic_table(names: &[&str], version: u64) -> Value {
 }
 
 async fn page(cluster: &Cluster, prefix: &str) -> Value {
-    let body = json!({"prefix": prefix}).to_string();
-    let request = format!("POST /queues HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    eventually("the page answers", async || {
-        let mut socket = TcpStream::connect(cluster.placement_address()).await.unwrap();
-        socket.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.unwrap();
-        serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()
-    })
-    .await
+    let get = || try_http_get(&cluster.placement_address(), &format!("/queues?prefix={prefix}"));
+    eventually("the page answers", async || serde_json::from_str(&get().ok()?.1).ok()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,6 +110,7 @@ async fn running_brokers_are_imported_pruned_and_shown() {
     let services_run =
         || http_get(&cluster.store_address(0), "/metrics").1.contains("flotilla_mq_");
     assert_eq!(page(&cluster, "").await, json!({"clusters": []}));
+    assert_eq!(http_get(&cluster.placement_address(), "/queues?topic=a").0, 400);
     assert!(!services_run());
 
     let (gate, client) = (Gate::start(&cluster, &[]).await, cluster.client().await);
@@ -179,7 +174,7 @@ async fn running_brokers_are_imported_pruned_and_shown() {
     eventually("the job ends", async || holder().await.is_none().then_some(())).await;
 
     client.put_list((0..3_000).map(|n| (format!("/mq/prod/topic/t{n:04}/c"), "{}"))).await.unwrap();
-    for (prefix, rows, more) in [("", 50, true), ("t299", 10, false)] {
+    for (prefix, rows, more) in [("", 50, true), ("t299", 10, false), ("%3Cb", 1, false)] {
         let topics = &page(&cluster, prefix).await["topics"];
         assert_eq!(
             (topics["rows"].as_array().unwrap().len(), &topics["more"]),

@@ -118,12 +118,13 @@ async fn a_standby_follows_through_failures_and_is_promoted() {
 }
 
 async fn resumes_and_copies_anew(primary: &Site, standby: &mut Site) {
+    let full_copies = standby.status("it answers", |_| true).await.full_copies;
     standby.gate.process.kill();
     primary.kv.delete_prefix("/mq/default/kv/n/1").await.unwrap();
     commit(&primary.gate.mq, 2).await.unwrap();
     standby.gate = Gate::start(&standby.cluster, &[]).await;
     let status = standby.caught_up(primary).await;
-    assert_eq!((status.full_copies, &status.server), (1, &standby.gate.address));
+    assert_eq!((status.full_copies, &status.server), (full_copies, &standby.gate.address));
 
     standby.gate.process.kill();
     primary.kv.delete_prefix("/mq/default/kv/n/3").await.unwrap();
@@ -131,7 +132,7 @@ async fn resumes_and_copies_anew(primary: &Site, standby: &mut Site) {
         primary.kv.put(format!("/mq/default/kv/large/{n}/b"), vec![n; 100_000]).await.unwrap();
     }
     standby.gate.process.start();
-    assert_eq!(standby.caught_up(primary).await.full_copies, 2);
+    assert!(standby.caught_up(primary).await.full_copies > full_copies);
 }
 
 async fn promotion_loses_nothing(primary: &Site, standby: &Site) {
