@@ -36,7 +36,7 @@ pub enum LogCommand {
     /// Print the body of one entry
     #[command(after_help = "Example:\n  kv mq log get orders 0")]
     Get { log: String, index: u64 },
-    /// Print entries as INDEX<TAB>BODY
+    /// Print entries as `INDEX<TAB>BODY`
     #[command(after_help = "Example:\n  kv mq log read orders --from 100 --follow")]
     Read {
         log: String,
@@ -62,7 +62,7 @@ pub enum LogCommand {
     /// Print the consume queues, of all topics or one
     #[command(after_help = "Example:\n  kv mq log queues orders")]
     Queues { log: String, topic: Option<String> },
-    /// Print the entries of a consume queue as OFFSET<TAB>BODY
+    /// Print the entries of a consume queue as `OFFSET<TAB>BODY`
     #[command(after_help = "Example:\n  kv mq log consume orders paid 3 --from 10")]
     Consume(Consume),
 }
