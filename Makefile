@@ -78,6 +78,13 @@ build: deps-build announce ## build all programs
 demo: build ## a cluster of processes on real metadata, with a kill -9 (at most 3 minutes)
 	@$(BIN)/demo
 
+.PHONY: rocketmq demo-rocketmq
+rocketmq: ## fetch RocketMQ 5.5.0 and 4.9.7 into the build folder; needs Java and Maven
+	@scripts/deps-rocketmq '$(CARGO_TARGET_DIR)/rocketmq'
+
+demo-rocketmq: rocketmq build ## RocketMQ's brokers, clients and mqadmin on Flotilla, with kills (2 minutes)
+	@$(BIN)/bench demo-rocketmq
+
 examples: build ## a replicated counter and a commit log of three processes each, with kill -9
 	cargo test $(CARGO_FLAGS) --workspace --test examples -- --nocapture --test-threads 1
 
@@ -101,6 +108,7 @@ configuration: deps-build announce ## write docs/configuration.md anew from the 
 
 # The end-to-end tests start the programs that `build` made.
 unit: deps released build ## unit, doc and end-to-end tests
+	@scripts/deps-rocketmq '$(CARGO_TARGET_DIR)/rocketmq' --if-java
 	cargo test $(CARGO_FLAGS) --workspace
 
 .PHONY: python
@@ -157,6 +165,10 @@ bench-mq: build ## the metadata services of message queues; `bench mq --help` ha
 	$(BIN)/bench mq auth
 	$(BIN)/bench mq offsets
 	$(BIN)/bench mq log
+
+.PHONY: bench-rocketmq
+bench-rocketmq: rocketmq build ## beside RocketMQ's name server and controller (12 minutes)
+	$(BIN)/bench mq rocketmq
 
 bench-peers: build-peers ## the same load on etcd and Dragonboat, which it builds with Go (8 minutes)
 	$(BIN)/throughput peers --repeats 3 --seconds 4 --warmup 1 --out $(BENCH_OUT)/peers $(BENCH_FLAGS)

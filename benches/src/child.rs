@@ -17,9 +17,19 @@ pub fn this_program() -> Result<PathBuf, Error> {
     std::env::current_exe().map_err(Error::system("cannot tell this program's file"))
 }
 
+/// The folder of this program. That of a test is one above its own.
+pub fn programs() -> Result<PathBuf, Error> {
+    let mut folder = this_program()?;
+    folder.pop();
+    if folder.ends_with("deps") {
+        folder.pop();
+    }
+    Ok(folder)
+}
+
 /// The path of the program `name` in the folder of this program.
 pub fn sibling(name: &str) -> Result<PathBuf, Error> {
-    let path = this_program()?.with_file_name(name);
+    let path = programs()?.join(name);
     if path.is_file() { Ok(path) } else { Err(Error::NoProgram(path)) }
 }
 

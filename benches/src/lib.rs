@@ -14,7 +14,8 @@
 //! [`loaded`] is a cluster under load that is measured from outside: [`marks`] records the load's
 //! progress, and [`perf`] samples stacks. [`program`] is how a subcommand runs and is interrupted,
 //! [`child`] how it starts other processes, [`files`] how it writes; [`built`] finds the commit that
-//! the programs were built from. [`cases`] are the micro-benchmarks.
+//! the programs were built from. [`cases`] are the micro-benchmarks. [`rocketmq`] runs RocketMQ's own
+//! programs.
 
 pub mod built;
 pub mod cases;
@@ -37,6 +38,7 @@ pub mod processes;
 pub mod program;
 pub mod regions;
 pub mod report;
+pub mod rocketmq;
 pub mod status;
 pub mod stores;
 pub mod suite;

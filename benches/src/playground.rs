@@ -46,6 +46,8 @@ pub struct Options {
     pub config: Option<String>,
     /// The folder with `kvserver` and `placement`; `None`: that of this program.
     pub programs: Option<PathBuf>,
+    /// With a gate for RocketMQ.
+    pub rocketmq: bool,
     /// Placement's schedulers that are turned off. By default the regions stay as they were cut.
     pub schedulers_off: &'static [&'static str],
 }
@@ -60,6 +62,7 @@ impl Default for Options {
             log_engine: None,
             config: None,
             programs: None,
+            rocketmq: false,
             schedulers_off: &["split", "load-split"],
         }
     }
@@ -69,6 +72,7 @@ impl Default for Options {
 pub struct Playground {
     child: ChildProcess,
     placement: String,
+    rocketmq: Option<String>,
     stores: Vec<(u64, String)>,
     dir: tempfile::TempDir,
 }
@@ -101,6 +105,7 @@ impl Playground {
         } else {
             command.arg("--split-at").arg(options.split_at.join(","));
         }
+        command.args(options.rocketmq.then_some("--rocketmq"));
         if let Some(engine) = &options.log_engine {
             command.env("FLOTILLA_LOG_ENGINE", engine);
         }
@@ -122,15 +127,19 @@ impl Playground {
             None
         };
         let failed = |text: String| Error::Cluster(text + &last_line(dir.path()));
-        let placement = tokio::time::timeout(READY_MAX, ready)
+        let ready = tokio::time::timeout(READY_MAX, ready)
             .await
             .map_err(|_| {
                 failed(format!("the playground is not ready after {} s", READY_MAX.as_secs()))
             })?
             .ok_or_else(|| failed("the playground ended early".to_owned()))?;
+        let (placement, rocketmq) = match ready.split_once(" rocketmq=") {
+            Some((placement, gate)) => (placement.to_owned(), Some(gate.to_owned())),
+            None => (ready, None),
+        };
         let store = |number| format!("127.0.0.1:{}", base_port + STORE_PORT_OFFSET + number - 1);
         let stores = (1..=options.stores).map(|number| (number.into(), store(number))).collect();
-        let playground = Playground { child, placement, stores, dir };
+        let playground = Playground { child, placement, rocketmq, stores, dir };
         for scheduler in options.schedulers_off {
             let client = Client::connect(&[playground.placement()]).await?;
             let switched = client.scheduling().switch(scheduler, false).await;
@@ -146,6 +155,12 @@ impl Playground {
     #[must_use]
     pub fn placement(&self) -> &str {
         &self.placement
+    }
+
+    /// The address of the gate, if the options asked for one.
+    #[must_use]
+    pub fn rocketmq(&self) -> Option<&str> {
+        self.rocketmq.as_deref()
     }
 
     /// The ids and addresses of the stores.

@@ -108,7 +108,8 @@ fn anchor(heading: &str) -> String {
 
 #[test]
 fn every_link_between_pages_leads_somewhere() {
-    let docs = fs::read_dir("../docs").unwrap().map(|entry| entry.unwrap().path());
+    let folders = ["../docs", "../docs/mq"].map(|folder| fs::read_dir(folder).unwrap());
+    let docs = folders.into_iter().flatten().map(|entry| entry.unwrap().path());
     let mut pages: Vec<PathBuf> =
         docs.filter(|path| path.extension().is_some_and(|ending| ending == "md")).collect();
     pages.extend(

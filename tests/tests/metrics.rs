@@ -2,6 +2,7 @@
 
 use flotilla_tests::cluster::{Cluster, Options};
 use flotilla_tests::playground::http_get;
+use flotilla_tests::process::free_ports;
 use std::collections::BTreeMap;
 
 const PAGE: &str = include_str!("../../docs/metrics.md");
@@ -31,7 +32,11 @@ fn page() -> BTreeMap<String, String> {
 
 #[tokio::test]
 async fn documented_metrics_match_the_processes() {
-    let cluster = Cluster::start(Options { stores: 1, regions: 2, ..Options::default() }).await;
+    let settings = format!("[mq]\nrocketmq_addr = '127.0.0.1:{}'", free_ports(1)).leak();
+    let options = Options { stores: 1, regions: 2, settings, ..Options::default() };
+    let cluster = Cluster::start(options).await;
+    // Its answer shows that the services run.
+    cluster.kv(&["mq", "server"]);
     let mut all = said(&cluster.store_address(0));
     all.extend(said(&cluster.placement_address()));
     assert_eq!(all, page());

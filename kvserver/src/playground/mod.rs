@@ -3,9 +3,9 @@
 //! 1. `plan.rs` turns the flags, and what an existing folder says, into one command a child.
 //! 2. The ports are checked, then `children.rs` spawns placement and stores, logs in files.
 //! 3. `ready.rs` asks placement and stores until every region has a leader, evenly spread.
-//! 4. The line `ready placement=HOST:PORT[,…]` is printed; from then on a child that dies is
-//!    reported and not restarted.
-//! 5. SIGTERM, Ctrl-C or the parent's end stops the stores, then placement.
+//! 4. The line `ready placement=HOST:PORT[,…][ rocketmq=HOST:PORT]` is printed; from then on a
+//!    child that dies is reported and not restarted.
+//! 5. SIGTERM, Ctrl-C or the parent's end stops the stores, then the others.
 
 mod children;
 mod plan;
@@ -134,7 +134,9 @@ async fn run_children(
     if !ready.done(plan, &missing)? {
         return Ok(());
     }
-    print_line(&format!("ready placement={}", plan.placement_addresses().join(",")));
+    let gate = plan.rocketmq_address().map(|address| format!(" rocketmq={address}"));
+    let placement = plan.placement_addresses().join(",");
+    print_line(&format!("ready placement={placement}{}", gate.unwrap_or_default()));
     loop {
         tokio::select! {
             ended = children.exited() => {

@@ -13,6 +13,10 @@ use std::path::{Path, PathBuf};
 
 /// Stores listen from here on, counted from the base port.
 const STORE_PORT_OFFSET: u16 = 10;
+/// The port of the gate: after those of the most placement members.
+const GATE_PORT_OFFSET: u16 = STORE_PORT_OFFSET - 1;
+const _: () = assert!(MEMBERS_MAX <= GATE_PORT_OFFSET as usize);
+const GATE: &str = "mqgate";
 /// The name of the first child; further members are `placement-2`, ….
 const PLACEMENT: &str = "placement";
 const MANIFEST: &str = "playground";
@@ -58,6 +62,9 @@ pub struct PlaygroundArgs {
     #[arg(long, env = "FLOTILLA_BASE_PORT", value_name = "PORT", default_value_t = 7100,
           value_parser = clap::value_parser!(u16).range(1..))]
     pub base_port: u16,
+    /// Also start an mqgate, RocketMQ's name server and controller, on the base port + 9
+    #[arg(long, env = "FLOTILLA_ROCKETMQ")]
+    pub rocketmq: bool,
     /// TOML file of settings that every store gets
     #[arg(long, env = "FLOTILLA_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
@@ -85,7 +92,7 @@ fn one() -> u16 {
 
 /// Whether the child of this name is a store.
 pub fn is_store(name: &str) -> bool {
-    !name.starts_with(PLACEMENT)
+    name.starts_with("store-")
 }
 
 /// One child: everything that its start takes.
@@ -99,7 +106,7 @@ pub struct ChildSpec {
     pub args: Vec<String>,
     /// Where it listens on 127.0.0.1.
     pub port: u16,
-    /// Its data folder.
+    /// Its data folder; empty for the gate, which has none.
     pub folder: PathBuf,
     /// Where its output goes.
     pub log: PathBuf,
@@ -185,6 +192,9 @@ impl Plan {
             }
             children.push(spec);
         }
+        if args.rocketmq {
+            children.push(gate_spec(args, &dir, sibling(GATE)?, &placement));
+        }
         if let Some(level) = &args.log_level {
             for child in &mut children {
                 child.args.extend(["--log-level".to_owned(), level.clone()]);
@@ -203,7 +213,7 @@ impl Plan {
         self.files.path()
     }
 
-    /// Placement first, then the stores.
+    /// Placement first, then the stores, then the gate.
     pub fn children(&self) -> &[ChildSpec] {
         &self.children
     }
@@ -215,7 +225,12 @@ impl Plan {
 
     /// Where the stores listen.
     pub fn store_addresses(&self) -> Vec<String> {
-        self.children[self.manifest.placements.into()..].iter().map(ChildSpec::address).collect()
+        self.children.iter().filter(|child| is_store(&child.name)).map(ChildSpec::address).collect()
+    }
+
+    /// Where the gate listens, if there is one.
+    pub fn rocketmq_address(&self) -> Option<String> {
+        self.children.iter().find(|child| child.name == GATE).map(ChildSpec::address)
     }
 
     /// Whether the folder was empty: the cluster does not exist yet.
@@ -287,6 +302,19 @@ fn store_spec(
         folder,
         log: dir.join(format!("{name}.log")),
         name,
+    }
+}
+
+fn gate_spec(args: &PlaygroundArgs, dir: &Path, program: PathBuf, placement: &str) -> ChildSpec {
+    let port = args.base_port + GATE_PORT_OFFSET;
+    let words = ["--placement", placement, "--rocketmq-addr", &format!("127.0.0.1:{port}")];
+    ChildSpec {
+        name: GATE.to_owned(),
+        program,
+        args: words.map(str::to_owned).to_vec(),
+        port,
+        folder: PathBuf::new(),
+        log: dir.join(format!("{GATE}.log")),
     }
 }
 

@@ -8,6 +8,7 @@ use crate::folder::Folder;
 use flotilla_client::pb;
 use flotilla_client::pb::kv_client::KvClient;
 use flotilla_client::pb::placement_members_client::PlacementMembersClient;
+use flotilla_mq::remoting::{self, Command, code};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
@@ -55,6 +56,10 @@ async fn check(plan: &Plan, even: bool) -> Result<(), String> {
                 return Err(format!("{name} does not lead region {region} yet"));
             }
         }
+    }
+    if let Some(gate) = plan.rocketmq_address() {
+        let brokers = remoting::call(&gate, Command::new(code::GET_CLUSTER_INFO), CALL_TIMEOUT);
+        brokers.await.and_then(Command::ok).map_err(|e| format!("mqgate: {e}"))?;
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
-//! linked. Each but `api`, `compare`, `grow` and `mq` can also be run by its own name (`../alias.rs`).
+//! linked. Each but `api`, `compare`, `demo-rocketmq`, `grow` and `mq` can also be run by its own name
+//! (`../alias.rs`).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
 
@@ -9,6 +10,7 @@ mod budget;
 mod compare;
 mod counts;
 mod demo;
+mod demo_rocketmq;
 mod grow;
 mod idle;
 mod inside;
@@ -16,6 +18,7 @@ mod moved;
 mod mq;
 mod profile;
 mod restart;
+mod screen;
 mod throughput;
 
 use clap::Parser;
@@ -41,6 +44,7 @@ enum Cli {
     Compare(compare::Cli),
     Counts(counts::Cli),
     Demo(demo::Cli),
+    DemoRocketmq(demo_rocketmq::Cli),
     Grow(grow::Cli),
     Idle(idle::Cli),
     Inside(inside::Cli),
@@ -63,6 +67,10 @@ fn main() -> ExitCode {
         Cli::Demo(cli) => {
             name = "\ndemo FAILED".to_owned();
             block_on(demo::run(&cli))
+        }
+        Cli::DemoRocketmq(_) => {
+            name = "\ndemo FAILED".to_owned();
+            block_on(demo_rocketmq::run())
         }
         Cli::Grow(cli) => block_on(or_interrupted(grow::run(&cli))),
         Cli::Idle(cli) => block_on(or_interrupted(idle::run(&cli))),

@@ -10,13 +10,12 @@ mod consumers;
 mod layout;
 mod metadata;
 mod pauses;
-mod screen;
 mod steps;
 
+use crate::screen::Screen;
 use clap::Parser;
 use flotilla_benches::Error;
 use flotilla_benches::program::or_interrupted;
-use screen::Screen;
 use std::path::PathBuf;
 
 /// Shows Flotilla at its main job, on real message-queue metadata, and proves what it promises.

@@ -2,8 +2,8 @@
 
 use super::consumers::{self, ConsumerHistory, Consumers};
 use super::pauses::{self, Pauses};
-use super::screen::{Rows, Screen};
 use super::{Cli, layout, metadata};
+use crate::screen::{Rows, Screen};
 use flotilla_benches::child::sibling;
 use flotilla_benches::files;
 use flotilla_benches::keys::KeyMode;

@@ -3,6 +3,7 @@
 mod auth;
 mod log;
 mod offsets;
+mod rocketmq;
 
 use clap::{Parser, Subcommand};
 use flotilla_benches::{Error, machine};
@@ -20,6 +21,7 @@ enum Row {
     Log(log::Cli),
     Auth(auth::Cli),
     Offsets(offsets::Cli),
+    Rocketmq(rocketmq::Cli),
 }
 
 /// Runs the program.
@@ -28,6 +30,7 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
     match &cli.row {
         Row::Log(cli) => log::run(cli).await,
         Row::Auth(cli) => auth::run(cli).await,
+        Row::Rocketmq(cli) => rocketmq::run(cli).await,
         Row::Offsets(cli) => offsets::run(cli).await,
     }
 }

@@ -1,4 +1,4 @@
-//! The demo's output: numbered steps, results below them, and a progress line.
+//! A demo's output: numbered steps, results below them, and a progress line.
 
 use flotilla_benches::Error;
 use flotilla_benches::load::Progress;

@@ -1,0 +1,82 @@
+//! A server process, Flotilla's or RocketMQ's, that can be killed and started again.
+
+use super::Release;
+use crate::child::{ChildProcess, clear_settings, sibling, signal, tie_to_parent};
+use crate::{Error, files};
+use rustix::process::Signal;
+use std::path::Path;
+use std::process::Command;
+
+/// Dropping it kills it.
+pub struct Server {
+    /// Where it speaks RocketMQ's protocol.
+    pub address: String,
+    command: Command,
+    running: Option<ChildProcess>,
+}
+
+impl Server {
+    /// Starts one of Flotilla's programs, with its log in `dir`.
+    pub(super) fn ours(
+        program: &str,
+        arguments: &[&str],
+        address: &str,
+        dir: &Path,
+    ) -> Result<Server, Error> {
+        let mut command = Command::new(sibling(program)?);
+        clear_settings(&mut command, "FLOTILLA_");
+        command.args(arguments).args(["--rocketmq-addr", address]);
+        Server::spawn(command, address, dir)
+    }
+
+    /// Starts one of RocketMQ's with these lines as its settings, and all its files in `dir`.
+    pub(super) fn java(
+        release: &Release,
+        main: &str,
+        settings: &[String],
+        address: &str,
+        dir: &Path,
+    ) -> Result<Server, Error> {
+        std::fs::create_dir_all(dir).map_err(Error::system("cannot create a server's folder"))?;
+        files::write(&dir.join("settings.conf"), &settings.join("\n"))?;
+        let mut command = release.java(dir, "Tied");
+        command.args([main, "-c", "settings.conf"]);
+        Server::spawn(command, address, dir)
+    }
+
+    fn spawn(mut command: Command, address: &str, dir: &Path) -> Result<Server, Error> {
+        tie_to_parent(&mut command);
+        command.stdout(files::log(dir, address)?).stderr(files::log(dir, address)?);
+        let mut server = Server { address: address.to_owned(), command, running: None };
+        server.start().map(|()| server)
+    }
+
+    /// Starts it again as before.
+    pub fn start(&mut self) -> Result<(), Error> {
+        self.running = Some(ChildProcess::spawn("a server", &mut self.command)?);
+        Ok(())
+    }
+
+    /// Its process id, unless it was killed.
+    #[must_use]
+    pub fn pid(&self) -> Option<i32> {
+        self.running.as_ref().map(ChildProcess::pid)
+    }
+
+    /// `kill -9`, and waits for its end.
+    pub fn kill(&mut self) {
+        self.signal(Signal::KILL);
+        self.running = None;
+    }
+
+    /// Sends it a signal, if it runs.
+    pub fn signal(&self, sent: Signal) {
+        self.pid().into_iter().for_each(|pid| signal(pid, sent));
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
