@@ -1,4 +1,4 @@
-"""The client of the Flotilla key-value store. Begin with `Client`."""
+"""The client of the Flotilla key-value store. Begin with `Client`, or `flotilla.mq.MqClient`."""
 
 from . import op, when
 from ._client import ABSENT, Client
@@ -8,13 +8,17 @@ from ._snapshot import Snapshot
 from ._txn import OpResult, TxnResult
 from ._watch import Event, Watch
 from .errors import (
+    BusyError,
     CompactedError,
     ConflictError,
     CrossRegionError,
+    DeniedError,
+    FencedError,
     FlotillaError,
     InvalidError,
     LockLostError,
     NotAppliedError,
+    NotFoundError,
     RefusedError,
     SessionExpiredError,
     UnavailableError,
@@ -24,16 +28,20 @@ from .records import Range, Record, prefix
 
 __all__ = [
     "ABSENT",
+    "BusyError",
     "Client",
     "CompactedError",
     "ConflictError",
     "CrossRegionError",
+    "DeniedError",
     "Event",
+    "FencedError",
     "FlotillaError",
     "InvalidError",
     "Lock",
     "LockLostError",
     "NotAppliedError",
+    "NotFoundError",
     "OpResult",
     "Range",
     "Record",

@@ -10,7 +10,7 @@ from itertools import islice
 from . import op, when
 from ._lock import Lock
 from ._retry import Repeat, call
-from ._router import Router
+from ._router import Router, split_addresses
 from ._scan import scan
 from ._session import Session
 from ._snapshot import Snapshot, now, snapshot
@@ -44,8 +44,7 @@ class Client:
     def __init__(
         self, addresses: str | Sequence[str], *, cluster_id: str | None = None, timeout: float = 5.0
     ) -> None:
-        seeds = addresses.split(",") if isinstance(addresses, str) else addresses
-        self._router = Router([address.strip() for address in seeds], cluster_id)
+        self._router = Router(split_addresses(addresses), cluster_id)
         self._executor = Executor(self._router, timeout)
 
     def __enter__(self) -> Client:

@@ -106,7 +106,7 @@ def _attempt(
         router.note_silent(address)
         if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             deadline.attempt_timed_out()
-        kind = pb.Error.CLOSED if _not_accepted(failure) else pb.Error.UNKNOWN
+        kind = pb.Error.CLOSED if not_accepted(failure) else pb.Error.UNKNOWN
         return _failed(kind, f"{address}: {failure.details()}")
     skipped = len(response.results) != len(request.txns) or response.reverse != request.scan.reverse
     if skipped and not response.HasField("error"):
@@ -118,7 +118,7 @@ def _failed(kind: "pb.Error.Kind.ValueType", message: str) -> pb.Response:
     return pb.Response(error=pb.Error(kind=kind, message=message))
 
 
-def _not_accepted(failure: grpc.RpcError) -> bool:
+def not_accepted(failure: grpc.RpcError) -> bool:
     return (
         "flotilla-settled" in trailers(failure)
         or failure.code() in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.UNIMPLEMENTED)

@@ -51,6 +51,11 @@ def trailers(failure: grpc.RpcError) -> dict[str, str]:
     return {entry.key: str(entry.value) for entry in failure.trailing_metadata() or ()}
 
 
+def split_addresses(addresses: str | Sequence[str]) -> list[str]:
+    given = addresses.split(",") if isinstance(addresses, str) else addresses
+    return [address.strip() for address in given]
+
+
 def _start(route: Route) -> bytes:
     return route.keys.start
 
@@ -70,6 +75,7 @@ class Router:
             raise InvalidError(f"cluster_id: {cluster!r}, must be 32 hexadecimal digits")
         self.cluster = cluster and cluster.lower()
         self.addresses: dict[int, str] = {}
+        self.stores: Sequence[pb.Store] = ()  # as the last server has named them
         self._seeds = seeds
         self._referrals: list[str] = []
         self._silent: set[str] = set()
@@ -146,6 +152,7 @@ class Router:
             answer = self._ask(address, key, deadline)
             if isinstance(answer, pb.RoutesResponse):
                 self.addresses.update({s.store: s.address for s in answer.stores if s.address})
+                self.stores = answer.stores or self.stores
                 self.learn(answer.regions)
                 if answer.regions and answer.regions[0].start <= key and self.cached(key):
                     return []

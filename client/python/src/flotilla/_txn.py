@@ -4,6 +4,7 @@ import secrets
 import threading
 import time
 from collections import deque
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Protocol
 from weakref import WeakSet
@@ -149,9 +150,11 @@ class Executor:
     def close(self) -> None:
         with self._lock:
             children = list(self._children)
-        for child in children:
-            child.close()
-        self.router.close()
+        # All are closed even if one raises, and the connections last.
+        with ExitStack() as closing:
+            closing.callback(self.router.close)
+            for child in children:
+                closing.callback(child.close)
 
     def deadline(self, timeout: float | None = None) -> Deadline:
         if timeout is None:

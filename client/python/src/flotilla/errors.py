@@ -28,16 +28,32 @@ class UnavailableError(NotAppliedError):
     """No store served the request in time. It may be repeated."""
 
 
+class BusyError(UnavailableError):
+    """A queue of a metadata service is full. Call again later."""
+
+
 class RefusedError(NotAppliedError):
     """The request is impossible with the data as it is, such as adding to what is no number."""
 
 
 class ConflictError(RefusedError):
-    """The record does not have the expected revision. `current` is what is there."""
+    """The state is not as the request expects. For a key, `current` is its record."""
 
     def __init__(self, message: str, current: Record | None = None) -> None:
         super().__init__(message)
         self.current = current
+
+
+class NotFoundError(RefusedError):
+    """What a call of a metadata service names does not exist."""
+
+
+class FencedError(RefusedError):
+    """The caller's epoch, term or generation is over."""
+
+
+class DeniedError(RefusedError):
+    """The credentials or rules do not allow it."""
 
 
 class CrossRegionError(RefusedError):

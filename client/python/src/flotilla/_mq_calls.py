@@ -1,0 +1,292 @@
+"""Carries a call of a metadata service to one of several equal servers, up to its outcome.
+
+It stands outside of `flotilla.mq`, which imports the generated functions that import this.
+"""
+
+from __future__ import annotations
+
+import random
+import secrets
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from queue import Empty, SimpleQueue
+from typing import Any, Generic, TypeVar
+
+import grpc
+from google.protobuf.message import Message
+
+from . import errors
+from ._deadline import Deadline
+from ._retry import not_accepted
+from ._router import Router, trailers
+from ._txn import Executor
+
+_R = TypeVar("_R", bound=Message)
+_T = TypeVar("_T")
+
+_MESSAGE_BYTES_MAX = 16 << 20
+_CALL_ID_TAG = b"\xc1\x3e"  # of `fixed64 call_id = 1000`
+_ATTEMPTS = 4  # a call that can be repeated has time for so many silent servers
+_PAUSE_SECONDS = 0.1  # after each server has failed once
+_DISCOVERY_SECONDS = 1.0
+_UNREAD_MAX = 2  # responses of a stream
+
+_KINDS: dict[str, type[errors.FlotillaError]] = {
+    "invalid": errors.InvalidError,
+    "not_found": errors.NotFoundError,
+    "conflict": errors.ConflictError,
+    "fenced": errors.FencedError,
+    "refused": errors.RefusedError,
+    "denied": errors.DeniedError,
+    "busy": errors.BusyError,
+    "unavailable": errors.UnavailableError,
+}
+
+
+class Effect(Enum):
+    """What follows when the answer to a call is lost."""
+
+    READ = auto()  # it is repeated
+    IDEMPOTENT = auto()  # it is repeated, and unknown if no attempt is answered
+    WRITE = auto()  # it is unknown
+
+
+@dataclass(frozen=True)
+class Method(Generic[_R]):
+    path: str
+    effect: Effect
+    request: type[Message]
+    response: type[_R]
+
+    def encode(self, fields: Mapping[str, object]) -> bytes:
+        """The bytes that all attempts of a call send."""
+        for name, value in fields.items():
+            # protobuf would take each letter for an element.
+            if isinstance(value, str) and self.request.DESCRIPTOR.fields_by_name[name].is_repeated:
+                raise TypeError(f"{name}: a str, must be a list")
+        try:
+            encoded = self.request(**fields).SerializeToString()
+        except ValueError as error:
+            raise errors.InvalidError(f"{self.request.__name__}: {error}") from None
+        if self.effect is Effect.IDEMPOTENT:
+            # In front, because the last value of a field counts: a caller's own id wins.
+            encoded = _CALL_ID_TAG + secrets.token_bytes(8) + encoded
+        if len(encoded) > _MESSAGE_BYTES_MAX:
+            raise errors.InvalidError(
+                f"the request has {len(encoded)} bytes: send at most {_MESSAGE_BYTES_MAX}"
+            )
+        return encoded
+
+    def error(self, failure: grpc.RpcError) -> errors.FlotillaError:
+        told, message = trailers(failure), failure.details() or failure.code().name
+        if kind := _KINDS.get(told.get("flotilla-kind", "")):
+            return kind(message)
+        if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
+            message = "it has no such metadata service: name a store or an mqgate of this release"
+        # A server that starts names its phase.
+        if not_accepted(failure) or "flotilla-phase" in told:
+            return errors.UnavailableError(message)
+        return self.lost(message)
+
+    def lost(self, message: str) -> errors.FlotillaError:
+        read = self.effect is Effect.READ
+        return errors.UnavailableError(message) if read else errors.UnknownOutcomeError(message)
+
+
+class Stream(Generic[_R]):
+    """The responses of a method that streams. It ends with its server: call again from the last.
+
+    Any thread may close it, and so does dropping it. A caller that does not read holds the server
+    back.
+    """
+
+    def __init__(self, method: Method[_R], call: Any) -> None:
+        self._inbox: SimpleQueue[_R | errors.FlotillaError | None] = SimpleQueue()
+        self._next: list[_R | errors.FlotillaError | None] = []
+        self._room = threading.Semaphore(_UNREAD_MAX)
+        self._headers: SimpleQueue[object] = SimpleQueue()
+        # Neither this nor the thread refers to the stream, which could else never be collected.
+        self._cancel = weakref.finalize(self, _cancel, call, self._room)
+        arguments = (method, call, self._headers, self._room, self._inbox)
+        threading.Thread(target=_receive, args=arguments, name="flotilla-mq", daemon=True).start()
+
+    def __enter__(self) -> Stream[_R]:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Stream[_R]:
+        return self
+
+    def __next__(self) -> _R:
+        self.wait(None)
+        if not self._cancel.alive or self._next[0] is None:
+            raise StopIteration
+        if isinstance(received := self._next[0], errors.FlotillaError):
+            raise received
+        self._next.clear()
+        self._room.release()
+        return received
+
+    def close(self) -> None:
+        """Ends it, also for a thread that waits."""
+        self._cancel()
+        self._inbox.put(None)
+
+    def wait(self, timeout: float | None) -> bool:
+        """Waits up to `timeout` seconds until `next` would not block, and says whether it is so."""
+        if not self._next and self._cancel.alive:
+            try:
+                self._next.append(self._inbox.get(timeout=timeout))
+            except Empty:
+                return False
+        return True
+
+    def _open(self, method: Method[_R], patience: float) -> None:
+        """Returns once the server has taken the call, which may be long before a response."""
+        deadline = Deadline(patience)
+        try:
+            headers = self._headers.get(timeout=patience)
+        except Empty:
+            self.close()
+            raise method.lost("no answer in time") from None
+        # gRPC shows a call that has failed as one with no headers, and its status only after that.
+        if headers or not self.wait(deadline.left()):
+            return
+        if isinstance(self._next[0], errors.FlotillaError):
+            raise self._next[0]
+
+
+def _cancel(call: Any, room: threading.Semaphore) -> None:
+    call.cancel()
+    room.release(_UNREAD_MAX)
+
+
+def _receive(
+    method: Method[_R],
+    call: Any,
+    headers: SimpleQueue[object],
+    room: threading.Semaphore,
+    inbox: SimpleQueue[_R | errors.FlotillaError | None],
+) -> None:
+    try:
+        headers.put(call.initial_metadata())
+        for response in call:
+            inbox.put(response)
+            room.acquire()
+        inbox.put(None)
+    except grpc.RpcError as failure:
+        inbox.put(method.error(failure))
+
+
+class Calls:
+    """Stays with one server while that answers, and then tries the others."""
+
+    def __init__(self, router: Router, timeout: float) -> None:
+        self._router = router
+        self._executor = Executor(router, timeout)
+        self._servers: deque[str] = deque()  # the first is in use; one that fails goes to the back
+        self._fixed = False
+        self._lock = threading.Lock()
+
+    def _use_only(self, servers: Sequence[str]) -> None:
+        self._servers, self._fixed = deque(servers), True
+
+    def _unary(self, method: Method[_R], fields: Mapping[str, object], timeout: float | None) -> _R:
+        request = method.encode(fields)
+
+        def attempt(channel: grpc.Channel, patience: float) -> _R:
+            send: grpc.UnaryUnaryMultiCallable[bytes, _R]
+            send = channel.unary_unary(method.path, None, method.response.FromString)
+            try:
+                return send(request, timeout=patience, metadata=self._router.metadata())
+            except grpc.RpcError as failure:
+                raise method.error(failure) from None
+
+        return self._retry(method.effect, attempt, timeout)
+
+    def _stream(
+        self, method: Method[_R], fields: Mapping[str, object], timeout: float | None
+    ) -> Stream[_R]:
+        request = method.encode(fields)
+
+        def attempt(channel: grpc.Channel, patience: float) -> Stream[_R]:
+            send: grpc.UnaryStreamMultiCallable[bytes, _R]
+            send = channel.unary_stream(method.path, None, method.response.FromString)
+            stream = Stream(method, send(request, metadata=self._router.metadata()))
+            stream._open(method, patience)
+            self._executor.adopt(stream)
+            return stream
+
+        return self._retry(method.effect, attempt, timeout)
+
+    def _retry(
+        self, effect: Effect, attempt: Callable[[grpc.Channel, float], _T], timeout: float | None
+    ) -> _T:
+        deadline = self._executor.deadline(timeout)
+        patience = deadline.left() / (1 if effect is Effect.WRITE else _ATTEMPTS)
+        while not self._servers:
+            why = self._discover(deadline)
+            if not self._servers:
+                deadline.back_off()
+                if not deadline.left():
+                    raise errors.UnavailableError(f"found no store in time: {why}")
+        failures, in_doubt = 0, False
+        while True:
+            server = self._servers[0]
+            try:
+                return self._send(server, attempt, min(patience, deadline.left()))
+            except errors.UnknownOutcomeError as error:
+                in_doubt, why = True, str(error)
+            except errors.NotAppliedError as error:
+                why = str(error)
+                if not isinstance(error, errors.UnavailableError) and in_doubt:
+                    # A refusal of this attempt says nothing about the one whose answer was lost.
+                    raise errors.UnknownOutcomeError(f"no answer, and then: {why}") from error
+                if type(error) is not errors.UnavailableError and not in_doubt:
+                    raise
+            failures += 1
+            all_failed = failures % self._pass_over(server) == 0
+            repeatable = not in_doubt or effect is Effect.IDEMPOTENT
+            if all_failed and repeatable:
+                if not self._fixed:
+                    self._discover(Deadline(min(_DISCOVERY_SECONDS, deadline.left())))
+                time.sleep(min(_PAUSE_SECONDS, deadline.left()))
+            # An attempt without time for its answer would only make the outcome unknown.
+            if not repeatable or deadline.left() <= _PAUSE_SECONDS:
+                kind = errors.UnknownOutcomeError if in_doubt else errors.UnavailableError
+                raise kind(f"{server}: {why}")
+
+    def _send(
+        self, server: str, attempt: Callable[[grpc.Channel, float], _T], patience: float
+    ) -> _T:
+        try:
+            return attempt(self._router.channel(server), patience)
+        except ValueError:
+            self._router.check_open()  # gRPC raises this if another thread has closed the channel
+            raise
+
+    def _pass_over(self, server: str) -> int:
+        """Turns to the next server, unless another caller has. Returns how many there are."""
+        with self._lock:
+            if self._servers[0] == server:
+                self._servers.rotate(-1)
+            return len(self._servers)
+
+    def _discover(self, deadline: Deadline) -> str:
+        """Asks the cluster for its stores. Returns why, should there be none."""
+        failures = self._router.look_up(b"", deadline)
+        stores = [store for store in self._router.stores if store.address]
+        # In random order, so that clients spread over them; those that are down last.
+        stores.sort(key=lambda store: (store.state == "down", random.random()))
+        found = [store.address for store in stores]
+        with self._lock:
+            if found and set(found) != set(self._servers):
+                self._servers = deque(found)
+        return "; ".join(failures) or "the cluster has none yet"

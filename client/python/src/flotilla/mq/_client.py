@@ -1,0 +1,139 @@
+"""The handle through which the metadata services are called."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from .._router import Router, split_addresses
+from ..errors import DeniedError, FlotillaError, UnknownOutcomeError
+from ..proto import mq_pb2 as pb
+from ..proto.mq_pb2_methods import Methods
+from ._log import LogAppender, LogReader
+from ._metering import UsageRecorder
+
+_TIMEOUT_SECONDS = 10.0  # outlasts a silent server and an election
+_USER_CHANGES_MAX = 250
+_USER_BATCH_BYTES = 1 << 20
+
+
+class MqClient(Methods):
+    """Calls the metadata services, for any number of threads. It connects at the first call.
+
+    Each method of `mq.proto` is a function, whose keywords are the fields of its request. It stays
+    with one server while that answers, and then tries the others until the call's timeout. A write
+    whose answer is lost is repeated only if its method is idempotent. A call that fails raises
+    NotAppliedError or, only if it writes, UnknownOutcomeError.
+
+    Args:
+        addresses: HOST:PORT of placement members or stores, in a list or separated by commas. The
+            stores of their cluster serve the calls.
+        cluster_id: Servers of other clusters are never used. By default that of the addresses.
+        timeout: Seconds for a call with all its retries, or until a stream is open, unless the
+            call has a `timeout` of its own.
+    """
+
+    def __init__(
+        self,
+        addresses: str | Sequence[str],
+        *,
+        cluster_id: str | None = None,
+        timeout: float = _TIMEOUT_SECONDS,
+    ) -> None:
+        super().__init__(Router(split_addresses(addresses), cluster_id), timeout)
+
+    @classmethod
+    def at(
+        cls,
+        servers: str | Sequence[str],
+        *,
+        cluster_id: str | None = None,
+        timeout: float = _TIMEOUT_SECONDS,
+    ) -> MqClient:
+        """Uses only these stores or mqgates, the first one first; by default of any cluster."""
+        client = cls(servers, cluster_id=cluster_id, timeout=timeout)
+        client._use_only(split_addresses(servers))
+        return client
+
+    def __enter__(self) -> MqClient:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes its streams, readers, recorders, members and connections.
+
+        It raises if a recorder cannot report its last calls.
+        """
+        self._executor.close()
+
+    def log_appender(self, log: str) -> LogAppender:
+        """An appender of the log with this name. Nothing is sent yet."""
+        return LogAppender(self, log)
+
+    def log_reader(self, log: str, index: int | None = None, *, follow: bool = False) -> LogReader:
+        """Reads from `index` or the log's begin, to its end or for ever. Nothing is sent yet."""
+        reader = LogReader(self, log, index, follow)
+        self._executor.adopt(reader)
+        return reader
+
+    def usage_recorder(self) -> UsageRecorder:
+        """A new recorder. One is enough for a process."""
+        self._router.check_open()  # before it starts its thread
+        recorder = UsageRecorder(self)
+        self._executor.adopt(recorder)
+        return recorder
+
+    def authorize(
+        self,
+        access_key: str,
+        resource: str = "",
+        *actions: str,
+        tenant: str = "",
+        secret: str | None = None,
+        signature: str | None = None,
+        content: bytes = b"",
+        authenticated: bool = False,
+        source: str = "",
+        linearizable: bool = False,
+        timeout: float | None = None,
+    ) -> pb.AccessDecision:
+        """Like `check_access`, but a denial raises DeniedError, so it cannot be overlooked."""
+        decision = self.check_access(
+            tenant=tenant,
+            access_key=access_key,
+            secret=secret,
+            signature=signature,
+            content=content,
+            authenticated=authenticated,
+            resource=resource,
+            actions=actions,
+            source=source,
+            linearizable=linearizable,
+            timeout=timeout,
+        )
+        if not decision.allowed:
+            raise DeniedError(f"{access_key!r} is denied: {decision.reason}")
+        return decision
+
+    def apply_user_changes(
+        self, changes: Iterable[pb.UserChange], *, timeout: float | None = None
+    ) -> None:
+        """Calls `change_users` for every 250 changes or 1 MiB, each with the timeout.
+
+        If only some of these calls are applied, the outcome is unknown.
+        """
+        left, done = list(changes)[::-1], 0
+        while left:
+            batch: list[pb.UserChange] = []
+            size = 0
+            while left and len(batch) < _USER_CHANGES_MAX and size < _USER_BATCH_BYTES:
+                batch.append(left.pop())
+                size += batch[-1].ByteSize()
+            try:
+                self.change_users(changes=batch, timeout=timeout)
+            except FlotillaError as error:
+                if done:
+                    raise UnknownOutcomeError(f"after {done} users: {error}") from error
+                raise
+            done += len(batch)

@@ -1,0 +1,1 @@
+"""The messages of the metadata services. `flotilla.mq.pb` has all of them."""
