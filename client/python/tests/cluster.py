@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from flotilla import Client, op
+from flotilla import Client, RefusedError, op
 
 # Only a test that fails waits so long.
 PATIENCE = 60.0
@@ -40,14 +40,15 @@ def program(name: str) -> str:
 
 
 class Cluster:
-    """Placement and its stores, each known by its address."""
+    """Placement, its stores and mqgates, each known by its address."""
 
-    def __init__(self, folder: Path, stores: int) -> None:
+    def __init__(self, folder: Path, stores: int, gates: int = 0) -> None:
         self._folder = folder
         self._reserved: list[socket.socket] = []
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self.placement = self.reserve()
         self.stores = [self.reserve() for _ in range(stores)]
+        self.gates = [self.reserve() for _ in range(gates)]
 
     def reserve(self) -> str:
         """An address that nobody else gets, even while no server listens there."""
@@ -60,7 +61,9 @@ class Cluster:
     @contextmanager
     def running(self) -> Iterator["Cluster"]:
         try:
-            for address in [self.placement, *self.stores]:
+            if self.gates:
+                self.kv("mq", "key", "add", str(self._folder / "secrets.key"))
+            for address in [self.placement, *self.stores, *self.gates]:
                 self._start(address)
             self._await_ready()
             # Regions and leaders change when a test says so.
@@ -91,6 +94,16 @@ class Cluster:
         finally:
             self._processes[address].send_signal(signal.SIGCONT)
             self._await_ready()
+
+    def await_feature_level(self) -> None:
+        def has_it() -> bool:
+            try:
+                with Client(self.placement, timeout=PATIENCE) as kv:
+                    return kv.add("ready") > 0
+            except RefusedError:
+                return False
+
+        until(has_it)
 
     def command(self, *arguments: str) -> list[str]:
         return [program("kv"), "--placement", self.placement, "--timeout", "30s", *arguments]
@@ -134,11 +147,16 @@ class Cluster:
 
     def _start(self, address: str) -> None:
         name = address.rpartition(":")[2]
+        folder = ["--dir", str(self._folder / name)]
         if address == self.placement:
             command = [program("placement"), "run", "--regions=1", f"--stores={len(self.stores)}"]
+            command += folder
+        elif address in self.gates:
+            command = [program("mqgate"), "--placement", self.placement]
+            command += ["--secrets-key-file", str(self._folder / "secrets.key")]
         else:
-            command = [program("kvserver"), "run", "--placement", self.placement]
-        command += ["--addr", address, "--dir", str(self._folder / name)]
+            command = [program("kvserver"), "run", "--placement", self.placement, *folder]
+        command += ["--addr", address]
         with (self._folder / f"{name}.log").open("ab") as log:
             self._processes[address] = subprocess.Popen(command, stdout=log, stderr=log)
 

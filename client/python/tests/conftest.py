@@ -4,24 +4,16 @@ from collections.abc import Iterator
 
 import grpc
 import pytest
-from cluster import PATIENCE, Cluster, until
+from cluster import PATIENCE, Cluster
 from network import Network
 
-from flotilla import Client, RefusedError
+from flotilla import Client
 
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster"), stores=3).running() as cluster:
-
-        def has_its_feature_level() -> bool:
-            try:
-                with Client(cluster.placement, timeout=PATIENCE) as kv:
-                    return kv.add("ready") > 0
-            except RefusedError:
-                return False
-
-        until(has_its_feature_level)
+        cluster.await_feature_level()
         yield cluster
 
 

@@ -14,10 +14,17 @@ class Network(grpc.UnaryUnaryClientInterceptor):
     def __init__(self) -> None:
         self.loses_request: Callable[[Request], object] = lambda _: False
         self.loses_answer: Callable[[Request], object] = lambda _: False
+        self.loses_mq_answer: Callable[[str], object] = lambda _: False  # by the method's name
 
     def intercept_unary_unary(
         self, continuation: Any, client_call_details: Any, request: Any
     ) -> Any:
+        if isinstance(request, bytes):
+            outcome = continuation(client_call_details, request)
+            method = client_call_details.method.rpartition("/")[2]
+            if outcome.code() is grpc.StatusCode.OK and self.loses_mq_answer(method):
+                raise _ResetError
+            return outcome
         if not isinstance(request, Request):
             return continuation(client_call_details, request)
         if self.loses_request(request):
@@ -37,6 +44,15 @@ class Network(grpc.UnaryUnaryClientInterceptor):
             return is_once(request)
 
         self.loses_answer = loses
+
+    def lose_next_mq_answer(self, of: str, meanwhile: Callable[[], object] = lambda: None) -> None:
+        def loses(method: str) -> bool:
+            if method == of:
+                self.loses_mq_answer = lambda _: False
+                meanwhile()
+            return method == of
+
+        self.loses_mq_answer = loses
 
 
 def is_once(request: Request) -> bool:
