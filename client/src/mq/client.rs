@@ -39,8 +39,13 @@ impl MqClient {
 
     /// Uses only these stores or mqgates, the first one first. Needs a tokio runtime.
     pub fn at<A: AsRef<str>>(servers: &[A]) -> MqResult<MqClient> {
+        MqClient::at_cluster(servers, None)
+    }
+
+    /// The same, but a server of another Flotilla cluster than `id` counts as unavailable.
+    pub fn at_cluster<A: AsRef<str>>(servers: &[A], id: Option<&str>) -> MqResult<MqClient> {
         let servers = servers.iter().map(|address| address.as_ref().to_owned()).collect();
-        Ok(MqClient::with_transport(Arc::new(Remote::fixed(servers)?)))
+        Ok(MqClient::with_transport(Arc::new(Remote::fixed(servers, id)?)))
     }
 
     #[doc(hidden)]

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
 use super::{
@@ -36,18 +37,23 @@ pub(super) struct Remote {
     servers: Mutex<VecDeque<Server>>,
     /// Knows the stores, unless the servers are fixed.
     cluster: Option<Client>,
+    /// Servers of other clusters refuse the calls.
+    cluster_id: Option<AsciiMetadataValue>,
 }
 
 impl Remote {
-    pub(super) fn fixed(addresses: Vec<String>) -> MqResult<Remote> {
-        Ok(Remote { servers: Mutex::new(servers(addresses)?), cluster: None })
+    pub(super) fn fixed(addresses: Vec<String>, cluster_id: Option<&str>) -> MqResult<Remote> {
+        let parse = |id: &str| {
+            let wrong = format!("cluster_id = {id:?}: give the id that `kv status` prints");
+            id.parse().map_err(|_| MqError::invalid(wrong))
+        };
+        let cluster_id = cluster_id.map(parse).transpose()?;
+        Ok(Remote { servers: Mutex::new(servers(addresses)?), cluster: None, cluster_id })
     }
 
     pub(super) async fn discover(cluster: Client) -> MqResult<Remote> {
-        Ok(Remote {
-            servers: Mutex::new(servers(stores(&cluster).await?)?),
-            cluster: Some(cluster),
-        })
+        let fixed = Remote::fixed(stores(&cluster).await?, Some(cluster.cluster_id()))?;
+        Ok(Remote { cluster: Some(cluster), ..fixed })
     }
 
     async fn retry(&self, call: Call) -> MqResult<MqStream<Bytes>> {
@@ -92,9 +98,8 @@ impl Remote {
         let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         grpc.ready().await.map_err(|error| MqError::unavailable(error.to_string()))?;
         let mut request = Request::new(call.request.clone());
-        if let Some(id) = self.cluster.as_ref().and_then(|client| client.cluster_id().parse().ok())
-        {
-            request.metadata_mut().insert("flotilla-cluster", id);
+        if let Some(id) = &self.cluster_id {
+            request.metadata_mut().insert("flotilla-cluster", id.clone());
         }
         let path = PathAndQuery::from_static(call.path);
         if call.streams {

@@ -3,6 +3,7 @@
 use crate::harness::{Gate, PATIENCE, cluster};
 use flotilla_client::mq::{ErrorKind, MqClient, pb};
 use flotilla_mq::{Services, Settings};
+use flotilla_tests::playground::kv;
 use std::time::Duration;
 
 async fn answering(mq: &MqClient) -> String {
@@ -17,6 +18,22 @@ async fn any_server_answers_and_a_client_leaves_a_dead_one() {
     assert!(cluster.kv(&["mq", "server", "--servers", &name]).contains(&name));
     let embedded = Services::start(cluster.client().await, "mine", Settings::default()).unwrap();
     assert_eq!(answering(&embedded.client()).await, "mine");
+
+    let refusal = |words: &str| {
+        let ended = kv(&cluster.placement_address(), &words.split(' ').collect::<Vec<_>>());
+        (ended.code, ended.err)
+    };
+    let foreign = format!("--cluster-id {:032} --timeout 1s", 7);
+    let (code, said) = refusal(&format!("mq topic put t --servers {name} {foreign}"));
+    assert!(code == 5 && said.contains("this server is of cluster"), "{said}");
+    for (words, part) in [
+        ("mq log delete orders --cluster other", "shared by all queue clusters"),
+        ("mq room drain east --force --cluster other", "shared by all queue clusters"),
+        ("mq log retention orders", "give --size"),
+    ] {
+        let (code, said) = refusal(words);
+        assert!(code == 2 && said.contains(part), "{words}: {said}");
+    }
 
     let mut gate = Gate::start(&cluster, &[]).await;
     let both = MqClient::at(&[&gate.address, &name]).unwrap().with_timeout(PATIENCE);

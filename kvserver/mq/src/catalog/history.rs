@@ -109,6 +109,11 @@ impl Entry {
     pub fn earlier(&self, what: &str, version: Option<u64>) -> MqResult<String> {
         let kept = &self.history.changes;
         let [first, last] = [kept.first(), kept.last()].map(|end| end.map_or(1, |end| end.version));
+        if version.is_none() && last == 1 {
+            return Err(MqError::not_found(format!(
+                "{what} has only its first version: delete it to undo that"
+            )));
+        }
         let version = version.unwrap_or(last.saturating_sub(1));
         let found = kept.iter().find(|change| change.version == version);
         found.map(|change| change.json.clone()).ok_or_else(|| {

@@ -10,6 +10,8 @@ use crate::connect::Connector;
 use crate::failure::Failure;
 use crate::output::{Output, table};
 
+pub const CLUSTER_VARIABLE: &str = "FLOTILLA_CLUSTER";
+
 pub struct Context<'a> {
     pub common: &'a Common,
     pub connector: &'a Connector<'a>,
@@ -23,13 +25,26 @@ impl Context<'_> {
         let servers: Vec<&str> = self.servers.iter().flatten().map(Address::as_str).collect();
         let mq = match servers.is_empty() {
             true => MqClient::of(self.connector.client(self.common).await?).await?,
-            false => MqClient::at(&servers)?,
+            false => MqClient::at_cluster(&servers, self.common.cluster_id.as_deref())?,
         };
         Ok(mq.with_timeout(self.common.timeout))
     }
 
     pub fn cluster(&self) -> String {
         self.named_cluster.unwrap_or("default").to_owned()
+    }
+
+    /// For commands on `what` all queue clusters share: who names one expects the others to be spared.
+    /// The variable is for a whole shell, and says nothing about one command.
+    pub fn refuse_cluster(&self, what: &str) -> Result<(), Failure> {
+        match self.named_cluster {
+            Some(name) if std::env::var_os(CLUSTER_VARIABLE).is_none_or(|set| set != name) => {
+                Err(Failure::Usage(format!(
+                    "--cluster {name}: {what} are shared by all queue clusters; leave it out"
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Prints the message for programs, or the line for users.

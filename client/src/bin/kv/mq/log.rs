@@ -21,7 +21,7 @@ pub enum LogCommand {
     /// Create an empty log
     #[command(after_help = "Example:\n  kv mq log create orders --size 10GiB --age 72h")]
     Create(Retention),
-    /// Replace all limits of a log; without any it keeps every entry
+    /// Replace all limits of a log; with --entries 0 alone it keeps every entry
     #[command(after_help = "Example:\n  kv mq log retention orders --entries 1000000")]
     Retention(Retention),
     /// Delete a log with its entries and consume queues
@@ -124,6 +124,13 @@ impl LogCommand {
             Self::Create(args) => {
                 let (log, retention) = args.parts();
                 print_logs(cx, &[mq.create_log(pb::CreateLogRequest { log, retention }).await?])
+            }
+            Self::Retention(Retention { size: None, entries: None, age: None, .. }) => {
+                Err(Failure::Usage(
+                    "give --size, --entries or --age, or --entries 0 for no limit; \
+                     `kv mq log list` shows the limits"
+                        .to_owned(),
+                ))
             }
             Self::Retention(args) => {
                 let (log, retention) = args.parts();

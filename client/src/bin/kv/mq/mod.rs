@@ -28,7 +28,7 @@ use context::Context;
 #[derive(Args, Debug)]
 pub struct MqArgs {
     /// The name of the queue cluster [default: default; listings of brokers show all]
-    #[arg(long, global = true, value_name = "NAME", env = "FLOTILLA_CLUSTER")]
+    #[arg(long, global = true, value_name = "NAME", env = context::CLUSTER_VARIABLE)]
     cluster: Option<String>,
     /// Ask only these stores or mqgates, not any store that --placement knows
     #[arg(long, global = true, value_name = "HOST:PORT[,…]", env = "FLOTILLA_MQ_SERVERS")]
@@ -88,6 +88,13 @@ impl MqArgs {
     ) -> Result<(), Failure> {
         let (named_cluster, servers) = (self.cluster.as_deref(), &self.servers);
         let cx = &mut Context { common, connector, out, named_cluster, servers };
+        match &self.command {
+            MqCommand::Auth(_) => cx.refuse_cluster("users, rules and keys")?,
+            MqCommand::Log(_) => cx.refuse_cluster("commit logs")?,
+            MqCommand::Meter(_) => cx.refuse_cluster("meters")?,
+            MqCommand::Room(_) => cx.refuse_cluster("rooms")?,
+            _ => {}
+        }
         match &self.command {
             MqCommand::Catalog(command) => command.run(cx).await,
             MqCommand::Offset(command) => command.run(cx).await,
