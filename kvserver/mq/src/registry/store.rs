@@ -77,6 +77,13 @@ impl Base {
         Ok(result.succeeded.then_some(result.revision))
     }
 
+    /// The set without a broker whose session has expired, and the guard that it has no new one.
+    pub fn without_expired(&self, address: &str) -> (Set, Condition) {
+        let mut next = Set::clone(&self.set);
+        next.unregister(address);
+        (next, Condition::absent(alive_key(&self.name, address)))
+    }
+
     /// The stored pages that `set` does not name.
     pub fn unused_by(&self, set: &Set) -> Vec<String> {
         let used: BTreeSet<_> = set.topics.pages.iter().map(|page| &page.hash).collect();

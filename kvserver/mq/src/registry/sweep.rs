@@ -2,9 +2,7 @@
 //! needs no lock.
 
 use super::service::Registry;
-use super::set::Set;
-use super::store::{Base, alive_key};
-use flotilla_client::Condition;
+use super::store::Base;
 use flotilla_client::mq::{MqResult, pb};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -48,25 +46,12 @@ impl Registry {
         view.sets.is_empty() && view.pages.is_empty()
     }
 
-    /// A session also expires while all gates are away. So a broker is dead only to a server at which
-    /// it could have renewed its session for the whole time to live.
     async fn remove_expired(&self, served: Duration) -> MqResult<()> {
         let is_gate = self.context.settings.rocketmq_addr.is_some();
-        let expired: Vec<pb::RegisteredBroker> = {
-            let view = self.mirror.view();
-            let brokers = view.sets.values().flat_map(|set| &set.brokers);
-            let expired = brokers.filter(|broker| {
-                (is_gate || !broker.remoting)
-                    && served >= Duration::from_millis(broker.ttl_ms)
-                    && view.lease(&broker.name, &broker.address).is_none()
-            });
-            expired.cloned().collect()
-        };
+        let expired = self.mirror.view().expired(served, is_gate);
         for pb::RegisteredBroker { name, address, ttl_ms, .. } in expired {
             let base = self.mirror.view().base(&name);
-            let mut next = Set::clone(&base.set);
-            next.unregister(&address);
-            let still_expired = Condition::absent(alive_key(&name, &address));
+            let (next, still_expired) = base.without_expired(&address);
             if self.commit(&base, next, Some(still_expired)).await?.is_some() {
                 tracing::warn!(broker = name, address, ttl_ms, "a broker's session has expired");
             }

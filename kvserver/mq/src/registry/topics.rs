@@ -30,9 +30,17 @@ pub struct Page {
     pub bytes: usize,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Topics {
     pub pages: Vec<Arc<Page>>,
+    /// Of the pages that it cuts. Only the simulator has others than the default.
+    pub page_bytes: usize,
+}
+
+impl Default for Topics {
+    fn default() -> Self {
+        Topics { pages: Vec::new(), page_bytes: PAGE_BYTES }
+    }
 }
 
 pub fn check(topic: &TopicQueues) -> MqResult<()> {
@@ -70,9 +78,9 @@ impl Page {
 }
 
 /// Into pages of about equal size, so that each has room to grow.
-fn cut(topics: Vec<TopicQueues>) -> Vec<Arc<Page>> {
+fn cut(topics: Vec<TopicQueues>, page_bytes: usize) -> Vec<Arc<Page>> {
     let total: usize = topics.iter().map(size).sum();
-    let share = total.div_ceil(total.div_ceil(PAGE_BYTES).max(1));
+    let share = total.div_ceil(total.div_ceil(page_bytes).max(1));
     let (mut pages, mut topics) = (Vec::new(), topics.into_iter());
     while topics.len() > 0 {
         let (mut record, mut bytes) = (PageRecord::default(), 0);
@@ -117,10 +125,10 @@ impl Topics {
                 for old in &page.record.topics {
                     merged.entry(old.topic.clone()).or_insert_with(|| old.clone());
                 }
-                self.pages.splice(at..=at, cut(merged.into_values().collect()));
+                self.pages.splice(at..=at, cut(merged.into_values().collect(), self.page_bytes));
             }
         }
-        self.pages.extend(cut(left.into_values().collect()));
+        self.pages.extend(cut(left.into_values().collect(), self.page_bytes));
         self.repack();
     }
 
@@ -129,7 +137,7 @@ impl Topics {
             let kept = page.record.topics.iter().filter(|topic| keep(&topic.topic));
             match kept.clone().count() == page.record.topics.len() {
                 true => vec![Arc::clone(page)],
-                false => cut(kept.cloned().collect()),
+                false => cut(kept.cloned().collect(), self.page_bytes),
             }
         });
         self.pages = pages.collect();
@@ -138,8 +146,8 @@ impl Topics {
 
     /// Keeps the number of pages in proportion, since the set's record names them all.
     fn repack(&mut self) {
-        if self.pages.len() > 4 * self.bytes().div_ceil(PAGE_BYTES) {
-            self.pages = cut(self.iter().cloned().collect());
+        if self.pages.len() > 4 * self.bytes().div_ceil(self.page_bytes) {
+            self.pages = cut(self.iter().cloned().collect(), self.page_bytes);
         }
     }
 }

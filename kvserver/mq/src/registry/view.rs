@@ -4,13 +4,14 @@
 
 use super::set::{Set, SetRecord};
 use super::store::{Base, PREFIX, PURGES};
-use super::topics::{Page, Topics};
+use super::topics::Page;
 use crate::drained::{self, Drained};
 use crate::keys::unescape;
+use flotilla_client::mq::pb::RegisteredBroker;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// A map by two names. No inner one is empty.
 type Nested<T> = BTreeMap<String, BTreeMap<String, T>>;
@@ -106,7 +107,7 @@ impl View {
     fn link_pages(&mut self, name: &str) {
         let Some(set) = self.sets.get_mut(name) else { return };
         let pages = self.records[name].1.iter().filter_map(|hash| self.pages.get(name)?.get(hash));
-        Arc::make_mut(set).topics = Topics { pages: pages.cloned().collect() };
+        Arc::make_mut(set).topics.pages = pages.cloned().collect();
     }
 
     pub fn base(&self, name: &str) -> Base {
@@ -121,6 +122,18 @@ impl View {
 
     pub fn lease(&self, name: &str, address: &str) -> Option<Lease> {
         self.leases.get(name)?.get(address).copied()
+    }
+
+    /// A session also expires while all gates are away. So a broker is dead only to a server at which
+    /// it could have renewed its session for the whole time to live.
+    pub fn expired(&self, served: Duration, is_gate: bool) -> Vec<RegisteredBroker> {
+        let brokers = self.sets.values().flat_map(|set| &set.brokers);
+        let expired = brokers.filter(|broker| {
+            (is_gate || !broker.remoting)
+                && served >= Duration::from_millis(broker.ttl_ms)
+                && self.lease(&broker.name, &broker.address).is_none()
+        });
+        expired.cloned().collect()
     }
 
     pub fn config_value(&self, namespace: &str, key: &str) -> Option<&str> {
