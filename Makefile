@@ -119,10 +119,12 @@ python: deps build ## the Python client: installation, ruff, mypy, tests against
 released: deps-build announce
 	@scripts/released $(RELEASE) '$(CARGO_TARGET_DIR)/released/$(RELEASE)'
 
-sweep: build ## simulate fresh seeds for SIM_SECONDS, and half as long each with changing regions and the whole API
+sweep: build ## simulate fresh seeds for SIM_SECONDS, and half as long each with changing regions and the whole API; briefly the queue services
 	$(BIN)/sim --seconds $(SIM_SECONDS)
 	$(BIN)/sim --seconds $$(($(SIM_SECONDS) / 2)) --scenario regions
 	$(BIN)/sim --seconds $$(($(SIM_SECONDS) / 2)) --scenario api
+	$(BIN)/sim --seeds 1..200 --scenario mq
+	$(BIN)/sim --seconds $$(($(SIM_SECONDS) / 12)) --scenario mq
 
 sim: build ## simulate SEEDS=FIRST..LAST; SCENARIO=list prints courses that have a name
 	$(BIN)/sim --seeds $(SEEDS) $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(LEDGER),--ledger $(LEDGER))

@@ -5,8 +5,8 @@
 //! ([`flotilla_raftstore::mutant`]). All are behind the Cargo feature `mutants`, so that one build
 //! serves all. A simulator that misses a planted bug would also miss a real one like it.
 
-use crate::sim::run::{Report, run};
-use crate::sim::scenarios::SCENARIOS;
+use crate::sim::run::Report;
+use crate::sim::scenarios::run_named;
 use flotilla_raftstore::mutant;
 use std::time::Duration;
 
@@ -290,6 +290,50 @@ pub const MUTANTS: &[Mutant] = &[
         100,
     ),
     mutant_in("api", "watch_cuts_transaction", "a full buffer keeps half a transaction", 20),
+    mutant_in("mq", "mq_set_written_blindly", "a set is written without a condition", 1_000),
+    mutant_in("mq", "mq_check_code_ignored", "a claim gets the id of another check code", 1_000),
+    mutant_in("mq", "mq_restart_keeps_epoch", "a master's next process has its epoch", 1_000),
+    mutant_in("mq", "mq_replaced_process_goes_on", "a replaced process is not fenced", 1_000),
+    mutant_in(
+        "mq",
+        "mq_any_heartbeat_ends_lease",
+        "a heartbeat of an old epoch ends a lease",
+        1_000,
+    ),
+    mutant_in("mq", "mq_earlier_leases_forgotten", "only the last epoch's lease is awaited", 1_000),
+    mutant_in("mq", "mq_lease_from_receipt", "a master counts its lease from the answer", 1_000),
+    mutant_in("mq", "mq_in_sync_epoch_unchecked", "a late in-sync set replaces a newer one", 1_000),
+    mutant_in("mq", "mq_stranger_votes", "a server votes on whom it has never heard", 1_000),
+    mutant_in("mq", "mq_leader_decides_alone", "the followers' opinions do not count", 1_000),
+    mutant_in("mq", "mq_own_pause_counts", "an observer's pause counts as silence", 1_000),
+    mutant_in("mq", "mq_deaf_observer_stays", "an observer that hears nobody leads on", 1_000),
+    mutant_in("mq", "mq_fresh_observer_misses", "a new observer misses all at once", 1_000),
+    mutant_in("mq", "mq_elected_while_copying", "offsets are compared while slaves copy", 1_000),
+    mutant_in("mq", "mq_successor_lags", "a successor does not catch up first", 1_000),
+    mutant_in("mq", "mq_priority_before_offset", "priority counts before the offset", 1_000),
+    mutant_in("mq", "mq_always_unclean", "an unclean election needs no permission", 1_000),
+    mutant_in("mq", "mq_registered_blindly", "a registration is written over another", 1_000),
+    mutant_in("mq", "mq_registry_view_believed", "a write is decided on a view of any age", 1_000),
+    mutant_in("mq", "mq_purge_unnoticed", "a registration names a page that was purged", 1_000),
+    mutant_in("mq", "mq_sweep_unguarded", "a broker that is back is swept", 1_000),
+    mutant_in("mq", "mq_late_registration_taken", "a late registration undoes a newer one", 1_000),
+    mutant_in(
+        "mq",
+        "mq_fence_leaves_with_master",
+        "only a present master fences an old one",
+        1_000,
+    ),
+    mutant_in("mq", "offset_fence_cached", "a commit trusts the generation it remembers", 1_000),
+    mutant_in(
+        "mq",
+        "offset_forward_unguarded",
+        "offsets go forward only from what was read",
+        1_000,
+    ),
+    mutant_in("mq", "offset_large_commit_unguarded", "a large commit has no condition", 1_000),
+    mutant_in("mq", "offset_reset_repeats", "a repeated reset is applied again", 1_000),
+    mutant_in("mq", "offset_generation_goes_back", "a late generation replaces a newer one", 1_000),
+    mutant_in("mq", "offset_expiry_unguarded", "a group expires after a new commit", 1_000),
 ];
 
 /// The result of searching for a planted bug.
@@ -308,12 +352,8 @@ pub struct SearchResult {
 pub fn search(mutant: Mutant) -> SearchResult {
     let begun = cpu_time();
     mutant::plant(Some(mutant.name));
-    let scenario = SCENARIOS.iter().find(|scenario| Some(scenario.name) == mutant.scenario);
     let found = (1..=mutant.seeds_max).find_map(|seed| {
-        let Report { violations, .. } = match scenario {
-            Some(scenario) => scenario.run(seed, false),
-            None => run(seed, false),
-        };
+        let Report { violations, .. } = run_named(mutant.scenario, seed, false);
         Some((seed, violations.into_iter().next()?))
     });
     mutant::plant(None);

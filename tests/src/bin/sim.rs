@@ -6,8 +6,9 @@
 use clap::Parser;
 use flotilla_tests::sim::counts::{REQUIRED, REQUIRED_OF_API, REQUIRED_OF_REGIONS};
 use flotilla_tests::sim::ledger::{self, Ledger, Line};
-use flotilla_tests::sim::run::{Report, run};
-use flotilla_tests::sim::scenarios::{SCENARIOS, Scenario};
+use flotilla_tests::sim::mq;
+use flotilla_tests::sim::run::Report;
+use flotilla_tests::sim::scenarios::{names, run_named};
 use flotilla_tests::sim::sweep::{Sweep, sweep};
 use std::fs;
 use std::io::ErrorKind;
@@ -61,7 +62,7 @@ fn seeds(text: &str) -> Result<(u64, u64), String> {
 fn main() -> ExitCode {
     let args = Args::parse();
     if args.scenario.as_deref() == Some("list") {
-        SCENARIOS.iter().for_each(|s| println!("{:<20} {}", s.name, s.about));
+        names().for_each(|(name, about)| println!("{name:<20} {about}"));
         return ExitCode::SUCCESS;
     }
     match simulate(args) {
@@ -79,10 +80,7 @@ fn simulate(args: Args) -> Result<bool, String> {
     let scenario = args.scenario.as_deref().map(scenario).transpose()?;
     let ledger = args.ledger.as_deref().map(open_ledger).transpose()?;
     std::panic::set_hook(Box::new(|_| {})); // A panic is a violation of its seed.
-    let one = |seed, verbose| match scenario {
-        Some(scenario) => scenario.run(seed, verbose),
-        None => run(seed, verbose),
-    };
+    let one = |seed, verbose| run_named(scenario, seed, verbose);
     if args.trace {
         let (seed, _) = args.seeds.unwrap_or((1, 1));
         #[cfg(feature = "mutants")]
@@ -106,6 +104,7 @@ fn simulate(args: Args) -> Result<bool, String> {
         None => REQUIRED,
         Some("regions") => REQUIRED_OF_REGIONS,
         Some("api") => REQUIRED_OF_API,
+        Some(mq::NAME) => mq::REQUIRED,
         // Any other scenario checks by itself that its fault took effect.
         Some(_) => &[],
     });
@@ -114,7 +113,7 @@ fn simulate(args: Args) -> Result<bool, String> {
         ledger.runs.add(Line {
             commit: ledger.commit.clone(),
             date: ledger::date(since_1970().as_secs()),
-            what: scenario.map_or("swarm", |scenario| scenario.name).to_owned(),
+            what: scenario.unwrap_or("swarm").to_owned(),
             first,
             last: first + sum.seeds - 1,
             cluster_hours: sum.cluster_hours,
@@ -128,8 +127,8 @@ fn simulate(args: Args) -> Result<bool, String> {
     Ok(sum.failed.is_empty() && missing_faults.is_empty())
 }
 
-fn scenario(name: &str) -> Result<&'static Scenario, String> {
-    let found = SCENARIOS.iter().find(|scenario| scenario.name == name);
+fn scenario(name: &str) -> Result<&'static str, String> {
+    let found = names().map(|(known, _)| known).find(|known| *known == name);
     found.ok_or(format!("--scenario {name}: there is none of that name; `list` prints all"))
 }
 

@@ -14,6 +14,7 @@ use super::swarm::Plan;
 use super::world::{Event, World};
 use crate::history::{Operation, linearizability, revision, set};
 use flotilla_raftstore::GroupId;
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -57,12 +58,7 @@ pub(super) fn run_world(plan: Plan, verbose: bool, script: impl FnOnce(&mut Worl
     world.trace.verbose = verbose;
     let outcome = catch_unwind(AssertUnwindSafe(|| script(&mut world)));
     if let Err(panic) = outcome {
-        let text = panic
-            .downcast_ref::<String>()
-            .cloned()
-            .or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()))
-            .unwrap_or_default();
-        world.violations.push(format!("panic: {text}"));
+        world.violations.push(panic_text(&*panic));
     }
     let last_events = if world.violations.is_empty() {
         Vec::new()
@@ -79,6 +75,12 @@ pub(super) fn run_world(plan: Plan, verbose: bool, script: impl FnOnce(&mut Worl
         violations: world.violations.clone(),
         last_events,
     }
+}
+
+/// A panic as a violation.
+pub(super) fn panic_text(panic: &dyn Any) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    format!("panic: {}", text.or_else(|| panic.downcast_ref().copied()).unwrap_or_default())
 }
 
 impl World {

@@ -12,6 +12,7 @@ const SHOWN: usize = 200;
 pub struct Entry {
     at: u64,
     what: &'static str,
+    noun: &'static str,
     node: u64,
     numbers: [u64; 3],
 }
@@ -19,7 +20,8 @@ pub struct Entry {
 impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [a, b, c] = self.numbers;
-        write!(f, "{:>13.6} s  store {:<2} {:<40}", self.at as f64 / 1e9, self.node, self.what)?;
+        let Entry { noun, node, what, .. } = self;
+        write!(f, "{:>13.6} s  {noun} {node:<2} {what:<40}", self.at as f64 / 1e9)?;
         write!(f, " {a} {b} {c}")
     }
 }
@@ -30,14 +32,22 @@ pub struct Trace {
     hasher: rustc_hash::FxHasher,
     last: VecDeque<Entry>,
     events: u64,
+    /// What its nodes are, unless they are stores.
+    noun: Option<&'static str>,
     /// Print every event as it happens.
     pub verbose: bool,
 }
 
 impl Trace {
+    /// One whose nodes are called `noun`.
+    #[must_use]
+    pub fn of(noun: &'static str) -> Trace {
+        Trace { noun: Some(noun), ..Trace::default() }
+    }
+
     /// Records one event.
     pub fn record(&mut self, at: u64, what: &'static str, node: u64, numbers: [u64; 3]) {
-        let entry = Entry { at, what, node, numbers };
+        let entry = Entry { at, what, noun: self.noun.unwrap_or("store"), node, numbers };
         if self.verbose {
             eprintln!("{entry}");
         }

@@ -193,6 +193,7 @@ impl<'a> Group<'a> {
             // Without room for a condition each, nothing in the group may have changed since a read.
             let version = read.map_or(u64::MAX, |read| revision(read.record(1)));
             conditions = vec![Condition::mod_revision(self.key(VERSION), version)];
+            planted!("offset_large_commit_unguarded", conditions.clear());
         }
         planted!("offset_forward_unguarded", conditions.retain(|_| read.is_none()));
         Ok((conditions.into_iter().fold(txn, Txn::when), kept))
@@ -274,6 +275,7 @@ impl<'a> Group<'a> {
             return Ok(false);
         }
         let unchanged = Txn::new().when(Condition::mod_revision(self.key(VERSION), data_version));
+        planted!("offset_expiry_unguarded", let unchanged = Txn::new());
         let KeyRange { start, end } = KeyRange::prefix(self.key(""));
         let around = [(start, self.key(STATE)), (KeyRange::key(self.key(VERSION)).end, end)];
         let pages =

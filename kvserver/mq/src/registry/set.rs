@@ -4,6 +4,7 @@ use super::topics::{self, READ, Topics, WRITE};
 use crate::keys;
 use flotilla_client::mq::pb::{RegisteredBroker, TopicQueues};
 use flotilla_client::mq::{MqError, MqResult};
+use flotilla_raftstore::planted;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -119,6 +120,7 @@ impl Set {
         self.admit(registration)?;
         let known = self.broker(&broker.address);
         let recent = self.changed.is_some_and(|changed| now < changed + LATE_WITHIN);
+        planted!("mq_late_registration_taken", let recent = false);
         if recent && known.is_some_and(|known| is_older(broker, known)) {
             return Ok(());
         }
@@ -160,6 +162,7 @@ impl Set {
             MASTER_ID => self.master_state_version,
             _ => holder.map_or(0, state_version),
         };
+        planted!("mq_fence_leaves_with_master", let needed = holder.map_or(0, state_version));
         if state_version(broker) < needed {
             return Err(MqError::fenced(format!(
                 "id {id} of {name} was taken at state version {needed}, and {address} has {}: it \

@@ -8,6 +8,7 @@ use crate::keys::escape;
 use crate::transact::Transact;
 use flotilla_client::mq::MqResult;
 use flotilla_client::{Condition, Op, Txn};
+use flotilla_raftstore::planted;
 use prost::Message;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -57,6 +58,8 @@ impl Base {
         let new: Vec<_> = pages.filter(|page| !self.stored.contains(&page.hash)).collect();
         let unchanged =
             self.unchanged().when(Condition::mod_revision(PURGES, self.purges_revision));
+        planted!("mq_purge_unnoticed", let unchanged = self.unchanged());
+        planted!("mq_sweep_unguarded", let guard = None);
         let mut txn = unchanged.clone();
         for (done, page) in new.into_iter().enumerate() {
             if done > 0 && done.is_multiple_of(PUTS_MAX) {
@@ -104,6 +107,7 @@ impl Base {
     }
 
     fn unchanged(&self) -> Txn {
+        planted!("mq_registered_blindly", return Txn::new());
         Txn::new().when(Condition::mod_revision(self.key(), self.set_revision))
     }
 

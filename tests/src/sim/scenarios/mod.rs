@@ -20,8 +20,9 @@ mod shapes;
 mod splits;
 
 use super::clock::{MILLIS, SECONDS};
+use super::mq;
 use super::net::NetworkConditions;
-use super::run::{Report, run_world};
+use super::run::{Report, run, run_world};
 use super::swarm::Plan;
 use super::world::World;
 use flotilla_raftstore::{Config, ReplicaStatus, Role};
@@ -332,6 +333,27 @@ pub const SCENARIOS: &[Scenario] = &[
         heals: true,
     },
 ];
+
+/// The names that [`run_named`] takes, each with what it does.
+pub fn names() -> impl Iterator<Item = (&'static str, &'static str)> {
+    SCENARIOS.iter().map(|scenario| (scenario.name, scenario.about)).chain([(mq::NAME, mq::ABOUT)])
+}
+
+/// Runs a seed of the scenario with this name, or without one the seed's own mix.
+///
+/// # Panics
+/// If it is not among the [`names`].
+#[must_use]
+pub fn run_named(name: Option<&str>, seed: u64, verbose: bool) -> Report {
+    match name {
+        None => run(seed, verbose),
+        Some(mq::NAME) => mq::run(seed, verbose),
+        Some(name) => {
+            let scenario = SCENARIOS.iter().find(|scenario| scenario.name == name);
+            scenario.expect("a scenario has that name").run(seed, verbose)
+        }
+    }
+}
 
 impl Scenario {
     /// Runs the scenario with a seed. `verbose` prints every event.

@@ -1,0 +1,162 @@
+//! The scenario `mq`: election, registry and offsets of message queues, on several servers.
+//!
+//! It is a simulation of its own, without Raft: the services are clients of the KV API, and below
+//! their seam [`Transact`](flotilla_mq::transact::Transact) is the KV state machine behind an ideal
+//! log (`store.rs`). Every decision is the product's. The loops that the product runs on tokio are
+//! written anew here, on `tasks.rs`.
+//!
+//! 1. `plan.rs` draws the workload: `election/`, that with `registry/`, or `offsets/`.
+//! 2. Brokers and clients call servers (`server.rs`) over a bad network (`net.rs`), amid `faults.rs`.
+//! 3. After each change in the store, the workload's `checks.rs` compares it with the rules.
+//! 4. All is healed, and the workload must make progress within a bound.
+
+mod election;
+mod faults;
+mod net;
+mod offsets;
+mod plan;
+mod registry;
+mod server;
+mod store;
+mod tasks;
+mod world;
+
+use super::run::{Report, panic_text};
+use futures::FutureExt;
+use plan::Workload;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+use tasks::OUTSIDE;
+use world::World;
+
+/// Its name among the scenarios.
+pub const NAME: &str = "mq";
+/// What it does.
+pub const ABOUT: &str =
+    "brokers elect masters and register, consumers commit: the services over an ideal log";
+
+/// What a sweep of [`SWEEP_SEEDS`](super::counts::SWEEP_SEEDS) seeds must have seen.
+pub const REQUIRED: &[&str] = &[
+    "messages lost",
+    "messages late",
+    "calls repeated",
+    "unknown outcomes",
+    "sessions expired",
+    "servers killed",
+    "servers paused",
+    "servers cut off from the stores",
+    "servers cut off from the brokers",
+    "stores down",
+    "brokers killed",
+    "brokers paused",
+    "brokers cut off",
+    "brokers started twice",
+    "brokers fenced",
+    "claims refused",
+    "masters found dead",
+    "masters elected",
+    "masters elected by handover",
+    "masters elected unclean",
+    "masters that waited for a lease",
+    "members removed",
+    "sets removed",
+    "in-sync sets changed",
+    "in-sync sets refused",
+    "messages acknowledged",
+    "messages lost as the policy allows",
+    "registrations acknowledged",
+    "registrations fenced",
+    "registrations that another write came before",
+    "pages written ahead",
+    "pages purged",
+    "brokers swept",
+    "brokers unregistered",
+    "commits applied",
+    "commits fenced",
+    "commits behind the stored offset",
+    "generations begun",
+    "generations refused",
+    "resets applied",
+    "resets repeated",
+    "groups expired",
+];
+
+/// An error is a violation.
+type Checked = Result<(), String>;
+
+fn ensure(holds: bool, why: impl FnOnce() -> String) -> Checked {
+    if holds { Ok(()) } else { Err(why()) }
+}
+
+/// The result of a read of the [`store::Store`] itself, which never waits.
+fn at_once<T>(read: impl Future<Output = flotilla_client::mq::MqResult<T>>) -> T {
+    read.now_or_never().expect("the store answers at once").expect("its records are whole")
+}
+
+/// Runs one seed. `verbose` prints every event.
+#[must_use]
+pub fn run(seed: u64, verbose: bool) -> Report {
+    let world = World::new(seed, verbose);
+    let (script, mut end) = script(Rc::clone(&world)).remote_handle();
+    world.tasks.spawn(OUTSIDE, script);
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        while world.violation.borrow().is_none() {
+            world.tasks.step();
+            world.send_transactions();
+            if let Some(checked) = (&mut end).now_or_never() {
+                return checked;
+            }
+        }
+        Ok(())
+    }));
+    world.check(outcome.unwrap_or_else(|panic| Err(panic_text(&*panic))));
+    world.tasks.clear();
+    world.servers.take();
+    world.brokers.clear();
+    let (trace, violations) = (world.trace.borrow(), Vec::from_iter(world.violation.take()));
+    let last_events = trace.last().filter(|_| !violations.is_empty()).map(ToString::to_string);
+    Report {
+        seed,
+        trace_hash: trace.hash(),
+        events: trace.events(),
+        simulated: world.now().as_nanos() as u64,
+        // The unit counts replicas of Raft groups.
+        cluster_hours: 0.0,
+        counts: world.counts.take(),
+        last_events: last_events.collect(),
+        violations,
+    }
+}
+
+async fn script(world: Rc<World>) -> Checked {
+    world.tasks.spawn(OUTSIDE, Rc::clone(&world).tick_sessions());
+    (0..world.plan.servers).for_each(|index| world.start_server(index));
+    match world.plan.workload {
+        Workload::Election | Workload::Registry => election::start(&world),
+        Workload::Offsets => offsets::start(&world),
+    }
+    world.inject_faults().await;
+    world.heal().await;
+    match world.plan.workload {
+        Workload::Election => election::finish(&world).await,
+        Workload::Registry => {
+            election::settle(&world).await?;
+            registry::finish(&world).await
+        }
+        Workload::Offsets => offsets::finish(&world).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seed_of_the_queue_services_always_gives_the_same_run() {
+        for seed in 1..=12 {
+            let (one, two) = (run(seed, false), run(seed, false));
+            assert!(one.violations.is_empty(), "seed {seed}: {:?}", one.violations);
+            assert_eq!((one.trace_hash, one.counts), (two.trace_hash, two.counts));
+        }
+    }
+}
