@@ -292,6 +292,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant_in("api", "watch_cuts_transaction", "a full buffer keeps half a transaction", 20),
     mutant_in("mq", "mq_set_written_blindly", "a set is written without a condition", 1_000),
     mutant_in("mq", "mq_check_code_ignored", "a claim gets the id of another check code", 1_000),
+    mutant_in("mq", "mq_join_ignores_check_code", "a late join takes another's id", 1_000),
     mutant_in("mq", "mq_restart_keeps_epoch", "a master's next process has its epoch", 1_000),
     mutant_in("mq", "mq_replaced_process_goes_on", "a replaced process is not fenced", 1_000),
     mutant_in(

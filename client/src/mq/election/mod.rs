@@ -121,7 +121,8 @@ impl Member {
         let timeout_ms = millis("timeout", options.timeout)?;
         let claim = pb::ClaimBrokerIdRequest { cluster, set, check_code, id: 0 };
         let pb::ClaimedBrokerId { id, process: previous_process } = call(&servers, &claim).await?;
-        let (cluster, set, process) = (claim.cluster, claim.set, rand::random_range(1..1 << 53));
+        let pb::ClaimBrokerIdRequest { cluster, set, check_code, .. } = claim;
+        let process = rand::random_range(1..1 << 53);
         let join = pb::JoinBrokerSetRequest {
             cluster,
             set,
@@ -131,6 +132,7 @@ impl Member {
             address,
             room,
             lease_ms,
+            check_code,
         };
         call(&servers, &join).await?;
         let shared = Arc::new(Shared {

@@ -111,7 +111,16 @@ impl State {
         self.check_cluster(&request.cluster)?;
         keys::name("address", &request.address)?;
         let room = broker_room(name, &request.room)?;
-        let running = self.member(*id)?.process;
+        let member = self.member(*id)?;
+        // A set that was removed since the claim gives its ids anew.
+        let is_anothers = !request.check_code.is_empty() && request.check_code != member.check_code;
+        planted!("mq_join_ignores_check_code", let is_anothers = false);
+        if is_anothers {
+            return Err(MqError::conflict(format!(
+                "id = {id}: another check code has it in {name} by now; claim an id again"
+            )));
+        }
+        let running = member.process;
         let anybody_joined = self.set.members.iter().any(|member| !member.address.is_empty());
         if anybody_joined && self.set.has_leases() != (*process != 0) {
             return Err(MqError::refused(format!(

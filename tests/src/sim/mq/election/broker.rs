@@ -191,7 +191,8 @@ impl Broker {
             id: claimed.id,
             process: self.number(),
             previous_process: claimed.process,
-            address: check_code,
+            address: check_code.clone(),
+            check_code,
             room: ROOMS[self.index % ROOMS.len()].into(),
             lease_ms: world.plan.lease.as_millis() as u64,
         };
