@@ -4,6 +4,7 @@ mod auth;
 mod auth_faults;
 mod bad_input;
 mod catalog;
+mod election;
 mod faults;
 mod harness;
 mod import;
