@@ -302,7 +302,6 @@ pub const MUTANTS: &[Mutant] = &[
         1_000,
     ),
     mutant_in("mq", "mq_earlier_leases_forgotten", "only the last epoch's lease is awaited", 1_000),
-    mutant_in("mq", "mq_lease_from_receipt", "a master counts its lease from the answer", 1_000),
     mutant_in("mq", "mq_in_sync_epoch_unchecked", "a late in-sync set replaces a newer one", 1_000),
     mutant_in("mq", "mq_stranger_votes", "a server votes on whom it has never heard", 1_000),
     mutant_in("mq", "mq_leader_decides_alone", "the followers' opinions do not count", 1_000),

@@ -109,7 +109,9 @@ impl World {
 
     fn cut_broker(&self, index: usize, length: Duration) {
         let servers = (0..self.plan.servers).map(Node::Server);
-        let others = servers.chain((0..self.plan.brokers).map(Node::Broker));
+        // A master that still reaches its slaves acknowledges while it is deposed.
+        let brokers = if self.chance(0.5) { self.plan.brokers } else { 0 };
+        let others = servers.chain((0..brokers).map(Node::Broker));
         let (share, directions) = (self.random(0.5..1.3_f64).min(1.0), self.random(0..3));
         for other in others.filter(|_| self.chance(share)) {
             if directions != 0 {

@@ -10,7 +10,6 @@ use crate::sim::mq::world::World;
 use crate::sim::mq::{ensure, registry};
 use flotilla_client::mq::election::{Role, RoleTracker};
 use flotilla_client::mq::{ErrorKind, MqResult, pb};
-use flotilla_raftstore::mutant::active;
 use futures::future::select;
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -233,7 +232,6 @@ impl Broker {
     }
 
     pub fn take_answer(&self, set: pb::BrokerSet, sent: Duration) {
-        let sent = if active("mq_lease_from_receipt") { self.clock() } else { sent };
         let is_new = set.epoch > self.tracker.borrow().set().epoch;
         if is_new && set.serving_master() == Some(self.id.get()) && !set.lease_holders.is_empty() {
             self.world.count("masters that waited for a lease");

@@ -47,8 +47,8 @@ struct Election {
     epoch: u64,
     /// The new master's.
     log: Log,
-    /// Those of the in-sync members that did not count as dead; `None` if the new master is not one.
-    rivals: Option<Vec<Log>>,
+    /// The in-sync members that did not count as dead; `None` if the election was unclean.
+    living: Option<Vec<u64>>,
 }
 
 /// What an observer has heard, by its own clock.
@@ -81,14 +81,18 @@ fn finds_dead(opinions: &[Opinion], id: u64) -> Option<&str> {
 
 impl Election {
     /// Whether an acknowledged message of an earlier epoch is still there; an error if it must be.
-    fn keeps(&self, world: &World, message: (u64, usize)) -> Result<bool, String> {
+    /// `holds` tells which members have it.
+    fn keeps(
+        &self,
+        world: &World,
+        message: (u64, usize),
+        holds: impl Fn(&u64) -> bool,
+    ) -> Result<bool, String> {
         if message.0 >= self.epoch || has(&self.log, message) {
             return Ok(true);
         }
-        let allowed = self.rivals.as_ref().is_none_or(|rivals| {
-            world.plan.acknowledge != ElectionPolicy::ALL
-                && !rivals.iter().any(|log| has(log, message))
-        });
+        let needs_all = world.plan.acknowledge == ElectionPolicy::ALL;
+        let allowed = self.living.as_ref().is_none_or(|ids| !needs_all && !ids.iter().any(holds));
         ensure(allowed, || {
             format!("the master of epoch {} lacks the acknowledged message {message:?}", self.epoch)
         })?;
@@ -122,16 +126,21 @@ impl Checks {
     }
 
     /// A deposed master may do so after the next election, while its lease runs.
-    pub fn acknowledged(&mut self, world: &World, epoch: u64, place: usize) -> Checked {
+    pub fn acknowledged(
+        &mut self,
+        world: &World,
+        message: (u64, usize),
+        copies: &[u64],
+    ) -> Checked {
         world.count("messages acknowledged");
-        self.last_acknowledged = Some((epoch, world.now()));
+        self.last_acknowledged = Some((message.0, world.now()));
         for election in &self.elections {
-            if !election.keeps(world, (epoch, place))? {
+            if !election.keeps(world, message, |id| copies.contains(id))? {
                 return Ok(());
             }
         }
-        self.acknowledged.push((epoch, place));
-        self.check_in_sync(world, &[(epoch, place)])
+        self.acknowledged.push(message);
+        self.check_in_sync(world, &[message])
     }
 
     pub fn observer_begins(&mut self, server: usize, begun: Duration) {
@@ -256,12 +265,13 @@ impl Checks {
         }
         let log = |id: u64| {
             let member = before.member(id).expect("only members are in sync, or elected");
-            world.brokers.logs[disk(member)].borrow().clone()
+            world.brokers.logs[disk(member)].borrow()
         };
-        let rivals = is_clean.then(|| living.into_iter().map(log).collect());
-        let election = Election { epoch, log: log(master), rivals };
+        let living = is_clean.then_some(living);
+        let election = Election { epoch, log: log(master).clone(), living };
         for message in std::mem::take(&mut self.acknowledged) {
-            self.acknowledged.extend(election.keeps(world, message)?.then_some(message));
+            let stays = election.keeps(world, message, |id| has(&log(*id), message))?;
+            self.acknowledged.extend(stays.then_some(message));
         }
         self.elections.push(election);
         Ok(())

@@ -101,7 +101,7 @@ impl Broker {
                 return;
             }
             world.note("acknowledged: epoch, place", self.process, [*epoch, *next as u64, 0]);
-            world.check(world.election.borrow_mut().acknowledged(world, *epoch, *next));
+            world.check(world.election.borrow_mut().acknowledged(world, (*epoch, *next), &copies));
             *next += 1;
         }
     }

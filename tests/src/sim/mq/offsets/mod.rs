@@ -42,7 +42,7 @@ pub enum Writer {
 }
 
 pub fn start(world: &Rc<World>) {
-    let queues = if world.chance(0.04) { MANY_QUEUES } else { world.random(1..=4) };
+    let queues = if world.chance(0.1) { MANY_QUEUES } else { world.random(1..=4) };
     let position = Rc::new(Cell::new(0));
     for member in 0..CONSUMERS {
         world.tasks.spawn(OUTSIDE, consume(Rc::clone(world), member, queues, Rc::clone(&position)));

@@ -33,7 +33,7 @@ pub struct Checks {
     sets: Vec<Arc<Set>>,
     /// By address: until when an acknowledged registration must not expire.
     promises: BTreeMap<String, Duration>,
-    /// Of all masters' versions, as slaves copy it.
+    /// Of all masters' versions.
     counter: i64,
 }
 
@@ -61,10 +61,10 @@ pub fn check_routes(view: &View) -> Checked {
     })
 }
 
-/// Ascending in what one broker sends. A slave's counter says nothing.
+/// Ascending in what one broker sends.
 fn age(broker: &RegisteredBroker) -> (i64, i64) {
     let version = broker.version.unwrap_or_default();
-    (version.state_version, if broker.id == MASTER_ID { version.counter } else { 0 })
+    (version.state_version, version.counter)
 }
 
 impl Checks {

@@ -35,18 +35,25 @@ fn ttl(world: &World) -> Duration {
     world.plan.timeout * 2
 }
 
-/// A candidate goes on in its last role, as a broker does that has not heard of the election.
+/// A former master goes on as one for a while, as if it had not heard of the election.
 pub async fn keep_registered(broker: Rc<Broker>) {
     let (world, address) = (&broker.world, broker.index.to_string());
-    let mut last_role = None;
+    let (mut last_role, mut unaware_until) = (None, Duration::ZERO);
     while broker.has_disk() {
         match *broker.role.borrow() {
-            Role::Master { epoch } => last_role = Some((MASTER_ID, epoch)),
+            Role::Master { epoch } => {
+                last_role = Some((MASTER_ID, epoch));
+                unaware_until = world.now() + world.up_to(world.plan.timeout * 12);
+            }
+            _ if world.now() < unaware_until && !world.healed.get() => {}
             Role::Slave { epoch, .. } => last_role = Some((broker.index as u64 + 1, epoch)),
             Role::Candidate => {}
         }
         if let Some((id, epoch)) = last_role {
-            let counter = world.registry.borrow_mut().counter(world.chance(0.5));
+            let counter = match id {
+                MASTER_ID => world.registry.borrow_mut().counter(world.chance(0.6)),
+                _ => 0,
+            };
             let version =
                 RegistrationVersion { state_version: epoch as i64, counter, timestamp: 0 };
             let registered = RegisteredBroker {
@@ -72,6 +79,10 @@ pub async fn keep_registered(broker: Rc<Broker>) {
             };
             let at = |server| world.call(broker.caller(), server, call.clone());
             join_all((0..world.plan.servers).map(at)).await;
+        }
+        // Its next registration meets the sweep.
+        if world.goes_wrong(0.15, "registrations after their time") {
+            broker.sleep(ttl(world)).await;
         }
         broker.sleep(world.up_to(world.plan.timeout)).await;
     }

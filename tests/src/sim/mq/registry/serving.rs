@@ -125,9 +125,15 @@ impl Server {
     /// It takes pages at once and sessions without a time of service: the product's waits only
     /// save work and spare brokers, and what is checked must hold without them.
     async fn sweep(self: Rc<Self>) {
-        let kv = self.kv(Writer::Sweep);
+        // A hasty one meets registrations under way, the others meet brokers that are back.
+        let (kv, is_hasty) = (self.kv(Writer::Sweep), self.world.chance(0.4));
         loop {
-            self.sleep(self.world.up_to(SWEEP_INTERVAL * 2)).await;
+            let pause = self.world.up_to(SWEEP_INTERVAL * 2);
+            if is_hasty && self.world.goes_wrong(0.7, "sweeps amid changes") {
+                self.world.tasks.timeout(self.process, pause, self.mirror.changed.notified()).await;
+            } else {
+                self.sleep(pause).await;
+            }
             let expired = self.mirror.view.borrow().expired(Duration::MAX, true);
             for broker in expired {
                 let base = self.mirror.view.borrow().base(SET);
