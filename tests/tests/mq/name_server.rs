@@ -14,6 +14,7 @@ async fn a_gate_answers_as_a_name_server() {
     configuration(&gate, &other).await;
     zones(&gate).await;
     a_slave_stands_in(&gate).await;
+    a_slave_that_is_first_learns_its_new_master(&gate).await;
     requests_share_a_connection(&gate).await;
 }
 
@@ -68,6 +69,26 @@ async fn brokers_come_and_go(gate: &Gate, other: &Gate) {
     assert_eq!(addresses(other, "t").await, json!({"0": slave.address}));
     ok(gate, slave.request(code::UNREGISTER_BROKER)).await;
     assert!(has_no_route(gate, "t").await);
+}
+
+async fn a_slave_that_is_first_learns_its_new_master(gate: &Gate) {
+    let [old, new] = [0, 1].map(|id| Broker::new("handover", id).at("stateVersion", 1));
+    for broker in [&old, &new] {
+        ok(gate, broker.registration(["h1", "h2"])).await;
+    }
+    let role = |broker: &Broker, id| {
+        broker.at("stateVersion", 2).registration(["h1", "h2"]).with("brokerId", id)
+    };
+    let promoted = async {
+        let demoted = async || addresses(gate, "h1").await.get("2").map(drop);
+        eventually("the old master is a slave", demoted).await;
+        ok(gate, role(&new, 0)).await;
+    };
+    let (told, ()) = tokio::join!(ok(gate, role(&old, 2)), promoted);
+    assert_eq!(told.text_or_empty("haServerAddr"), "ha-of-1");
+    for broker in [&old, &new] {
+        ok(gate, broker.request(code::UNREGISTER_BROKER)).await;
+    }
 }
 
 async fn topics_change(gate: &Gate) {

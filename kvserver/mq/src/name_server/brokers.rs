@@ -3,6 +3,8 @@
 use super::bodies::DataVersion;
 use super::config::{NOTIFY_LOWEST_ID, ORDER_TOPICS, PRUNE_TOPICS, RETURN_ORDER_TOPICS, table};
 use super::{NameServer, registration};
+use crate::registry::set::MASTER_ID;
+use crate::registry::view::View;
 use crate::registry::{AGE_MAX, Change, off_thread};
 use crate::remoting::{self, Command, Peer, code};
 use flotilla_client::mq::{MqResult, pb};
@@ -18,12 +20,15 @@ use tokio::time::{sleep, timeout};
 /// Before each look at a broker whose connection has closed. A dying process may close its port later.
 const PROBE_PAUSES_MS: [u64; 3] = [20, 300, 2_000];
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Well within the time that brokers give a registration.
+const MASTER_WAIT: Duration = Duration::from_secs(2);
+const MASTER_POLL: Duration = Duration::from_millis(50);
 /// The brokers of a container share a connection. Further ones are left to their sessions.
 const BROKERS_PER_CONNECTION_MAX: usize = 64;
 
 impl NameServer {
     pub(super) async fn register(&self, peer: Peer, request: Command) -> MqResult<Command> {
-        let _turn = match registration::is_large(&request.body) {
+        let turn = match registration::is_large(&request.body) {
             true => self.large_registrations.acquire().await.ok(),
             false => None,
         };
@@ -37,7 +42,9 @@ impl NameServer {
         registration.prune = prune && registration.mappings.is_empty();
         let broker = registration.broker.clone();
         let master = self.registry.register(registration).await?;
+        drop(turn);
         self.note_connection(peer, &broker);
+        let master = self.elected_master(&broker).await.unwrap_or(master);
         let response = Command::success().with_body(order_topics.unwrap_or_default());
         Ok(match master.master_address.as_str() {
             "" => response,
@@ -45,6 +52,35 @@ impl NameServer {
                 response.with("masterAddr", address).with("haServerAddr", master.master_ha_address)
             }
         })
+    }
+
+    /// After an election a slave may register a moment before its new master. It learns from this response
+    /// alone where to copy from, and would be out of sync until its next registration, 30 s later.
+    async fn elected_master(
+        &self,
+        slave: &pb::RegisteredBroker,
+    ) -> Option<pb::RegisterBrokerResponse> {
+        let epoch =
+            |broker: &pb::RegisteredBroker| broker.version.unwrap_or_default().state_version;
+        if slave.id == MASTER_ID || epoch(slave) <= 0 {
+            return None;
+        }
+        let current = |view: &View| {
+            let master = view.sets.get(&slave.name)?.master()?;
+            (epoch(master) >= epoch(slave)).then(|| pb::RegisterBrokerResponse {
+                master_address: master.address.clone(),
+                master_ha_address: master.ha_address.clone(),
+            })
+        };
+        let registered = async {
+            loop {
+                match self.registry.find(AGE_MAX, current).await.ok()? {
+                    None => sleep(MASTER_POLL).await,
+                    found => return found,
+                }
+            }
+        };
+        timeout(MASTER_WAIT, registered).await.ok()?
     }
 
     pub(super) async fn unregister(&self, request: &Command) -> MqResult<Command> {
