@@ -106,6 +106,7 @@ class Member:
                 address=address,
                 room=room,
                 lease_ms=round(lease * 1000),
+                check_code=check_code,
             )
         )
         self._tracker = RoleTracker(self.id)
