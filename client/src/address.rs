@@ -114,6 +114,9 @@ fn check(text: &str) -> Result<(), AddressError> {
         let rest = rest.split('/').next().unwrap_or_default();
         return Err(AddressError::new("begins as that of a web page", rest));
     }
+    if text.contains(';') {
+        return Err("has a semicolon in it, where a list has commas".into());
+    }
     if text.contains(char::is_whitespace) {
         return Err("has a blank in it".into());
     }

@@ -111,6 +111,14 @@ impl Import {
         self.writes.iter().filter_map(replaced).collect()
     }
 
+    /// The topics and groups that it deletes, as `topic NAME`.
+    pub fn deleted_configs(&self) -> impl Iterator<Item = String> {
+        let deletes = self.writes.iter().filter(|write| write.value.is_none());
+        let keys = deletes.filter_map(|write| keys::decode(&self.stored.prefix, &write.key));
+        keys.filter(|key| matches!(key.kind, Kind::Topic | Kind::Group))
+            .map(|key| format!("{} {}", key.kind.word(), key.parts[0]))
+    }
+
     /// Applies all writes atomically, in the steps that `journal` describes, at most `in_flight` at
     /// a time. `progress` hears how many more writes begin, and how many have ended. Returns how
     /// many outcomes were unknown, and settled by reading.

@@ -94,7 +94,8 @@ impl Queues {
         let mq = self.mq.get_or_try_init(|| MqClient::of(kv.clone())).await?;
         let mut brokers: Vec<_> = mq.list_brokers(Default::default()).await?.try_collect().await?;
         clusters.extend(brokers.iter().map(|broker| broker.cluster.clone()));
-        let Some(cluster) = clusters.get(&cluster).or(clusters.first()) else {
+        let with_brokers = brokers.first().and_then(|broker| clusters.get(&broker.cluster));
+        let Some(cluster) = clusters.get(&cluster).or(with_brokers).or(clusters.first()) else {
             return Ok(json!({"clusters": []}));
         };
         brokers.retain(|broker| broker.cluster == *cluster);

@@ -183,7 +183,7 @@ async fn an_import_leaves_no_password_to_read(site: &Site<'_>) {
     site.kv("dump", 0, "test-only");
     fs::write(site.dir.join("users.json"), "[]").unwrap();
     site.kv("mq user import . --remove-plain", 3, "would lose user");
-    site.kv("mq user import config --remove-plain", 0, "imported 50 users");
+    site.kv("mq user import config --cluster default --remove-plain", 0, "imported 50 users");
     assert_eq!(site.reason(login("svc-audit-25", "test-only-d8d2b242")).await, "authenticated");
     site.kv("mq check svc-audit-25 Topic:inventory-eu Pub", 0, "allowed");
     site.kv("mq check svc-cart-05 Group:GID_cart_sync Sub --source 172.16.8.9", 3, "denied: rule");

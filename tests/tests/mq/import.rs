@@ -149,7 +149,9 @@ async fn running_brokers_are_imported_pruned_and_shown() {
     a.lock().topics.pop();
     b.lock().topics.pop();
     assert_eq!(import(&[]).code, 0);
-    assert_eq!(import(&["--prune", "--dry-run"]).json()[0]["pruned"], 1);
+    let planned = &import(&["--prune", "--dry-run"]).json()[0];
+    assert_eq!(planned["pruned"], 1);
+    assert!(planned["notes"].to_string().contains("among the pruned: topic "), "{planned}");
     assert!(has_old("east@a").await);
     for fault in [Fault::HangsUp, Fault::NoTable, Fault::RefusesGroups, Fault::ChangesBetweenPages]
     {

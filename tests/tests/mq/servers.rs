@@ -29,11 +29,15 @@ async fn any_server_answers_and_a_client_leaves_a_dead_one() {
     for (words, part) in [
         ("mq log delete orders --cluster other", "shared by all queue clusters"),
         ("mq room drain east --force --cluster other", "shared by all queue clusters"),
+        ("mq auto-import on --prune --cluster other", "shared by all queue clusters"),
         ("mq log retention orders", "give --size"),
     ] {
         let (code, said) = refusal(words);
         assert!(code == 2 && said.contains(part), "{words}: {said}");
     }
+    cluster.kv(&["mq", "topic", "put", "orders", "--cluster", "shop"]);
+    let (code, said) = refusal("mq topic list");
+    assert!(code == 0 && said.contains("--cluster shop"), "{said}");
 
     let mut gate = Gate::start(&cluster, &[]).await;
     let both = MqClient::at(&[&gate.address, &name]).unwrap().with_timeout(PATIENCE);

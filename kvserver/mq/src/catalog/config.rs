@@ -153,6 +153,12 @@ fn defaults(kind: Kind, name: &str) -> Value {
     }
 }
 
+/// Whether RocketMQ has this topic for its own use.
+pub fn is_system_topic(topic: &str) -> bool {
+    let reserved = topic.get(..8).is_some_and(|start| start.eq_ignore_ascii_case("rmq_sys_"));
+    reserved || SYSTEM_TOPICS.contains(&topic)
+}
+
 /// A topic's type, and the group that owns it.
 fn classify(topic: &str) -> (&'static str, &str) {
     let [normal, retry, dead_letter, system] = TOPIC_TYPES;
@@ -160,10 +166,9 @@ fn classify(topic: &str) -> (&'static str, &str) {
         // A consumer that pops has one for each topic: `%RETRY%GROUP+TOPIC`.
         return (retry, rest.split_once('+').map_or(rest, |(group, _)| group));
     }
-    let reserved = topic.get(..8).is_some_and(|start| start.eq_ignore_ascii_case("rmq_sys_"));
     match topic.strip_prefix("%DLQ%") {
         Some(group) => (dead_letter, group),
-        None if reserved || SYSTEM_TOPICS.contains(&topic) => (system, ""),
+        None if is_system_topic(topic) => (system, ""),
         None => (normal, ""),
     }
 }

@@ -20,7 +20,7 @@
 
 mod audit;
 mod change;
-mod config;
+pub(crate) mod config;
 mod history;
 pub(crate) mod layout;
 mod read;

@@ -108,9 +108,10 @@ impl Catalog {
         request: pb::GetDataVersionsRequest,
     ) -> MqResult<pb::DataVersions> {
         let brokers = self.brokers(&Cluster::new(&request.cluster)?).await?.into_iter();
+        let other_clusters = if brokers.len() == 0 { self.clusters().await? } else { Vec::new() };
         let brokers =
             brokers.map(|(broker, versions)| pb::BrokerDataVersions { broker, ..versions });
-        Ok(pb::DataVersions { brokers: brokers.collect() })
+        Ok(pb::DataVersions { brokers: brokers.collect(), other_clusters })
     }
 
     pub(super) async fn brokers(

@@ -34,6 +34,8 @@ const LOCK_WAIT: Duration = Duration::from_secs(60);
 const CALLS_MAX: usize = 2;
 const WRITES_IN_FLIGHT: usize = 1_000;
 const ENDS_PER_REPORT: usize = 10_000;
+/// Topics and groups that a report names.
+const PRUNED_NAMED: usize = 20;
 
 pub struct Imports {
     context: Context,
@@ -177,7 +179,9 @@ impl Imports {
         report.queue_ends = ends.len() as u64;
         report.written = import.writes.iter().filter(|write| write.value.is_some()).count() as u64;
         report.pruned = import.removed.values().sum();
+        let named = Vec::from_iter(import.deleted_configs().take(PRUNED_NAMED)).join(", ");
         report.notes = [notes, import.notes].concat();
+        report.notes.extend((!named.is_empty()).then(|| format!("among the pruned: {named}")));
         Ok(())
     }
 }

@@ -7,6 +7,7 @@
 mod allocation;
 mod plan;
 
+use crate::catalog::config::is_system_topic;
 use crate::context::Context;
 use crate::drained::{self, Drained};
 use crate::election::Election;
@@ -112,11 +113,12 @@ impl Rooms {
             tokio::task::consume_budget().await;
             let mut writable =
                 route.entries.iter().filter(|entry| queue_count(entry, WRITE) > 0).peekable();
-            // Each RocketMQ broker has topics that are named after it, for its own use.
+            // Each RocketMQ broker has topics that are named after it and its cluster, for its own use.
             let is_lost = |entry: &pb::RouteEntry| {
                 stopped.contains(&entry.name)
                     && topic != entry.name
-                    && !topic.starts_with("rmq_sys_")
+                    && topic.strip_suffix("_REPLY_TOPIC").unwrap_or(&topic) != entry.cluster
+                    && !is_system_topic(&topic)
             };
             if writable.peek().is_some() && writable.all(is_lost) {
                 change.stranded_count += 1;

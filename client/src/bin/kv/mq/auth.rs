@@ -166,6 +166,10 @@ pub enum KeyCommand {
 }
 
 impl AuthCommand {
+    pub fn concerns_a_cluster(&self) -> bool {
+        matches!(self, AuthCommand::User(UserCommand::Import(args)) if args.remove_plain)
+    }
+
     pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
         match self {
             AuthCommand::User(command) => user(command, cx).await,

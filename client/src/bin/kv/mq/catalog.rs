@@ -235,7 +235,11 @@ impl Shared {
                     topic_type,
                     owner,
                 };
-                print_configs(cx, &kind, &list(mq, request).await?)
+                let configs = list(mq, request).await?;
+                if configs.is_empty() {
+                    cx.name_other_clusters(mq).await?;
+                }
+                print_configs(cx, &kind, &configs)
             }
             Shared::Delete { named, terms } => {
                 let request = pb::DeleteConfigRequest {

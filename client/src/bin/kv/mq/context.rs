@@ -1,13 +1,13 @@
 //! What all commands of `kv mq` share: the client, the output, exit codes.
 
-use flotilla_client::mq::{ErrorKind, MqClient, MqError};
+use flotilla_client::mq::{ErrorKind, MqClient, MqError, pb};
 use flotilla_client::{Address, Addresses, Error, escape};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::common::Common;
 use crate::connect::Connector;
-use crate::failure::Failure;
+use crate::failure::{Failure, print_note};
 use crate::output::{Output, table};
 
 pub const CLUSTER_VARIABLE: &str = "FLOTILLA_CLUSTER";
@@ -45,6 +45,19 @@ impl Context<'_> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// For an empty listing: an import keeps RocketMQ's names of clusters, and the default has nothing then.
+    pub async fn name_other_clusters(&self, mq: &MqClient) -> Result<(), Failure> {
+        let cluster = self.cluster();
+        let request = pb::GetDataVersionsRequest { cluster: cluster.clone() };
+        let mut others = mq.get_data_versions(request).await?.other_clusters;
+        others.retain(|other| *other != cluster);
+        if !others.is_empty() {
+            let note = format!("{cluster} has nothing; try --cluster {:.200}", others.join(" or "));
+            print_note(self.out.json, &escape::escape(note.as_bytes()));
+        }
+        Ok(())
     }
 
     /// Prints the message for programs, or the line for users.

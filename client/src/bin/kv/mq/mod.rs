@@ -89,6 +89,8 @@ impl MqArgs {
         let (named_cluster, servers) = (self.cluster.as_deref(), &self.servers);
         let cx = &mut Context { common, connector, out, named_cluster, servers };
         match &self.command {
+            MqCommand::Auth(command) if command.concerns_a_cluster() => {}
+            MqCommand::AutoImport(_) => cx.refuse_cluster("the settings of auto-import")?,
             MqCommand::Auth(_) => cx.refuse_cluster("users, rules and keys")?,
             MqCommand::Log(_) => cx.refuse_cluster("commit logs")?,
             MqCommand::Meter(_) => cx.refuse_cluster("meters")?,

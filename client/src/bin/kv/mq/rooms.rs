@@ -124,6 +124,9 @@ fn print_change(cx: &mut Context<'_>, change: &pb::RoomChange, done: &str) -> Re
             stranded_topics.join(", ")
         );
     }
+    if steps.iter().any(|step| step.action == "stay") {
+        line += "; masters that stay have no living in-sync member there yet: run this again later";
+    }
     cx.result(change, &line)?;
     match steps.iter().all(|step| step.error.is_empty()) {
         true => Ok(()),
