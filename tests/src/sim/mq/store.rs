@@ -96,7 +96,10 @@ impl Store {
     /// Ends the sessions that are due. Returns whether there were any.
     pub fn tick(&self) -> bool {
         let expiries = self.machine.tick_leases();
-        expiries.into_iter().map(|(_, command)| self.apply(command)).count() > 0
+        for (_, command) in &expiries {
+            self.apply(command.clone());
+        }
+        !expiries.is_empty()
     }
 
     /// A new leader counts the time of all sessions anew.
