@@ -100,6 +100,8 @@ pub use api::{Client, ClientBuilder, Got, Written, admin, recover, scheduling};
 pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
 pub use api::{Expected, Renewal, Session, SessionState};
 #[doc(hidden)]
+#[doc(hidden)]
+pub use connection::{CALL_PATH, UnaryBody};
 pub use connection::{
     FORWARD_METADATA, lazy_channel, refer_to_stores, settled_status, was_not_accepted,
 };

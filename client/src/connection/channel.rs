@@ -15,11 +15,11 @@ use crate::pb::kv_client::KvClient;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// HTTP/2 flow-control window of a stream. With the default (64 KiB) a stream would often wait for
 /// a round trip.
-const WINDOW_BYTES: u32 = 8 << 20;
+pub(super) const WINDOW_BYTES: u32 = 8 << 20;
 /// An unanswered keep-alive ping closes the connection after both times together, so that a store
 /// which was cut off is noticed even when nothing is sent to it.
-const PING_INTERVAL: Duration = Duration::from_secs(1);
-const PING_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for opening a connection and its stream.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -81,13 +81,18 @@ impl ClientContext {
 
     /// Opens a connection to the store at `address`, or to one that forwards there.
     pub(crate) async fn channel(&self, address: &str) -> Result<Channel, String> {
-        if !self.is_relayed(address) {
-            return channel(address).await;
-        }
-        channel(&self.relays[rand::random_range(0..self.relays.len())]).await
+        channel(self.way_to(address)).await
     }
 
-    /// The same for operations on keys.
+    /// `address`, or that of a store that forwards there.
+    pub(super) fn way_to<'a>(&'a self, address: &'a str) -> &'a str {
+        match self.is_relayed(address) {
+            true => &self.relays[rand::random_range(0..self.relays.len())],
+            false => address,
+        }
+    }
+
+    /// A [connection](Self::channel) for operations on keys.
     pub(crate) async fn connect(&self, address: &str) -> Result<KvClient<Channel>, String> {
         Ok(KvClient::new(self.channel(address).await?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)

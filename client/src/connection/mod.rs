@@ -3,12 +3,13 @@
 //! 1. [`dial`] opens it, with `hedge` where a name has several addresses, and `channel` makes it a
 //!    gRPC channel.
 //! 2. `stream` sends the operations of all callers in frames, which `batch` packs; `unary` makes a
-//!    call for each. Both use `encode`, and `txn` for transactions and renewals.
+//!    call for each, on a connection of `calls`. Both use `encode`, and `txn` for transactions and renewals.
 //! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
 //!    done something.
 //! 4. `watch` has the stream of changes, on a connection of its own.
 
 mod batch;
+mod calls;
 mod channel;
 pub mod dial;
 mod encode;
@@ -18,9 +19,11 @@ mod status;
 mod stream;
 mod txn;
 mod unary;
+mod unary_body;
 pub(crate) mod watch;
 
 pub(crate) use batch::{ANSWER_FULL, InflightRequests};
+pub use calls::CALL_PATH;
 pub(crate) use channel::describe;
 pub(crate) use channel::{ClientContext, MESSAGE_BYTES_MAX, channel};
 pub use channel::{FORWARD_METADATA, Rpc, lazy_channel};
@@ -29,3 +32,4 @@ pub(crate) use hedge::Hedged;
 pub(crate) use status::{is_settled, referred_stores};
 pub use status::{refer_to_stores, settled_status, was_not_accepted};
 pub(crate) use stream::{NOT_SENT_IN_TIME, StoreConnection};
+pub use unary_body::UnaryBody;

@@ -2,22 +2,23 @@
 
 use std::sync::Arc;
 
+use arc_swap::ArcSwapOption;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
-use tonic::transport::Channel;
 
+use super::calls::Calls;
 use super::channel::{self, ClientContext};
 use super::health::{Health, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
 use super::status::was_not_accepted;
 use super::{encode, txn};
 use crate::operation::{OpResponse, Operation, Outcome};
 use crate::pb;
-use crate::pb::kv_client::KvClient;
 
 /// A store's connection for unary calls, opened by the first call.
 #[derive(Default)]
 pub(crate) struct UnaryClient {
-    client: Mutex<Option<KvClient<Channel>>>,
+    calls: ArcSwapOption<Calls>,
+    opening: Mutex<()>,
 }
 
 impl UnaryClient {
@@ -31,28 +32,36 @@ impl UnaryClient {
         expires: Instant,
     ) -> Outcome {
         let (region, epoch) = target;
-        let mut client = match timeout_at(expires, self.client(health, context)).await {
-            Ok(Ok(client)) => client,
-            Ok(Err(reason)) => {
-                health.mark_suspect(SUSPECT_AFTER_BREAK);
-                return Outcome::Unsent(operation, reason.into());
-            }
-            Err(_) => {
-                let reason = format!("{} does not answer", health.address);
-                return Outcome::Unsent(operation, reason.into());
-            }
-        };
         let mut request = encode::single_request(&operation, region, epoch);
         request.forward = context.is_relayed(&health.address);
-        let request = context.request_to(&health.address, request);
-        match timeout_at(expires, client.call(request)).await {
+        let last = self.calls.load_full();
+        let response = match last.as_ref().and_then(|calls| calls.send(&request)) {
+            Some(response) => response,
+            None => match timeout_at(expires, Box::pin(self.open(health, context, last))).await {
+                Ok(opened) => {
+                    let closed = || format!("{} closes the connection", health.address);
+                    match opened.and_then(|calls| calls.send(&request).ok_or_else(closed)) {
+                        Ok(response) => response,
+                        Err(reason) => {
+                            health.mark_suspect(SUSPECT_AFTER_BREAK);
+                            return Outcome::Unsent(operation, reason.into());
+                        }
+                    }
+                }
+                Err(_) => {
+                    let reason = format!("{} does not answer", health.address);
+                    return Outcome::Unsent(operation, reason.into());
+                }
+            },
+        };
+        match timeout_at(expires, response).await {
             Ok(Ok(response)) => {
                 health.clear_suspect();
-                outcome(operation, region, response.into_inner())
+                outcome(operation, region, response)
             }
             Ok(Err(status)) => {
                 health.mark_suspect(SUSPECT_AFTER_BREAK);
-                *self.client.lock().await = None;
+                self.calls.store(None);
                 let reason: Arc<str> =
                     format!("{}: {}", health.address, channel::describe(&status)).into();
                 match was_not_accepted(&status) {
@@ -67,19 +76,21 @@ impl UnaryClient {
         }
     }
 
-    /// Returns the connection. Callers that come while it is being opened wait for the same one.
-    async fn client(
+    /// Opens a connection in the place of `ended`. Callers that come meanwhile wait for the same one.
+    async fn open(
         &self,
         health: &Health,
         context: &ClientContext,
-    ) -> Result<KvClient<Channel>, String> {
-        let mut cached = self.client.lock().await;
-        if let Some(client) = &*cached {
-            return Ok(client.clone());
+        ended: Option<Arc<Calls>>,
+    ) -> Result<Arc<Calls>, String> {
+        let _alone = self.opening.lock().await;
+        let is_newer = |calls: &Arc<Calls>| ended.as_ref().is_none_or(|it| !Arc::ptr_eq(it, calls));
+        if let Some(calls) = self.calls.load_full().filter(is_newer) {
+            return Ok(calls);
         }
-        let client = context.connect(&health.address).await?;
-        *cached = Some(client.clone());
-        Ok(client)
+        let calls = Arc::new(Calls::open(context, &health.address).await?);
+        self.calls.store(Some(Arc::clone(&calls)));
+        Ok(calls)
     }
 }
 

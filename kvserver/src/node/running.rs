@@ -11,7 +11,7 @@ use crate::folder::{Folder, Identity, Member};
 use crate::kv::KvStateMachine;
 use crate::metrics::Metrics;
 use crate::placement_agent::StartStatus;
-use crate::service::{self, ClientStreams, WatchService};
+use crate::service::{self, ClientStreams, KvService, WatchService};
 use crate::status::StatusSource;
 use flotilla_placement::server::{gateway, http_pages};
 use flotilla_raftstore::transport::grpc::GrpcTransport;
@@ -122,8 +122,18 @@ impl RunningStore {
         })
     }
 
+    pub(super) fn kv_service(&self) -> KvService {
+        KvService::new(
+            self.store.clone(),
+            Arc::clone(&self.machine),
+            Arc::clone(&self.directory),
+            self.settings.limits,
+            Arc::clone(&self.streams),
+        )
+    }
+
     /// All routes of a store that serves.
-    pub(super) fn routes(&self, server: &StoreServer) -> Routes {
+    pub(super) fn routes(&self, server: &StoreServer, kv: KvService) -> Routes {
         let own = Registry::new();
         own.register(Box::new(self.snapshots.failures())).expect("it is alone there");
         let registries = vec![
@@ -141,13 +151,7 @@ impl RunningStore {
         let pages =
             pages.merge(gateway::routes(&server.health, self.member.cluster.clone(), addresses));
         let pages = pages.merge(server.mq.routes(Some(self.member.cluster.clone())));
-        let kv = service::kv_service(
-            self.store.clone(),
-            Arc::clone(&self.machine),
-            Arc::clone(&self.directory),
-            self.settings.limits,
-            Arc::clone(&self.streams),
-        );
+        let kv = service::kv_service(kv);
         let admin = service::admin_service(
             self.store.clone(),
             Arc::clone(&self.machine),

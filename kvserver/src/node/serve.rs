@@ -41,7 +41,8 @@ impl RunningStore {
         });
         let stats = StatsReporter::start(Arc::clone(&self.machine), folder.data_dir())
             .map_err(|source| NodeError::Io { what: "measuring regions", source })?;
-        server.serve(self.routes(&server));
+        let kv = self.kv_service();
+        server.serve(self.routes(&server, kv.clone()), kv);
         let context = AgentContext {
             client,
             store: self.store.clone(),

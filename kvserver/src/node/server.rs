@@ -6,8 +6,9 @@ use crate::config::{Address, Settings};
 use crate::folder::Identity;
 use crate::metrics::Metrics;
 use crate::placement_agent::IdentityService;
-use crate::service::{ADMIN_SERVICE, KV_SERVICE, NotServingKv};
+use crate::service::{ADMIN_SERVICE, KV_SERVICE, KvService, NotServingKv};
 use crate::status::BasicStatus;
+use flotilla_client::CALL_PATH;
 use flotilla_client::pb::kv_server::KvServer;
 use flotilla_mq::host::Host;
 use flotilla_placement::server::connections::Connections;
@@ -83,7 +84,8 @@ impl StoreServer {
     }
 
     /// Takes requests from now on.
-    pub(super) fn serve(&self, routes: Routes) {
+    pub(super) fn serve(&self, routes: Routes, kv: KvService) {
+        self.router.set_shortcut(CALL_PATH, move |request| Box::pin(kv.serve_call(request)));
         self.router.set_routes(routes);
         self.health.enter(Phase::Serving, "serving");
     }

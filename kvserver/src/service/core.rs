@@ -38,6 +38,8 @@ pub struct Core {
     pub(super) machine: Arc<KvStateMachine>,
     pub(super) directory: Arc<Directory>,
     pub(super) hops: Hops,
+    /// As requests name it.
+    cluster: String,
     reader: Reader,
 }
 
@@ -129,7 +131,8 @@ impl Core {
         directory: Arc<Directory>,
     ) -> Arc<Self> {
         let reader = Reader::new(machine.clone());
-        Arc::new(Core { store, machine, directory, hops: Hops::default(), reader })
+        let cluster = directory.cluster().to_string();
+        Arc::new(Core { store, machine, directory, hops: Hops::default(), cluster, reader })
     }
 
     /// A request for another cluster is not served.
@@ -137,7 +140,7 @@ impl Core {
         let Some(named) = metadata.get(CLUSTER_METADATA) else {
             return Ok(());
         };
-        let own = self.directory.cluster().to_string();
+        let own = &self.cluster;
         if named.as_bytes() == own.as_bytes() {
             return Ok(());
         }

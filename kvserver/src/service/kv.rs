@@ -2,24 +2,23 @@
 
 use super::core::{Core, InflightRequest, NextStep};
 use super::forward::Addressee;
-use super::refuse::{error, refused};
+use super::refuse::refused;
 use super::stream::{self, ClientStreams};
 use crate::config::Limits;
 use crate::directory::Directory;
 use crate::kv::KvStateMachine;
 use flotilla_client::pb;
-use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::kv_server::Kv;
-use flotilla_placement::server::oneshot_reply;
-use flotilla_raftstore::Store;
+use flotilla_raftstore::{Reply, Store};
 use futures::Stream;
 use std::pin::Pin;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Implements `flotilla.kv.v1.Kv`.
+#[derive(Clone)]
 pub struct KvService {
-    core: Arc<Core>,
+    pub(super) core: Arc<Core>,
     limits: Limits,
     streams: Arc<ClientStreams>,
 }
@@ -45,32 +44,7 @@ impl Kv for KvService {
 
     async fn call(&self, request: Request<pb::Request>) -> Result<Response<pb::Response>, Status> {
         let addressee = self.core.addressee(request.metadata())?;
-        let request = request.into_inner();
-        if let Some(hop) = self.core.next_hop(&request, &addressee) {
-            return Ok(Response::new(Box::pin(hop.call(request)).await));
-        }
-        let id = request.id;
-        let prepared = match self.core.prepare(request) {
-            Ok(prepared) => prepared,
-            Err(error) => return Ok(Response::new(refused(id, *error))),
-        };
-        let (reply, outcome) = oneshot_reply();
-        let (submit, inflight) = prepared.split(reply);
-        self.core.store.submit(vec![submit]);
-        let Ok(outcome) = outcome.await else {
-            let unknown = error(Kind::Unknown, "the store ended before it answered");
-            return Ok(Response::new(refused(id, unknown)));
-        };
-        Ok(Response::new(match self.core.outcome(inflight, outcome) {
-            NextStep::Respond(response) => response,
-            NextStep::Read(inflight) if inflight.may_block() => {
-                let core = self.core.clone();
-                tokio::task::spawn_blocking(move || read_one(&core, inflight))
-                    .await
-                    .map_err(|e| Status::internal(format!("the scan ended early: {e}")))?
-            }
-            NextStep::Read(inflight) => read_one(&self.core, inflight),
-        }))
+        self.core.call(request.into_inner(), addressee).await.map(Response::new)
     }
 
     async fn stream(
@@ -97,6 +71,39 @@ impl Kv for KvService {
         }
         let Core { directory, machine, store, .. } = &*self.core;
         Ok(Response::new(directory.routes(request.get_ref(), machine, store)))
+    }
+}
+
+impl Core {
+    /// Serves one request by itself.
+    pub(super) async fn call(
+        self: &Arc<Self>,
+        request: pb::Request,
+        addressee: Addressee,
+    ) -> Result<pb::Response, Status> {
+        if let Some(hop) = self.next_hop(&request, &addressee) {
+            return Ok(Box::pin(hop.call(request)).await);
+        }
+        let id = request.id;
+        let (reply, outcome) = Reply::pending();
+        let inflight = match self.prepare(request) {
+            Ok(prepared) => {
+                let (submit, inflight) = prepared.split(reply);
+                self.store.submit(vec![submit]);
+                inflight
+            }
+            Err(error) => return Ok(refused(id, *error)),
+        };
+        let inflight = match self.outcome(inflight, outcome.await) {
+            NextStep::Respond(response) => return Ok(response),
+            NextStep::Read(inflight) => inflight,
+        };
+        if !inflight.may_block() {
+            return Ok(read_one(self, inflight));
+        }
+        let core = Arc::clone(self);
+        let read = tokio::task::spawn_blocking(move || read_one(&core, inflight));
+        read.await.map_err(|e| Status::internal(format!("the scan ended early: {e}")))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The public gRPC services of a store (`client/proto/kv.proto` and `admin.proto`).
 //!
-//! 1. A message comes in by `Call` (`kv.rs`) or on a `Stream` (`stream.rs`).
+//! 1. A message comes in by `Call` (`unary.rs`, `kv.rs`) or on a `Stream` (`stream.rs`).
 //! 2. `core.rs` checks limits, region and epoch, and says what to submit to the store.
 //! 3. The outcome comes back through a completion; reads are done then, in a view of that moment.
 //! 4. `refuse.rs` converts errors to those of the API, with hints from the directory.
@@ -20,6 +20,7 @@ mod refuse;
 mod routes;
 mod stream;
 mod txn;
+mod unary;
 mod watch;
 
 pub use admin::AdminService;
@@ -31,7 +32,7 @@ pub use stream::ClientStreams;
 pub use txn::expire_sessions;
 pub use watch::WatchService;
 
-use crate::config::{Limits, MESSAGE_BYTES_MAX};
+use crate::config::MESSAGE_BYTES_MAX;
 use crate::directory::Directory;
 use crate::kv::KvStateMachine;
 use flotilla_client::pb::admin_server::AdminServer;
@@ -40,16 +41,10 @@ use flotilla_client::pb::recovery_server::RecoveryServer;
 use flotilla_raftstore::Store;
 use std::sync::Arc;
 
-/// The service over a running store.
+/// The routes of `service`.
 #[must_use]
-pub fn kv_service(
-    store: Store,
-    machine: Arc<KvStateMachine>,
-    directory: Arc<Directory>,
-    limits: Limits,
-    streams: Arc<ClientStreams>,
-) -> KvServer<KvService> {
-    KvServer::new(KvService::new(store, machine, directory, limits, streams))
+pub fn kv_service(service: KvService) -> KvServer<KvService> {
+    KvServer::new(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }

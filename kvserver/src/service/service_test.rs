@@ -5,6 +5,7 @@ mod transactions;
 
 use super::core::Core;
 use super::*;
+use crate::config::Limits;
 use crate::kv::RegionMeta;
 use crate::kv::engine::open_memory;
 use bytes::Bytes;

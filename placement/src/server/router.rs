@@ -45,7 +45,13 @@ struct RouterInner {
     startup: Routes,
     /// All routes, once the server takes requests.
     all: OnceLock<Routes>,
+    /// A path that is looked for before the routes.
+    shortcut: OnceLock<(&'static str, Box<Serve>)>,
 }
+
+/// The future of a response.
+pub type Served = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+type Serve = dyn Fn(Request<Body>) -> Served + Send + Sync;
 
 impl ServerRouter {
     /// Serves `pages` only. All other requests are refused with the phase as the reason.
@@ -58,6 +64,7 @@ impl ServerRouter {
         ServerRouter(Arc::new(RouterInner {
             startup: Routes::from(pages).prepare(),
             all: OnceLock::new(),
+            shortcut: OnceLock::new(),
         }))
     }
 
@@ -83,6 +90,29 @@ impl ServerRouter {
     pub fn set_routes(&self, routes: Routes) {
         // A second call would have no effect, but there is none.
         let _ = self.0.all.set(routes.prepare());
+    }
+
+    /// From now on `serve` gets the gRPC calls of `path`, which are too many to be routed.
+    pub fn set_shortcut(
+        &self,
+        path: &'static str,
+        serve: impl Fn(Request<Body>) -> Served + Send + Sync + 'static,
+    ) {
+        let _ = self.0.shortcut.set((path, Box::new(serve)));
+    }
+
+    fn route(&self, request: Request<Body>) -> Served {
+        if let Some((path, serve)) = self.0.shortcut.get()
+            && request.uri().path() == *path
+            && is_grpc(request.headers())
+        {
+            return serve(request);
+        }
+        let response = self.0.all.get().unwrap_or(&self.0.startup).clone().call(request);
+        Box::pin(async move {
+            let Ok(response) = response.await;
+            response
+        })
     }
 }
 
@@ -150,12 +180,12 @@ impl Service<Request<Body>> for ServerRouter {
         }
         let call = connection.map(ConnectionHandle::call);
         let limit = grpc_timeout(request.headers());
-        let response = self.0.all.get().unwrap_or(&self.0.startup).clone().call(request);
+        let response = self.route(request);
         Box::pin(async move {
             let response = match limit {
-                None => response.await?,
+                None => response.await,
                 Some(limit) => match timeout(limit, response).await {
-                    Ok(response) => response?,
+                    Ok(response) => response,
                     Err(_) => Status::deadline_exceeded("no answer in the time given").into_http(),
                 },
             };
