@@ -174,6 +174,14 @@ impl<'a> Group<'a> {
     ) -> MqResult<(Txn, Vec<pb::QueueOffset>)> {
         let revision = |record: Option<&KeyValue>| record.map_or(0, |record| record.mod_revision);
         let (mut conditions, mut kept) = (Vec::with_capacity(keys.len()), Vec::new());
+        // Without room for a put and a condition each, nothing in the group may have changed since a
+        // read. Those that stay still need their own: an expiry deletes the data version last.
+        let is_wide = 2 * keys.len() > QUEUES_MAX;
+        if is_wide {
+            let version = read.map_or(u64::MAX, |read| revision(read.record(1)));
+            conditions.push(Condition::mod_revision(self.key(VERSION), version));
+            planted!("offset_large_commit_unguarded", conditions.clear());
+        }
         for (at, (key, new)) in keys.iter().zip(offsets).enumerate() {
             let record = read.and_then(|read| read.record(2 + at));
             let stored = record.map_or(Ok(-1), |record| layout::number(key, &record.value))?;
@@ -183,17 +191,11 @@ impl<'a> Group<'a> {
                 continue;
             }
             // An absent offset, or a negative one from a file, does not compare by value.
-            conditions.push(match read.is_some() && stored < 0 {
+            conditions.extend((!is_wide).then(|| match read.is_some() && stored < 0 {
                 true => Condition::mod_revision(key.clone(), revision(record)),
                 false => Condition::value(key.clone(), value(new.offset as u64 + 1)).less(),
-            });
+            }));
             txn = txn.then(put((key, new)));
-        }
-        if 2 * keys.len() > QUEUES_MAX {
-            // Without room for a condition each, nothing in the group may have changed since a read.
-            let version = read.map_or(u64::MAX, |read| revision(read.record(1)));
-            conditions = vec![Condition::mod_revision(self.key(VERSION), version)];
-            planted!("offset_large_commit_unguarded", conditions.clear());
         }
         planted!("offset_forward_unguarded", conditions.retain(|_| read.is_none()));
         Ok((conditions.into_iter().fold(txn, Txn::when), kept))

@@ -159,4 +159,12 @@ mod tests {
             assert_eq!((one.trace_hash, one.counts), (two.trace_hash, two.counts));
         }
     }
+
+    /// An expiry runs between the read and the write of a commit of 501 queues.
+    #[test]
+    fn a_wide_commit_relies_on_no_offset_that_has_expired() {
+        for seed in [4533, 6156] {
+            assert_eq!(run(seed, false).violations, [""; 0], "seed {seed}");
+        }
+    }
 }
