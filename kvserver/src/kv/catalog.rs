@@ -53,6 +53,9 @@ pub(super) struct Catalog {
     released: BTreeSet<GroupId>,
     /// Groups that were merged, as another store says.
     dissolved: BTreeSet<GroupId>,
+    /// Groups whose snapshot may be under way from before a merge, with their version then. Its log
+    /// would take over a region that has ended here.
+    overtaken: BTreeMap<GroupId, u64>,
 }
 
 /// What a sync that begins now makes durable.
@@ -145,11 +148,28 @@ impl Catalog {
         })
     }
 
+    /// Whether a region that is here, or is being installed, may yet take `right` over.
+    fn is_awaited(&self, right: &RegionMeta) -> bool {
+        self.regions.left_of(right).is_some()
+            || self.reserved.values().any(|left| left.is_left_of(right))
+    }
+
+    /// `right` ends here without having been taken over.
+    fn give_up(&mut self, right: &RegionMeta) {
+        if let Some(MergeState::Frozen(freeze) | MergeState::Sealed(freeze)) = right.lineage.merge {
+            let version = freeze.left_epoch.version;
+            self.overtaken.insert(freeze.left, version);
+            if let Some(received) = self.received.get_mut(&freeze.left) {
+                received.retain(|(_, left)| left.epoch.version > version);
+            }
+        }
+    }
+
     /// Whether only regions that were merged, and that nobody here needs, are in the way of `new`.
     /// Any other one lags, and shrinks when it catches up; or `new` is outdated.
     fn has_room_for(&self, new: &RegionMeta) -> bool {
         let gives_way = |old: &RegionMeta| {
-            let needed = old.start == new.start && self.regions.left_of(old).is_some();
+            let needed = old.start == new.start && self.is_awaited(old);
             // Its replica decides: it may be the last copy of something.
             let kept =
                 self.quarantined.contains(&old.group) && !self.dissolved.contains(&old.group);
@@ -263,12 +283,22 @@ impl Reshape for SharedCatalog {
         let mut catalog = self.catalog.write();
         catalog.dissolved.insert(group);
         planted!("dissolved_before_absorbed", return true);
-        catalog.regions.meta(group).is_none_or(|meta| catalog.regions.left_of(meta).is_none())
+        let Some(meta) = catalog.regions.meta(group).cloned() else { return true };
+        let awaited = catalog.is_awaited(&meta);
+        if !awaited {
+            catalog.give_up(&meta);
+        }
+        !awaited
     }
 
     fn inspect_snapshot(&self, group: GroupId, from: &mut dyn Read) -> io::Result<()> {
         let head = SnapshotReader::begin(group, from).map_err(io::Error::other)?;
         let mut catalog = self.catalog.write();
+        // Only once: the next one is asked for after the merge.
+        let overtaken = catalog.overtaken.remove(&group);
+        if overtaken.is_some_and(|version| head.meta.epoch.version <= version) {
+            return Ok(());
+        }
         let received = catalog.received.entry(group).or_default();
         received.insert(0, (head.state.applied, Arc::new(head.meta)));
         received.truncate(RECEIVED_MAX);
@@ -282,6 +312,9 @@ impl Reshape for SharedCatalog {
         let fits = catalog.has_room_for(&new);
         planted!("overlapping_snapshot_admitted", let fits = true);
         if fits {
+            let overlapping = catalog.regions.overlapping(&new.start, &new.end);
+            let replaced: Vec<_> = overlapping.filter(|old| old.group != group).cloned().collect();
+            replaced.iter().for_each(|old| catalog.give_up(old));
             catalog.reserved.insert(group, new);
         }
         fits

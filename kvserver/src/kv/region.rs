@@ -135,6 +135,14 @@ impl RegionMeta {
         self.contains(&other.start) && self.epoch.version > other.epoch.version
     }
 
+    /// Whether it ends at the border where `right` begins. If it has taken `right` over and was cut
+    /// at the same key again, it does not: that is another border.
+    pub(super) fn is_left_of(&self, right: &RegionMeta) -> bool {
+        !self.end.is_empty()
+            && self.end == right.start
+            && self.lineage.end_since <= right.epoch.version
+    }
+
     /// Moves the end to that of `other`, if that is later.
     pub(super) fn extend_over(&mut self, other: &RegionMeta) {
         if !self.end.is_empty() && other.contains(&self.end) {

@@ -58,11 +58,9 @@ impl RegionMap {
         before.next_back().map(|(_, meta)| meta)
     }
 
-    /// The region that ends at the border where `right` begins. One that has taken `right` over and
-    /// was cut at the same key again does not count: that is another border.
+    /// See [`RegionMeta::is_left_of`].
     pub(super) fn left_of(&self, right: &RegionMeta) -> Option<&Arc<RegionMeta>> {
-        let left = self.before(&right.start).filter(|left| left.end == right.start)?;
-        (left.lineage.end_since <= right.epoch.version).then_some(left)
+        self.before(&right.start).filter(|left| left.is_left_of(right))
     }
 
     pub(super) fn frozen(&self) -> impl Iterator<Item = &Arc<RegionMeta>> {

@@ -119,16 +119,22 @@ impl Store {
 
     /// Installs the snapshot that `from` has of `group`, if it is admitted.
     fn install(&self, from: &Store, group: u64) -> bool {
+        let (index, bytes) = self.receive(from, group);
+        let admitted = self.hooks().admit_snapshot(GroupId(group), index);
+        if admitted {
+            let position = LogPosition { index, term: 1 };
+            self.machine.snapshot_load(GroupId(group), position, &mut &bytes[..]).unwrap();
+        }
+        admitted
+    }
+
+    /// The index and the bytes of the snapshot that `from` has of `group`.
+    fn receive(&self, from: &Store, group: u64) -> (u64, Vec<u8>) {
         let (group, mut bytes) = (GroupId(group), Vec::new());
         [self, from].iter().for_each(|store| store.machine.sync().unwrap());
         let index = from.machine.snapshot_save(group, &mut bytes).unwrap().unwrap();
         self.hooks().inspect_snapshot(group, &mut &bytes[..]).unwrap();
-        let admitted = self.hooks().admit_snapshot(group, index);
-        if admitted {
-            let position = LogPosition { index, term: 1 };
-            self.machine.snapshot_load(group, position, &mut &bytes[..]).unwrap();
-        }
-        admitted
+        (index, bytes)
     }
 
     fn is_dissolved(&self, group: u64) -> bool {
@@ -236,6 +242,51 @@ fn snapshots_replace_a_region_that_was_merged_and_split_off_again() {
         behind.machine.destroy(GroupId(2)).unwrap();
         assert_eq!(behind.content(), "1:a@3 3:m@3 4:x@3");
     });
+}
+
+/// A store with the sealed region 2 whose replica of region 1 is being rebuilt, and one that has
+/// both.
+fn rebuilding_the_left_of_a_merge(store: &dyn Fn() -> Store) -> (Store, Store) {
+    let (rebuilding, whole) = (store(), store());
+    for store in [&rebuilding, &whole] {
+        assert!(store.step(1, split(&[(2, "k")])));
+        store.seal(2);
+    }
+    rebuilding.machine.sync().unwrap();
+    rebuilding.machine.destroy(GroupId(1)).unwrap();
+    (rebuilding, whole)
+}
+
+#[test]
+fn a_frozen_region_stays_for_a_snapshot_of_its_neighbour_that_is_being_installed() {
+    each(|store| {
+        let (rebuilding, whole) = rebuilding_the_left_of_a_merge(store);
+        let (index, bytes) = rebuilding.receive(&whole, 1);
+        assert!(rebuilding.hooks().admit_snapshot(GroupId(1), index));
+        whole.finish_merge();
+        assert!(whole.step(1, split(&[(3, "k")])));
+        assert!(!rebuilding.hooks().on_dissolved(GroupId(2)) && !rebuilding.install(&whole, 3));
+        let position = LogPosition { index, term: 1 };
+        rebuilding.machine.snapshot_load(GroupId(1), position, &mut &bytes[..]).unwrap();
+        rebuilding.finish_merge();
+    });
+}
+
+#[test]
+fn a_snapshot_from_before_a_merge_is_refused_once_the_frozen_region_has_ended() {
+    for arrives_first in [true, false] {
+        each(|store| {
+            let (rebuilding, whole) = rebuilding_the_left_of_a_merge(store);
+            let early = arrives_first.then(|| rebuilding.receive(&whole, 1));
+            assert!(rebuilding.hooks().on_dissolved(GroupId(2)));
+            rebuilding.machine.destroy(GroupId(2)).unwrap();
+            let (index, _) = early.unwrap_or_else(|| rebuilding.receive(&whole, 1));
+            assert!(!rebuilding.hooks().admit_snapshot(GroupId(1), index));
+            whole.finish_merge();
+            assert!(rebuilding.install(&whole, 1));
+            assert_eq!(rebuilding.content(), whole.content());
+        });
+    }
 }
 
 /// Parts are kept at version 9, or given up to a region of version 2.
