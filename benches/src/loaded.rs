@@ -51,7 +51,7 @@ impl LoadedCluster {
         let placement = playground.placement();
         if workload.write_percent == 0 {
             let fill = workload.filling();
-            let mut filling = spawn(&mut command(&fill, placement)?)?;
+            let mut filling = start_load(&fill, placement)?;
             finish(&mut filling, Instant::now() + fill.seconds + LATE_MAX).await?;
         }
         let (json, marks) = (files::temp_file()?, files::temp_file()?);
@@ -94,6 +94,11 @@ impl LoadedCluster {
             .map_err(|error| Error::Cluster(format!("the load gave no row: {error}")))?;
         Ok((row, Marks::read(self.marks.path())?))
     }
+}
+
+/// Starts `workload` in a process of its own, which prints only errors.
+pub fn start_load(workload: &Workload, placement: &str) -> Result<ChildProcess, Error> {
+    spawn(&mut command(workload, placement)?)
 }
 
 /// Waits for the end of a load.

@@ -6,6 +6,10 @@
 //! This timer draws from [timeout, 2 × timeout), and when that has passed it moves
 //! `election_elapsed` of raft-rs to its end. Until then `election_elapsed` stops at the election
 //! timeout, because from there on raft-rs considers a silent leader dead and votes for others.
+//!
+//! After a start, the replica that has most likely led its group does not wait for chance: it tries
+//! as soon as the shortest timeout is over. So a cluster that starts as a whole is led a second
+//! sooner, and as evenly as before.
 
 use super::core::Core;
 use crate::effects::Event;
@@ -14,6 +18,10 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, StateRole};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+
+/// A former leader tries again after so many ticks: the others may have started a little later.
+const COMEBACK_TICKS: u32 = 2;
+const COMEBACK_ATTEMPTS: u32 = 3;
 
 pub(super) struct ElectionTimer {
     election_ticks: usize,
@@ -36,10 +44,22 @@ pub(super) struct ElectionTimer {
     last_election_elapsed: usize,
     /// At the last timeout this replica did not campaign, and the leader has not been heard since.
     leader_missing: bool,
+    comeback: Option<Comeback>,
+}
+
+/// The attempts of a replica that a start has found with a vote for itself.
+struct Comeback {
+    /// That of the vote.
+    term: u64,
+    attempts_left: u32,
+    /// The value of [`ElectionTimer::ticks_waited`] from which on the next one is due.
+    due: u32,
 }
 
 impl ElectionTimer {
-    pub(super) fn new(election_ticks: usize, seed: u64) -> Self {
+    /// `own_vote`: the term in which this replica has voted for itself, if that is its last.
+    pub(super) fn new(election_ticks: usize, seed: u64, own_vote: Option<u64>) -> Self {
+        let (attempts_left, due) = (COMEBACK_ATTEMPTS, election_ticks as u32);
         let mut timer = ElectionTimer {
             election_ticks,
             rng: SmallRng::seed_from_u64(seed),
@@ -52,6 +72,7 @@ impl ElectionTimer {
             last_resort: false,
             last_election_elapsed: 0,
             leader_missing: false,
+            comeback: own_vote.map(|term| Comeback { term, attempts_left, due }),
         };
         timer.draw_timeout();
         timer
@@ -134,6 +155,8 @@ impl ElectionTimer {
         raw.raft.election_elapsed = raw.raft.election_elapsed.min(self.election_ticks);
         if self.elapsed >= self.timeout && !vote_withheld {
             self.on_timeout(core, able);
+        } else if able && !vote_withheld && self.take_comeback(core) {
+            self.campaign(core);
         }
         self.last_election_elapsed = core.raw.raft.election_elapsed;
         core.leader_missing_at = self.leader_missing.then_some(self.last_election_elapsed);
@@ -145,15 +168,36 @@ impl ElectionTimer {
         let (desc, me, wait) = (&core.record.desc, core.me.replica, self.wait(core));
         if able && wait.timeouts > 0 && desc.may_campaign(me, wait) {
             self.last_resort |= desc.is_last_resort(me, wait);
-            core.events.push(Event::ElectionBegun);
-            if core.raw.raft.state == StateRole::PreCandidate {
-                core.events.push(Event::PreVoteLost);
-            }
-            core.raw.raft.election_elapsed = Self::raft_timeout(self.election_ticks);
-            core.raw.tick();
+            self.campaign(core);
         }
         let raft = &core.raw.raft;
         self.leader_missing = raft.state == StateRole::Follower && raft.leader_id != INVALID_ID;
         self.draw_timeout();
+    }
+
+    /// Whether an attempt to lead again is due, which then counts as made.
+    fn take_comeback(&mut self, core: &Core) -> bool {
+        let raft = &core.raw.raft;
+        self.comeback.take_if(|comeback| {
+            comeback.attempts_left == 0
+                || comeback.term != raft.term
+                || raft.leader_id != INVALID_ID
+        });
+        let Some(comeback) = self.comeback.as_mut().filter(|c| c.due <= self.ticks_waited) else {
+            return false;
+        };
+        comeback.attempts_left -= 1;
+        comeback.due = self.ticks_waited + COMEBACK_TICKS;
+        let first = Wait { timeouts: 1, in_vain: 0 };
+        !core.disks.own_is_slow() && core.record.desc.may_campaign(core.me.replica, first)
+    }
+
+    fn campaign(&self, core: &mut Core) {
+        core.events.push(Event::ElectionBegun);
+        if core.raw.raft.state == StateRole::PreCandidate {
+            core.events.push(Event::PreVoteLost);
+        }
+        core.raw.raft.election_elapsed = Self::raft_timeout(self.election_ticks);
+        core.raw.tick();
     }
 }

@@ -163,6 +163,7 @@ impl Replica {
         // Only a leader needs these buffers, of 2 KiB for each member.
         raw.raft.maybe_free_inflight_buffers();
         let seed = parts.seed ^ group.0.rotate_left(17) ^ me.replica.0.rotate_left(41);
+        let own_vote = (hard_state.vote == me.replica.0).then_some(hard_state.term);
         let mut core = Core::new(parts, raw, log.record.clone(), me);
         core.request_initial_snapshot();
         Ok(Replica {
@@ -178,7 +179,7 @@ impl Replica {
             hibernation: HibernateState::default(),
             role: KnownRole::new(hard_state.term),
             apply: ApplyScheduler::new(applied),
-            timer: Box::new(ElectionTimer::new(parts.config.election_ticks, seed)),
+            timer: Box::new(ElectionTimer::new(parts.config.election_ticks, seed, own_vote)),
             lease: Lease::new(parts.config, hard_state.term),
             members: MembershipState::default(),
             recovery: ForcedRecovery::default(),

@@ -6,8 +6,8 @@
 //! 2. A leader's messages are sent at once, unless this ready, or an earlier one that is not
 //!    durable yet, changes term or vote. All other messages are held until this and every earlier
 //!    ready is durable.
-//! 3. Term, vote and entries are written to the log in one write. A change of the commit index
-//!    alone is not written.
+//! 3. Term, vote and entries are written to the log in one write. The commit index causes no
+//!    write. It goes with entries now and then, so that a start replays without waiting for a leader.
 //! 4. Committed entries are scheduled for apply; confirmed reads wait until their index is applied.
 
 use super::Replica;
@@ -27,13 +27,16 @@ use smallvec::SmallVec;
 /// voter committed at once, which the next one delivers.
 const READIES_MAX: usize = 4;
 
+/// How far the commit index grows before it is written with the next entries.
+const COMMIT_STEP: u64 = 16;
+
 /// The log writes that belong to readies: which are not durable yet, and the last term and vote.
 pub(crate) struct LogWrites {
     /// Numbers of the readies, ascending; 0 = the group's creation.
     unpersisted: SmallVec<[u64; 2]>,
     /// The last ready that changed term or vote.
     last_vote_ready: u64,
-    /// Term and vote as last handed to the log writer.
+    /// As last handed to the log writer.
     last_hard_state: HardState,
 }
 
@@ -98,6 +101,16 @@ impl LogWrites {
             self.last_vote_ready = ready.number();
         }
         changed
+    }
+
+    /// Notes `commit`, which a write of entries up to there or beyond may hold. Returns whether it
+    /// should.
+    fn note_commit(&mut self, commit: u64) -> bool {
+        let due = commit >= self.last_hard_state.commit + COMMIT_STEP;
+        if due {
+            self.last_hard_state.commit = commit;
+        }
+        due
     }
 
     /// A snapshot up to `index` is installed. Returns the hard state to be written with it.
@@ -165,9 +178,10 @@ impl Replica {
         assert!(install.is_none() || entries.is_empty(), "a snapshot is stepped alone");
         let mut write = install;
         if write.is_none() && (vote_changed || !entries.is_empty()) {
+            let changed = vote_changed || self.log_writes.note_commit(core.log().committed);
             write = Some(GroupWrite {
                 group: core.group(),
-                hard_state: vote_changed.then_some(self.log_writes.last_hard_state()),
+                hard_state: changed.then_some(self.log_writes.last_hard_state()),
                 append: entries,
                 record: self.recovery.record_to_write(core, number),
                 ..GroupWrite::default()

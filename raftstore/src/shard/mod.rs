@@ -197,6 +197,9 @@ mod promise_tests;
 #[cfg(test)]
 #[path = "read_test.rs"]
 mod read_tests;
+#[cfg(test)]
+#[path = "restart_test.rs"]
+mod restart_tests;
 
 #[cfg(test)]
 #[path = "limits_test.rs"]

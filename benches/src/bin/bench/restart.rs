@@ -5,14 +5,17 @@
 //! restarted, all are killed and restarted. After each restart a client puts a record into every
 //! group and reads it back with linearizable consistency. The stores have caught up once each of
 //! their replicas knows its leader and has applied everything committed.
+//!
+//! With `--load` the restarts hit a cluster that is as busy as it can be. The load ends with them.
 
 use clap::Parser;
 use flotilla_benches::Error;
+use flotilla_benches::child::{ChildProcess, signal};
 use flotilla_benches::files::JsonLines;
 use flotilla_benches::playground::{Options, Playground, STORES};
 use flotilla_benches::regions::{fill, key_in};
 use flotilla_benches::stores::Stores;
-use flotilla_benches::{machine, status};
+use flotilla_benches::{loaded, machine, status, suite};
 use flotilla_client::pb::Region;
 use flotilla_client::{Client, Error as ClientError};
 use rustix::process::Signal;
@@ -20,6 +23,7 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+const LOAD_ROW: &str = "batched-rocksdb";
 const VALUE_BYTES: usize = 100;
 /// Timeout of a call: a group that takes longer to answer ends the run.
 const ANSWER_MAX: Duration = Duration::from_secs(120);
@@ -45,6 +49,12 @@ pub struct Cli {
     /// How often each kind of restart
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=100))]
     passes: u16,
+    /// Run the load of the row `batched-rocksdb` for so many seconds up to each restart
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    load: Option<u64>,
+    /// Only kill all stores
+    #[arg(long)]
+    all_killed: bool,
     /// What holds the data
     #[arg(long, default_value = "rocksdb", value_parser = ["rocksdb", "memory"])]
     storage: String,
@@ -91,7 +101,8 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
     );
     println!("| pass | stores | ended after | last group answers (median) | all level |");
     println!("|--:|---|--:|--:|--:|");
-    let mut worst = [0.0_f64; KINDS.len()];
+    let kinds: Vec<_> = KINDS.into_iter().filter(|kind| kind.all || !cli.all_killed).collect();
+    let mut worst = vec![0.0_f64; kinds.len()];
     for pass in 1..=cli.passes {
         // Written directly before the restart, so that a part is not in the state machines yet.
         fill(&client, cli.records * count, |number| {
@@ -99,11 +110,18 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
             (key_in(region, number / count), vec![b'v'; VALUE_BYTES].into())
         })
         .await?;
-        for (kind, worst) in KINDS.iter().zip(&mut worst) {
+        for (kind, worst) in kinds.iter().zip(&mut worst) {
+            let load = match cli.load {
+                Some(seconds) => Some(run_load(stores.playground.placement(), seconds).await?),
+                None => None,
+            };
             let one = u64::from(pass % STORES) + 1;
             let which = if kind.all { 1..=u64::from(STORES) } else { one..=one };
             let ending = Instant::now();
             let servers = stores.signal(&which.collect::<Vec<_>>(), kind.signal)?;
+            if let Some(load) = load {
+                signal(load.pid(), Signal::KILL);
+            }
             stores.wait_ended(&servers).await?;
             let ended = ending.elapsed().as_secs_f64();
             let begun = Instant::now();
@@ -120,18 +138,33 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
             json.write(&json!({
                 "pass": pass, "kind": name, "groups": count, "ended_s": ended, "last_s": last,
                 "median_s": median, "level_s": level, "storage": cli.storage,
-                "log_engine": cli.log_engine,
+                "log_engine": cli.log_engine, "load_s": cli.load,
             }))?;
-            tokio::time::sleep(SETTLE).await;
+            if cli.load.is_none() {
+                tokio::time::sleep(SETTLE).await;
+            }
         }
     }
     stores.stop().await?;
     println!();
-    for (kind, worst) in KINDS.iter().zip(worst) {
+    for (kind, worst) in kinds.iter().zip(worst) {
         let verdict = if worst <= AIM { "reached" } else { "NOT REACHED" };
         println!("{}: {worst:.2} s at most (aim: {AIM} s: {verdict})", kind.name);
     }
     Ok(())
+}
+
+/// Returns the load after it has run for `seconds`. It goes on until it is dropped.
+async fn run_load(placement: &str, seconds: u64) -> Result<ChildProcess, Error> {
+    let row = suite::find(LOAD_ROW).expect("the suite has this row");
+    let time = Duration::from_secs(seconds);
+    let mut load =
+        loaded::start_load(&row.workload(time + ANSWER_MAX, Duration::ZERO, None), placement)?;
+    tokio::time::sleep(time).await;
+    match load.is_running() {
+        true => Ok(load),
+        false => Err(Error::Cluster("the load has ended early".to_owned())),
+    }
 }
 
 /// Puts and reads back one record in every region; returns when each answered, as time since

@@ -7,6 +7,7 @@
 
 use super::Engine;
 use super::codec::{LOCAL_STATE, RECORD, decode_group_record, decode_local_state};
+use super::replay_cache::ReplayCache;
 use super::scan::{EntriesByGroup, GroupEntries, ScannedEntry};
 use crate::error::LogError;
 use crate::log::GroupLog;
@@ -16,10 +17,11 @@ use crate::log::groups::{Loaded, RaftLocalState};
 use crate::types::{EntryKind, GroupId};
 use raft_engine::{Command, LogBatch};
 
-/// Every group that `engine` holds, in order.
+/// Every group that `engine` holds, in order. Fills `cache`.
 pub(super) fn load(
     engine: &Engine,
     mut entries_by_group: EntriesByGroup,
+    cache: &ReplayCache,
 ) -> Result<Vec<Loaded>, LogError> {
     let mut ids = engine.raft_groups();
     ids.sort_unstable();
@@ -30,6 +32,7 @@ pub(super) fn load(
         let (loaded, local_state) = load_group(engine, GroupId(id), &entries)?;
         if loaded.log.damage.is_none() {
             remove_truncated(engine, id, &local_state, &mut removals);
+            cache.insert(GroupId(id), entries.into_newest());
         }
         groups.push(loaded);
     }
@@ -113,7 +116,7 @@ fn take_entries(
             return Err(format!("entries {index} to {end} are missing"));
         };
         let (term, kind, bytes) = match seen {
-            ScannedEntry::Whole { term, kind, bytes } => (*term, *kind, *bytes),
+            ScannedEntry::Whole { term, kind, bytes, .. } => (*term, *kind, *bytes),
             ScannedEntry::Damaged(why) => return Err(format!("entry {index}: {why}")),
         };
         if term < before {

@@ -12,7 +12,8 @@
 //! 2. The log writer calls [`LogStore::write`]: all groups of the call are written in one
 //!    `LogBatch` with one sync. `codec.rs` has the format of entries and key-values. `files.rs`
 //!    records the first failed write or sync, and nothing is written after it.
-//! 3. Shards and readers call [`LogStore::entries`] at any time.
+//! 3. Shards and readers call [`LogStore::entries`] at any time. For a while after the start the
+//!    newest entries come from memory (`replay_cache.rs`).
 //! 4. Old files are deleted by a thread of their own (`purge.rs`).
 
 mod batch;
@@ -20,12 +21,14 @@ mod codec;
 mod files;
 mod load;
 mod purge;
+mod replay_cache;
 mod scan;
 mod span;
 
 use self::codec::{Entries, Entry, LOCAL_STATE, RECORD};
 use self::files::Files;
 use self::purge::Purger;
+use self::replay_cache::ReplayCache;
 use self::span::Span;
 use super::fence::Fenced;
 use super::folder::{Format, LOST_FILES_ADVICE, LockedFolder, io};
@@ -81,6 +84,7 @@ pub struct RaftEngineLog {
     /// The result of the start, until it is read or outdated.
     found: Mutex<Option<Vec<GroupLog>>>,
     groups: Groups,
+    replay_cache: Arc<ReplayCache>,
     /// Locked during a write; only the log writer uses it.
     writer: Mutex<Fenced<Writer>>,
     /// See [`LogStore::end`].
@@ -123,14 +127,16 @@ impl RaftEngineLog {
         if locked.creating {
             sync_all(&path).map_err(|e| io("sync", &path, &e))?;
         }
-        let (groups, found) = Groups::new(load::load(&engine, entries_by_group)?);
+        let replay_cache = Arc::<ReplayCache>::default();
+        let (groups, found) = Groups::new(load::load(&engine, entries_by_group, &replay_cache)?);
         if let Some(failure) = files.failure() {
             return Err(explain(&path, &files, failure));
         }
         let purger = if found.iter().all(|log| log.damage.is_none()) {
-            Purger::start(Arc::clone(&engine), Arc::clone(&files))
+            Purger::start(Arc::clone(&engine), Arc::clone(&files), Arc::clone(&replay_cache))
                 .map_err(|e| LogError::Io(format!("cannot start a thread: {e}")))?
         } else {
+            replay_cache.clear();
             Purger::none()
         };
         locked.ready()?;
@@ -142,6 +148,7 @@ impl RaftEngineLog {
             number: OPENED.fetch_add(1, Ordering::Relaxed),
             found: Mutex::new(Some(found)),
             groups,
+            replay_cache,
             writer: Mutex::default(),
             end,
             _locked: locked,
@@ -200,26 +207,30 @@ impl RaftEngineLog {
         bytes_max: usize,
         out: &mut Vec<LogEntry>,
     ) -> Result<(), LogError> {
-        let damaged = |reason: String| LogError::Damaged { group, reason };
         let mut bytes = 0;
         for index in low..high {
-            let found = match self.engine.get_entry::<Entries>(group.0, index) {
-                Ok(found) => found.ok_or_else(|| damaged(format!("entry {index} is missing")))?,
-                Err(raft_engine::Error::Io(e)) => {
-                    return Err(LogError::Io(format!("cannot read group {group}: {e}")));
-                }
-                Err(e) => return Err(damaged(format!("entry {index}: {e}"))),
-            };
-            if found.group != group {
-                return Err(damaged(format!("entry {index} is of group {}", found.group)));
-            }
-            bytes += found.entry.data.len();
-            out.push(found.entry);
+            let cached = self.replay_cache.get(group, index);
+            let entry = cached.map_or_else(|| self.read_from_file(group, index), Ok)?;
+            bytes += entry.data.len();
+            out.push(entry);
             if bytes > bytes_max {
                 break;
             }
         }
         Ok(())
+    }
+
+    fn read_from_file(&self, group: GroupId, index: u64) -> Result<LogEntry, LogError> {
+        let damaged = |reason: String| Err(LogError::Damaged { group, reason });
+        match self.engine.get_entry::<Entries>(group.0, index) {
+            Ok(Some(found)) if found.group == group => Ok(found.entry),
+            Ok(Some(found)) => damaged(format!("entry {index} is of group {}", found.group)),
+            Ok(None) => damaged(format!("entry {index} is missing")),
+            Err(raft_engine::Error::Io(e)) => {
+                Err(LogError::Io(format!("cannot read group {group}: {e}")))
+            }
+            Err(e) => damaged(format!("entry {index}: {e}")),
+        }
     }
 
     /// Fills in the terms and membership entries of `log`. After an error it ends at the last entry
@@ -335,6 +346,7 @@ impl LogStore for RaftEngineLog {
             self.found.lock().take();
             self.fill(writer, writes)?;
             self.commit(writer)?;
+            self.replay_cache.invalidate(writes);
             self.groups.publish(writes);
             Ok(())
         })
@@ -392,6 +404,7 @@ impl LogStore for RaftEngineLog {
 impl RaftEngineLog {
     /// Deletes one entry and those before it, without the log's knowledge.
     pub(super) fn lose_entry(&self, group: GroupId, index: u64) {
+        self.replay_cache.clear();
         let mut batch = LogBatch::default();
         batch.add_command(group.0, Command::Compact { index: index + 1 });
         self.engine.write(&mut batch, false).unwrap();

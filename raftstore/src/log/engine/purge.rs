@@ -5,10 +5,13 @@
 //! reports groups whose many old entries keep files alive. They are not truncated here, because a
 //! lagging replica needs these entries; the store's limit on live bytes stops the writes before
 //! they fill the disk. raft-engine eventually copies these entries, too.
+//!
+//! The thread also frees the [`ReplayCache`] when its time is over.
 
 use super::Engine;
 use super::files::Files;
-use crossbeam::channel::{Sender, bounded};
+use super::replay_cache::{LIFETIME, ReplayCache};
+use crossbeam::channel::{Sender, after, bounded, select};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -27,15 +30,26 @@ pub(super) struct Purger {
 
 impl Purger {
     /// Starts the thread.
-    pub fn start(engine: Arc<Engine>, files: Arc<Files>) -> io::Result<Purger> {
+    pub fn start(
+        engine: Arc<Engine>,
+        files: Arc<Files>,
+        cache: Arc<ReplayCache>,
+    ) -> io::Result<Purger> {
         let (wake, woken) = bounded::<()>(1);
         let purging = Arc::new(Mutex::new(()));
         let works = Arc::new(AtomicBool::new(true));
         let (own, done) = (Arc::clone(&purging), Arc::clone(&works));
         let thread = std::thread::Builder::new().name("log-purge".to_owned()).spawn(move || {
-            for () in woken {
-                let _purging = own.lock();
-                done.store(purge(&engine, &files), Ordering::Relaxed);
+            let expired = after(LIFETIME);
+            loop {
+                select! {
+                    recv(expired) -> _ => cache.clear(),
+                    recv(woken) -> wake => {
+                        let Ok(()) = wake else { return };
+                        let _purging = own.lock();
+                        done.store(purge(&engine, &files), Ordering::Relaxed);
+                    }
+                }
             }
         })?;
         Ok(Purger { wake: Some(wake), thread: Some(thread), purging, works })

@@ -17,17 +17,21 @@
 //! A last batch that was acknowledged and damaged later looks like a torn one and is removed, too;
 //! nothing on disk distinguishes them.
 //!
-//! The same pass collects each group's terms and sizes, so that the start reads everything once.
+//! The same pass collects each group's terms and sizes, and the newest entries for the replay, so
+//! that the start reads everything once.
 
 use super::batch::{HEADER_BYTES, Item, Part, batch_at, has_header};
 use super::codec::decode_entry;
+use super::replay_cache;
 use super::span::{APPEND, Numbers, REWRITE, Span};
 use crate::error::LogError;
 use crate::log::folder::{LOST_FILES_ADVICE, io};
 use crate::page_cache::sync_and_drop;
-use crate::types::EntryKind;
+use crate::types::{EntryKind, LogEntry};
+use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File, OpenOptions};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// One group's entries as they will be after raft-engine's recovery.
@@ -42,8 +46,8 @@ pub(super) struct GroupEntries {
 /// One entry.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum ScannedEntry {
-    /// Its term, its kind and the bytes of its data.
-    Whole { term: u64, kind: EntryKind, bytes: usize },
+    /// Its term, its kind and the bytes of its data; in the last files the data, too.
+    Whole { term: u64, kind: EntryKind, bytes: usize, data: Option<Bytes> },
     /// The entry is damaged, for this reason.
     Damaged(&'static str),
 }
@@ -80,6 +84,8 @@ struct Queue {
     compacted: BTreeMap<u64, u64>,
     /// Atomic groups whose last part was not read yet, by number.
     unfinished: BTreeMap<u64, Vec<Change>>,
+    /// Whether the data of the file that is being read is kept.
+    keeps_data: bool,
 }
 
 /// What a batch does to one group's entries.
@@ -99,11 +105,23 @@ fn read_queue(
     let number_at = |file: Option<&(u64, PathBuf)>| file.map_or(0, |(number, _)| *number);
     let (first, last) = (number_at(files.first()), number_at(files.last()));
     let mut kept: Vec<PathBuf> = files.iter().map(|(_, path)| path.clone()).collect();
+    // One for all files: fresh memory costs more than the copy into it.
+    let mut data = Vec::new();
     for (number, path) in files {
         if number == last {
             sync_and_drop(&path).map_err(|e| LogError::Io(e.to_string()))?;
         }
-        let data = fs::read(&path).map_err(|e| io("read", &path, &e))?;
+        data.clear();
+        let read = File::open(&path).and_then(|mut file| {
+            // With some to spare, since files differ in size by a write.
+            let bytes = usize::try_from(file.metadata()?.len()).unwrap_or_default();
+            if bytes > data.capacity() {
+                data = Vec::with_capacity(bytes + bytes / 4);
+            }
+            file.read_to_end(&mut data)
+        });
+        read.map_err(|e| io("read", &path, &e))?;
+        queue.keeps_data = extension == APPEND && last - number < replay_cache::FILES;
         if !has_header(&data) {
             // A file gets its header before its first batch, and the first file at creation.
             let batch = batch_from(&data, 0, number);
@@ -187,7 +205,7 @@ impl Queue {
                     let begins = [begin].into_iter().chain(ends.iter().copied());
                     let seen = begins.zip(&ends).zip(first..).map(|((begin, end), index)| {
                         if whole {
-                            check_entry(group, index, &entries[begin..*end])
+                            check_entry(group, index, &entries[begin..*end], self.keeps_data)
                         } else {
                             ScannedEntry::Damaged("its checksum does not match")
                         }
@@ -234,10 +252,11 @@ impl Queue {
     }
 }
 
-fn check_entry(group: u64, index: u64, entry: &[u8]) -> ScannedEntry {
+fn check_entry(group: u64, index: u64, entry: &[u8], keep_data: bool) -> ScannedEntry {
     match decode_entry(entry) {
         Ok((found, at, term, kind, data)) if found.0 == group && at == index => {
-            ScannedEntry::Whole { term, kind, bytes: data.len() }
+            let (bytes, data) = (data.len(), keep_data.then(|| Bytes::copy_from_slice(data)));
+            ScannedEntry::Whole { term, kind, bytes, data }
         }
         Ok(_) => ScannedEntry::Damaged("another entry stands in its place"),
         Err(_) => ScannedEntry::Damaged("it does not parse"),
@@ -261,6 +280,21 @@ impl GroupEntries {
             self.entries.drain(..gone as usize);
             self.first = index;
         }
+    }
+
+    /// The entries at the end whose data was kept.
+    pub fn into_newest(self) -> Vec<LogEntry> {
+        let indexes = self.first..self.end();
+        let kept = |(index, entry)| match entry {
+            ScannedEntry::Whole { term, kind, data, .. } => {
+                Some(LogEntry { index, term, kind, data: data? })
+            }
+            ScannedEntry::Damaged(_) => None,
+        };
+        let mut newest: Vec<_> =
+            indexes.rev().zip(self.entries.into_iter().rev()).map_while(kept).collect();
+        newest.reverse();
+        newest
     }
 
     /// The index after the last entry.
