@@ -57,6 +57,16 @@ pub fn unpack(data: &Bytes) -> Result<Vec<Bytes>, String> {
     Ok(commands)
 }
 
+/// How many commands `data` has, as far as it can be read.
+pub(crate) fn count(data: &[u8]) -> usize {
+    let (mut at, mut count) = (1, 0);
+    while let Some(head) = data.get(at..at + COMMAND_OVERHEAD) {
+        at += COMMAND_OVERHEAD + length(head);
+        count += 1;
+    }
+    count
+}
+
 fn length(head: &[u8]) -> usize {
     u32::from_le_bytes(head.try_into().expect("four bytes")) as usize
 }
@@ -69,6 +79,7 @@ mod tests {
     fn what_is_packed_is_unpacked() {
         let commands = [Bytes::from_static(b"one"), Bytes::new(), Bytes::from(vec![7; 70_000])];
         assert_eq!(unpack(&pack(commands.iter())).unwrap(), commands);
+        assert_eq!((count(&pack(commands.iter())), count(&[])), (3, 0));
         assert_eq!(unpack(&Bytes::new()).unwrap(), Vec::<Bytes>::new());
     }
 

@@ -61,9 +61,9 @@ pub struct Config {
     pub entry_cache_bytes_max: usize,
     /// Limit of the entry cache of one group. Default 32 MiB.
     pub group_entry_cache_bytes_max: usize,
-    /// Log writes of a round with fewer bytes than this are done by the shard's own thread while
-    /// the log thread is idle; 0 = always by the log thread. Default 4096. This shortens the
-    /// latency of a single put; under load the log thread is never idle.
+    /// Log writes of one or two commands and fewer bytes than this are done by the shard's own
+    /// thread while the log thread is idle; 0 = always by the log thread. Default 4096. This
+    /// shortens the latency of a single put.
     pub inline_bytes_max: usize,
     /// The same for applies. Default 4096; 256 KiB on machines with one or two cores, where a
     /// second thread cannot run in parallel and waking it costs more than it saves.

@@ -2,8 +2,8 @@
 //! itself.
 //!
 //! Handing a task to another thread costs more than a small write. When there is little to do, the
-//! shard writes its log and applies entries itself. As soon as there is more, tasks are waiting for
-//! the worker, so all of them go through its queue, and batches grow. On few cores, applies are
+//! shard writes its log and applies entries itself. With more than a few callers the log thread
+//! writes, so that the shard serves the others meanwhile, and batches grow. On few cores, applies are
 //! worth the hand-over only when they are large. The order is kept: a shard runs tasks itself only
 //! when none are queued and nobody else uses the worker.
 
@@ -24,6 +24,11 @@ pub(crate) trait TaskRunner: Send {
 
     /// How many bytes the task counts for in limits.
     fn bytes(task: &Self::Task) -> usize;
+
+    /// Whether small `tasks` show that the shard has better things to do than to wait for them.
+    fn shows_load(_tasks: &[Self::Task]) -> bool {
+        false
+    }
 
     /// Whether even a small task could block for long at present.
     fn may_wait(&self, shell: &Shell) -> bool;
@@ -88,6 +93,7 @@ impl<W: TaskRunner> TaskSender<W> {
         }
         let small = tasks.iter().map(W::bytes).sum::<usize>() < self.inline_bytes_max;
         if small
+            && !W::shows_load(&tasks)
             && self.waiting.load(Ordering::Acquire) == 0
             && let Some(mut worker) = self.worker.try_lock()
             && !worker.may_wait(shell)
@@ -160,6 +166,10 @@ mod tests {
             task.bytes
         }
 
+        fn shows_load(tasks: &[Task]) -> bool {
+            tasks.len() > 1
+        }
+
         fn may_wait(&self, _shell: &Shell) -> bool {
             self.may_wait.load(Ordering::Relaxed)
         }
@@ -215,6 +225,14 @@ mod tests {
             queue.submit(task(2, LARGE), shell).unwrap();
         });
         assert_eq!(done, [(0, true), (1, false), (2, false)]);
+    }
+
+    #[test]
+    fn small_work_of_many_callers_is_done_by_the_worker() {
+        let done = run(|queue, shell, _| {
+            queue.submit((0..2).flat_map(|number| task(number, SMALL)).collect(), shell).unwrap();
+        });
+        assert_eq!(done, [(0, false), (1, false)]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use super::task_queue::{TaskRunner, TaskSender};
 use crate::apply::StateMachine;
 use crate::apply::worker::{ApplyDone, ApplyWorker};
 use crate::clock::Clock;
+use crate::commands;
 use crate::completion::{Answer, Reply};
 use crate::effects::Round;
 use crate::error::Fatal;
@@ -29,6 +30,10 @@ use std::time::Duration;
 /// The number of tasks that a message passes on its way from the transport's queue to the socket,
 /// each woken by the one before: the stream, the request's body, the connection.
 const SEND_STEPS: usize = 3;
+
+/// With more commands in a log write there are many callers, who would all wait for a shard that
+/// syncs.
+const INLINE_COMMANDS_MAX: usize = 2;
 
 /// The I/O around the shards: what every thread of a store uses.
 #[derive(Clone)]
@@ -119,6 +124,11 @@ impl TaskRunner for LogWriter {
 
     fn bytes(task: &LogTask) -> usize {
         task.write.append.iter().map(|e| e.data.len()).sum()
+    }
+
+    fn shows_load(tasks: &[LogTask]) -> bool {
+        let entries = tasks.iter().flat_map(|task| &task.write.append);
+        entries.map(|entry| commands::count(&entry.data)).sum::<usize>() > INLINE_COMMANDS_MAX
     }
 
     /// A normal sync may block the shard, but not a slow one: the shard must be able to transfer
