@@ -29,6 +29,7 @@
 
 mod base;
 mod group;
+mod index;
 mod layers;
 mod metrics;
 mod records;

@@ -13,16 +13,15 @@
 //! Keys are sorted only when a scan or a checkpoint needs them so. The arena makes that cheap: the
 //! keys that are new since the last scan are those behind the offset that it had reached.
 //!
-//! A million keys fit in no CPU cache, and each of the three places in memory that a put touches is
-//! a cache miss. So a batch of keys is prefetched first ([`Records::prefetch`]), with so little
-//! work for each that the CPU waits for many cache misses at once.
+//! A million keys fit in no CPU cache, and both places in memory that a put touches are cache misses.
+//! So a batch of keys is prefetched first ([`Records::prefetch`]), and the CPU waits for many misses
+//! at once.
 
+use super::index::{Index, prefetch};
 use super::throttle::Throttle;
-use hashbrown::HashTable;
 use parking_lot::Mutex;
 use rustc_hash::FxBuildHasher;
 use std::hash::BuildHasher;
-use std::hint::black_box;
 use std::sync::Arc;
 
 const HEAD_BYTES: usize = 8;
@@ -45,16 +44,9 @@ pub(super) type Offset = u32;
 /// The newest change of each key, in memory.
 #[derive(Default)]
 pub struct Records {
-    index: HashTable<Slot>,
+    index: Index,
     arena: Vec<u8>,
     runs: Mutex<Runs>,
-}
-
-/// The record of a key. With the hash beside it the index grows without reading the keys.
-#[derive(Clone, Copy)]
-struct Slot {
-    hash: u32,
-    offset: Offset,
 }
 
 /// The keys in order, as far as scans have asked.
@@ -72,7 +64,7 @@ impl Records {
     #[must_use]
     pub fn with_capacity_of(other: &Records) -> Records {
         Records {
-            index: HashTable::with_capacity(other.index.len()),
+            index: Index::with_capacity(other.index.len()),
             arena: Vec::with_capacity(other.arena.len()),
             runs: Mutex::default(),
         }
@@ -121,50 +113,43 @@ impl Records {
     /// `None`: the table does not know the key; `Some(None)`: deleted here.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        let hash = short_hash_of(key);
-        let same = |slot: &Slot| slot.hash == hash && self.key(slot.offset) == key;
-        self.index.find(spread(hash), same).map(|slot| self.value(slot.offset))
+        let found = self.index.get(short_hash_of(key), |offset| self.key(offset) == key);
+        found.map(|offset| self.value(offset))
     }
 
     /// Brings what [`Records::set`] will touch for up to [`PREFETCH_BATCH`] keys into the CPU
     /// cache.
     pub(super) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        let (mut offsets, mut found) = ([0; PREFETCH_BATCH], 0);
-        for key in keys.take(PREFETCH_BATCH) {
-            let hash = short_hash_of(key);
-            // By the hash only, so that no cache miss has to wait for another: the key itself is
-            // compared later.
-            if let Some(slot) = self.index.find(spread(hash), |slot| slot.hash == hash) {
-                offsets[found] = slot.offset;
-                found += 1;
-            }
+        let (mut hashes, mut count) = ([0; PREFETCH_BATCH], 0);
+        for (hash, key) in hashes.iter_mut().zip(keys) {
+            *hash = short_hash_of(key);
+            self.index.prefetch(*hash);
+            count += 1;
         }
-        self.prefetch_records(&offsets[..found]);
+        // By the hash only, so that no cache miss has to wait for another: the key itself is
+        // compared later.
+        let offsets = hashes[..count].iter().filter_map(|hash| self.index.get(*hash, |_| true));
+        offsets.for_each(|offset| self.prefetch_record(offset));
     }
 
-    /// Reads the first two cache lines of each record: all of a small one.
-    fn prefetch_records(&self, offsets: &[Offset]) {
-        let last = self.arena.len().saturating_sub(1);
-        let touch = |sum: u8, offset: &Offset| {
-            let offset = *offset as usize;
-            sum ^ self.arena[offset] ^ self.arena[last.min(offset + CACHE_LINE - 1)]
-        };
-        black_box(offsets.iter().fold(0, touch));
+    /// The first two cache lines of a record: all of a small one.
+    fn prefetch_record(&self, offset: Offset) {
+        let record = self.arena.as_ptr().wrapping_add(offset as usize);
+        prefetch(record);
+        prefetch(record.wrapping_add(CACHE_LINE - 1));
     }
 
     /// Sets a key's value to a copy of `value`; `None` deletes.
     pub fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
-        let hash = short_hash_of(key);
-        let arena = &mut self.arena;
-        let same = |slot: &Slot| slot.hash == hash && key_at(arena, slot.offset) == key;
-        if let Some(slot) = self.index.find_mut(spread(hash), same) {
-            if !overwrite(arena, slot.offset, value) {
-                slot.offset = append(arena, key, value);
-            }
-            return;
-        }
-        let slot = Slot { hash, offset: append(arena, key, value) };
-        self.index.insert_unique(spread(hash), slot, |slot| spread(slot.hash));
+        self.index.update(
+            short_hash_of(key),
+            &mut self.arena,
+            |arena, offset| key_at(arena, offset) == key,
+            |arena, old| match old {
+                Some(offset) if overwrite(arena, offset, value) => offset,
+                _ => append(arena, key, value),
+            },
+        );
     }
 
     /// Every record, ascending. Pauses as `throttle` says while it sorts.
@@ -175,12 +160,14 @@ impl Records {
 
     /// Every record, in the order of their hashes: the first ones are a random sample.
     pub(super) fn unordered(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        self.index.iter().map(|slot| (self.key(slot.offset), self.value(slot.offset)))
+        self.index.offsets().map(|offset| (self.key(offset), self.value(offset)))
     }
 
     /// Where the records are, ascending by key.
     pub(super) fn order(&self, throttle: &Throttle<'_>) -> Vec<Offset> {
-        self.sort(self.index.iter().map(|slot| slot.offset).collect(), throttle)
+        let mut offsets = Vec::with_capacity(self.len());
+        offsets.extend(self.index.offsets());
+        self.sort(offsets, throttle)
     }
 
     /// Runs that together have every key, each ascending, for a scan.
@@ -239,7 +226,7 @@ impl Records {
     ) {
         for step in offsets.chunks(STEP) {
             for chunk in step.chunks(PREFETCH_BATCH) {
-                self.prefetch_records(chunk);
+                chunk.iter().for_each(|offset| self.prefetch_record(*offset));
                 chunk.iter().for_each(|offset| visit(self.key(*offset), *offset));
             }
             throttle.pause_if_due();
@@ -315,7 +302,7 @@ impl<'a> Iterator for Sorted<'a> {
         if self.prefetched == 0 {
             let next = self.offsets.as_slice();
             self.prefetched = next.len().min(PREFETCH_BATCH);
-            self.records.prefetch_records(&next[..self.prefetched]);
+            next[..self.prefetched].iter().for_each(|at| self.records.prefetch_record(*at));
         }
         let offset = self.offsets.next()?;
         self.prefetched -= 1;
@@ -329,17 +316,14 @@ impl<'a> Iterator for Sorted<'a> {
 
 /// For any index of keys.
 pub(in crate::kv::engine) fn hash_of(key: &[u8]) -> u64 {
-    spread(short_hash_of(key))
+    // Such an index may look at the lowest and the highest bits of 64.
+    u64::from(short_hash_of(key)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
+/// Never 0.
 fn short_hash_of(key: &[u8]) -> u32 {
     // Multiplied once more: the plain hash has its best bits in the middle.
-    (FxBuildHasher.hash_one(key).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
-}
-
-/// The index looks at the lowest and the highest bits of 64.
-fn spread(hash: u32) -> u64 {
-    u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    ((FxBuildHasher.hash_one(key).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32).max(1)
 }
 
 fn eight_bytes(key: &[u8]) -> u64 {
