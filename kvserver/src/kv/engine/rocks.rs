@@ -26,8 +26,8 @@ use flotilla_raftstore::{Fatal, GroupId, page_cache};
 use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
-    DBCompressionType, DBRecoveryMode, DataBlockIndexType, ErrorKind, LiveFile, LogLevel, Options,
-    ReadOptions, Snapshot, WriteBatch, WriteOptions,
+    DBCompressionType, DBRecoveryMode, ErrorKind, LiveFile, LogLevel, Options, ReadOptions,
+    Snapshot, WriteBatch, WriteOptions,
 };
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -646,8 +646,6 @@ const WRITE_BUFFER_BYTES: usize = 16 << 20;
 const REWRITE_BYTES: usize = 1 << 20;
 /// About how much one compaction reads; RocksDB's default.
 pub(crate) const COMPACTION_BYTES_MAX: u64 = 25 * (64 << 20);
-/// Records of a block that a get may have to go through; the first of them has its whole key.
-const RESTART_INTERVAL: i32 = 8;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 const BYTES_PER_SYNC: u64 = 1 << 20;
 /// RocksDB would preallocate 70 MiB of disk space for each new WAL file, which may be all that is
@@ -704,9 +702,6 @@ fn table_options() -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_size(16 << 10);
     table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
-    // For a byte a record: each step of a binary search in a block is a cache miss.
-    table.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
-    table.set_block_restart_interval(RESTART_INTERVAL);
     table
 }
 
