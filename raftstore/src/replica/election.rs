@@ -8,8 +8,7 @@
 //! timeout, because from there on raft-rs considers a silent leader dead and votes for others.
 //!
 //! After a start, the replica that has most likely led its group does not wait for chance: it tries
-//! as soon as the shortest timeout is over. So a cluster that starts as a whole is led a second
-//! sooner, and as evenly as before.
+//! as soon as the shortest timeout is over.
 
 use super::core::Core;
 use crate::effects::Event;
