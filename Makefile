@@ -58,8 +58,8 @@ PROFILE_FLAGS ?=
 ## BUDGET_FLAGS: for budget: BUDGET_FLAGS="--rows unary-puts-512 --seconds 20"
 BUDGET_FLAGS ?=
 
-.PHONY: bench bench-full build-peers bench-api bench-mq bench-peers bench-compare bench-report idle move restart active grow plan-sim powercuts inside microbench counts counts-update profile budget
-.PHONY: deps deps-build announce build demo examples test fmt seams clippy doc configuration unit released sweep sim mutants clean help
+.PHONY: bench bench-full build-peers bench-api bench-mq bench-peers bench-compare bench-report idle move restart active grow plan-sim powercuts inside microbench counts counts-update profile budget timeline
+.PHONY: deps deps-build announce build dist demo examples test fmt seams clippy doc configuration unit released sweep sim mutants clean help
 
 deps: ## install what a build and the tests need and is missing (without root: say how)
 	@scripts/deps --tests
@@ -228,6 +228,10 @@ budget: build ## what one put costs, stage by stage, as Markdown (1 minute a row
 
 clean: ## remove the build folder, RocksDB's build too
 	rm -rf '$(CARGO_TARGET_DIR)'
+timeline: build ## where the time of one put goes, step by step, as Markdown (20 seconds)
+	@scripts/tool perf linux-perf linux-tools-$$(uname -r) linux-tools-generic
+	$(BIN)/bench timeline
+
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)

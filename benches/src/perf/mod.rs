@@ -1,4 +1,4 @@
-//! Runs `perf record` on some processes, and reads the sampled stacks.
+//! Runs `perf record` on some processes, and reads the sampled stacks or the traced events.
 
 pub mod stacks;
 
@@ -29,8 +29,18 @@ pub fn check() -> Result<(), Error> {
     )
 }
 
+/// Checks that perf is installed and may use `tracepoints`, which are separated by commas.
+pub fn check_tracepoints(tracepoints: &str) -> Result<(), Error> {
+    let mut perf = Command::new("perf");
+    perf.args(["stat", "--event", tracepoints, "--", "true"]);
+    run_perf(
+        perf.stdin(Stdio::null()),
+        "perf cannot see system calls here, it needs root and tracefs",
+    )
+}
+
 /// Runs `perf` to its end. An error contains `refused` and perf's output.
-pub fn run_perf(perf: &mut Command, refused: &str) -> Result<(), Error> {
+fn run_perf(perf: &mut Command, refused: &str) -> Result<(), Error> {
     let output = perf
         .output()
         .map_err(Error::system("cannot start perf: install it (Debian: linux-perf)"))?;
@@ -49,13 +59,22 @@ pub struct Recording {
 }
 
 impl Recording {
-    /// Begins to record the processes `pids` for `time`.
+    /// Begins to sample the stacks of the processes `pids` for `time`.
     pub fn start(pids: &[i32], time: Duration) -> Result<Self, Error> {
+        Self::record(pids, &["cpu-clock", "--freq", FREQUENCY, "--call-graph", CALL_GRAPH], time)
+    }
+
+    /// Begins to note each time that one of them passes one of `tracepoints`.
+    pub fn trace(pids: &[i32], tracepoints: &str, time: Duration) -> Result<Self, Error> {
+        Self::record(pids, &[tracepoints], time)
+    }
+
+    fn record(pids: &[i32], event: &[&str], time: Duration) -> Result<Self, Error> {
         let data = files::temp_file()?;
         let list = pids.iter().map(i32::to_string).collect::<Vec<_>>().join(",");
         let mut command = Command::new("perf");
-        command.args(["record", "--quiet", "--event", "cpu-clock", "--freq", FREQUENCY]);
-        command.args(["--call-graph", CALL_GRAPH, "--pid", &list, "--output"]);
+        command.args(["record", "--quiet", "--event"]).args(event);
+        command.args(["--pid", &list, "--output"]);
         command.arg(data.path()).arg("--").args(["sleep", &time.as_secs_f64().to_string()]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::inherit());
         Ok(Recording { perf: ChildProcess::spawn("perf", &mut command)?, data, time })
@@ -66,6 +85,19 @@ impl Recording {
         // If it is late, it is stopped.
         let _ = tokio::time::timeout(self.time + WRITE_MAX, self.perf.ended()).await;
         self.perf.stop()
+    }
+
+    /// The traced events in their order, a line `pid seconds: tracepoint:` each.
+    pub fn events(&self) -> Result<String, Error> {
+        let output = Command::new("perf")
+            .args(["script", "--ns", "--fields", "pid,time,event", "--input"])
+            .arg(self.data.path())
+            .output()
+            .map_err(Error::system("cannot start perf script"))?;
+        if !output.status.success() {
+            return Err(Error::Cluster(format!("perf script failed: {}", output.status)));
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     /// Unwinds the samples and merges their stacks.

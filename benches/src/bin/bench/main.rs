@@ -1,6 +1,6 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
-//! linked. Each but `api`, `compare`, `demo-rocketmq`, `grow` and `mq` can also be run by its own name
-//! (`../alias.rs`).
+//! linked. Each but `api`, `compare`, `demo-rocketmq`, `grow`, `mq` and `timeline` can also be run by its
+//! own name (`../alias.rs`).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
 
@@ -20,6 +20,7 @@ mod profile;
 mod restart;
 mod screen;
 mod throughput;
+mod timeline;
 
 use clap::Parser;
 use flotilla_benches::Error;
@@ -53,6 +54,7 @@ enum Cli {
     Profile(profile::Cli),
     Restart(restart::Cli),
     Throughput(throughput::Cli),
+    Timeline(timeline::Cli),
 }
 
 fn main() -> ExitCode {
@@ -80,6 +82,7 @@ fn main() -> ExitCode {
         Cli::Profile(cli) => block_on(or_interrupted(profile::run(&cli))),
         Cli::Restart(cli) => block_on(or_interrupted(restart::run(&cli))),
         Cli::Throughput(cli) => block_on(throughput::run(&cli)),
+        Cli::Timeline(cli) => block_on(or_interrupted(timeline::run(&cli))),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -3,7 +3,7 @@
 use super::threads::Thread;
 use flotilla_benches::child::ChildProcess;
 use flotilla_benches::marks::now_ns;
-use flotilla_benches::perf::run_perf;
+use flotilla_benches::perf::check_tracepoints;
 use flotilla_benches::processes::Server;
 use flotilla_benches::{Error, files};
 use std::ops::Range;
@@ -25,10 +25,7 @@ pub struct Counted {
 
 /// Checks that perf is installed and may count system calls.
 pub fn check() -> Result<(), Error> {
-    run_perf(
-        stat(&["--", "true"]).stdout(Stdio::null()),
-        "perf cannot count system calls here, it needs root and tracefs",
-    )
+    check_tracepoints(&tracepoints())
 }
 
 /// A process, its perf, and the file with perf's output.
@@ -78,10 +75,13 @@ fn start<'a>(server: &'a Server, seconds: &str) -> Result<Running<'a>, Error> {
     Ok((server, ChildProcess::spawn("perf", &mut command)?, said))
 }
 
+fn tracepoints() -> String {
+    [ALL, SYNCS[0], SYNCS[1]].join(",")
+}
+
 fn stat(arguments: &[&str]) -> Command {
-    let events = [ALL, SYNCS[0], SYNCS[1]].join(",");
     let mut command = Command::new("perf");
-    command.args(["stat", "--field-separator", ";", "--event", &events]).args(arguments);
+    command.args(["stat", "--field-separator", ";", "--event", &tracepoints()]).args(arguments);
     command.stdin(Stdio::null());
     command
 }

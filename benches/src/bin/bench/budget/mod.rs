@@ -12,7 +12,7 @@
 //!    stages: on few cores most of a store runs in one thread.
 //!
 //! `report.rs` divides by the operations that the load counted in the same window, and prints
-//! Markdown: the section "The budget of one put" of `docs/performance.md`.
+//! Markdown.
 
 mod calls;
 mod report;
