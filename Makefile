@@ -12,6 +12,7 @@ SHELL := /bin/bash
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)
 export CARGO_TARGET_DIR := $(or $(CARGO_TARGET_DIR),$(CACHE)/flotilla/target)
 BIN := $(CARGO_TARGET_DIR)/release
+DIST := $(CARGO_TARGET_DIR)/dist
 CARGO_FLAGS := --release --locked
 
 # make sim SEEDS=1..200
@@ -74,6 +75,9 @@ announce:
 build: deps-build announce ## build all programs
 	cargo build $(CARGO_FLAGS) --workspace --bins --examples
 	@scripts/built-from '$(BIN)'
+
+dist: build ## the programs to deploy, with link-time optimisation: up to a tenth faster (20 minutes more)
+	@scripts/dist '$(DIST)'
 
 demo: build ## a cluster of processes on real metadata, with a kill -9 (at most 3 minutes)
 	@$(BIN)/demo
@@ -152,8 +156,8 @@ mutants: deps-build announce ## plant known mistakes one by one; the simulation 
 bench: build ## the published rows and latencies, side by side with ours (at most 6 minutes)
 	$(BIN)/throughput table --out $(BENCH_OUT)/short $(BENCH_FLAGS)
 
-bench-full: build ## every row three times, median, page and plots (28 minutes)
-	$(BIN)/throughput table --suite full --repeats 3 --seconds 6 --warmup 2 --out $(BENCH_OUT)/full $(BENCH_FLAGS)
+bench-full: dist ## every row three times, with the programs of dist: median, page and plots (28 minutes)
+	$(DIST)/bench throughput table --suite full --repeats 3 --seconds 6 --warmup 2 --out $(BENCH_OUT)/full $(BENCH_FLAGS)
 
 build-peers: deps-build announce
 	@scripts/deps-peers '$(BIN)/peers'
