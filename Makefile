@@ -92,7 +92,7 @@ demo-rocketmq: rocketmq build ## RocketMQ's brokers, clients and mqadmin on Flot
 examples: build ## a replicated counter and a commit log of three processes each, with kill -9
 	cargo test $(CARGO_FLAGS) --workspace --test examples -- --nocapture --test-threads 1
 
-test: deps fmt seams build clippy doc unit python sweep ## everything that must hold before a push
+test: deps fmt seams build clippy doc unit python counts sweep ## everything that must hold before a push
 	@echo 'make test: all passed'
 
 fmt: ## check the formatting
@@ -214,12 +214,10 @@ inside: build ## the engine alone: requests made inside three store processes (2
 microbench: deps-build announce ## micro-benchmarks by time (at most 5 minutes)
 	cargo bench --locked --workspace --bench '*' -- --noplot
 
-counts: build ## instructions an operation, compared with docs/instructions.md (1 minute)
-	@scripts/tool valgrind valgrind
+counts: deps build ## instructions an operation, compared with docs/instructions.md (2 minutes)
 	$(BIN)/counts check
 
-counts-update: build ## write docs/instructions.md anew
-	@scripts/tool valgrind valgrind
+counts-update: deps build ## write docs/instructions.md anew
 	$(BIN)/counts update
 
 profile: build ## flame graphs of a store and of the load, in profiles/ (1 minute a row)
@@ -230,12 +228,12 @@ budget: build ## what one put costs, stage by stage, as Markdown (1 minute a row
 	@scripts/tool perf linux-perf linux-tools-$$(uname -r) linux-tools-generic
 	$(BIN)/budget $(BUDGET_FLAGS)
 
-clean: ## remove the build folder, RocksDB's build too
-	rm -rf '$(CARGO_TARGET_DIR)'
 timeline: build ## where the time of one put goes, step by step, as Markdown (20 seconds)
 	@scripts/tool perf linux-perf linux-tools-$$(uname -r) linux-tools-generic
 	$(BIN)/bench timeline
 
+clean: ## remove the build folder, RocksDB's build too
+	rm -rf '$(CARGO_TARGET_DIR)'
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)

@@ -1,10 +1,12 @@
 //! Encoding and decoding: the client's frames, the log's commands, the frames between stores; and
-//! the client's routing and packing.
+//! the client's routing and packing; and whole calls.
 
 mod timed;
 
 use criterion::{Criterion, criterion_group, criterion_main};
+use flotilla_benches::cases::calls::{self, Verb};
 use flotilla_benches::cases::{client, frames};
+use flotilla_client::Rpc;
 use timed::time;
 
 fn forms(criterion: &mut Criterion) {
@@ -16,6 +18,10 @@ fn forms(criterion: &mut Criterion) {
     time(criterion, frames::envelopes());
     time(criterion, client::route());
     time(criterion, client::pack());
+    for rpc in [Rpc::Unary, Rpc::Stream] {
+        time(criterion, calls::one_by_one(Verb::Put, rpc));
+        time(criterion, calls::one_by_one(Verb::Get, rpc));
+    }
 }
 
 criterion_group! { name = benches; config = timed::criterion(); targets = forms }

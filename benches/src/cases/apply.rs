@@ -11,7 +11,7 @@ use flotilla_raftstore::{ApplyEntry, GroupApply, GroupId, LogPosition, StateMach
 use prost::Message;
 use std::sync::Arc;
 
-const GROUPS: u64 = 24;
+pub(super) const GROUPS: u64 = 24;
 const PUTS: u64 = 100;
 /// Distinct keys when time is measured: as many as in the throughput table.
 const KEYS: u64 = 1_000_000;
@@ -24,7 +24,7 @@ fn start(group: u64) -> u8 {
     u8::try_from((group - 1) * 256 / GROUPS).expect("group counts from 1 to GROUPS")
 }
 
-fn region(group: u64) -> RegionMeta {
+pub(super) fn region(group: u64) -> RegionMeta {
     let bound = |group| match group {
         1 => Bytes::new(),
         group if group > GROUPS => Bytes::new(),
@@ -97,7 +97,7 @@ fn case(
     )
 }
 
-fn open_in_memory(dir: &std::path::Path) -> Arc<dyn Engine> {
+pub(super) fn open_in_memory(dir: &std::path::Path) -> Arc<dyn Engine> {
     open_memory(dir, 128 << 20).expect("an empty engine opens")
 }
 

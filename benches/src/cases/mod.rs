@@ -5,12 +5,16 @@
 //! - [`apply`]: the KV state machine over its engines.
 //! - [`frames`]: encoding of the client's frames, the log's commands and the stores' frames.
 //! - [`client`]: routing and packing in the client.
+//! - [`calls`]: whole puts and gets, through client and store.
 
 pub mod apply;
+pub mod calls;
 pub mod client;
 pub mod frames;
 pub mod shard;
 
+use calls::Verb;
+use flotilla_client::Rpc;
 use flotilla_raftstore::ReadMode;
 
 /// A benchmark: a function that makes the input, and the measured function.
@@ -70,7 +74,7 @@ impl<I: 'static> From<Case<I>> for Counted {
 pub type MakeCounted = fn() -> Counted;
 
 /// All deterministic cases. They are functions because making some of them takes a while.
-pub const COUNTED: [MakeCounted; 14] = [
+pub const COUNTED: [MakeCounted; 18] = [
     || shard::writes(1, 24).into(),
     || shard::writes(24, 24).into(),
     || shard::writes(1_000, 1_000).into(),
@@ -85,6 +89,10 @@ pub const COUNTED: [MakeCounted; 14] = [
     || frames::envelopes().into(),
     || client::route().into(),
     || client::pack().into(),
+    || calls::one_by_one(Verb::Put, Rpc::Unary).into(),
+    || calls::one_by_one(Verb::Get, Rpc::Unary).into(),
+    || calls::one_by_one(Verb::Put, Rpc::Stream).into(),
+    || calls::one_by_one(Verb::Get, Rpc::Stream).into(),
 ];
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Instructions per operation of the parts without I/O, kept as a table in the
+//! Instructions per operation of the parts without a disk, kept as a table in the
 //! repository.
 //!
 //! Times are noisy on a shared machine, while instruction counts are the same every time. Each case
@@ -6,7 +6,8 @@
 //! with all runs. The difference is the cost of the runs.
 //!
 //! 1. `counts update` writes the table. `counts check` compares with it, and fails when a count has
-//!    grown by more than the tolerance.
+//!    grown by more than the tolerance. Counts of another compiler or processor family are only
+//!    shown.
 //! 2. `counts run CASE RUNS` is the process that valgrind runs.
 
 mod table;
@@ -92,11 +93,12 @@ fn check(path: &Path, tolerance: f64) -> Result<(), Error> {
     let text = std::fs::read_to_string(path)
         .map_err(Error::system(format!("cannot read {}", path.display())))?;
     let kept = table::read(&text).map_err(Error::Cluster)?;
-    if kept.compiler != compiler() {
-        println!("note: the table was made with {}, this is {}", kept.compiler, compiler());
-    }
     let verdicts = table::compare(&kept.lines, &count_all()?, tolerance);
     verdicts.iter().for_each(|verdict| println!("{verdict}"));
+    if kept.compiler != compiler() {
+        println!("not compared: the table is of {}, this is {}", kept.compiler, compiler());
+        return Ok(());
+    }
     let grown = verdicts.iter().filter(|verdict| verdict.is_failure()).count();
     if verdicts.iter().any(|verdict| matches!(verdict, Verdict::Shrunk { .. })) {
         println!("some counts are lower now: `make counts-update` keeps them");
@@ -143,12 +145,13 @@ fn instructions(case: usize, runs: usize) -> Result<u64, Error> {
     }
 }
 
-/// The compiler's version on this machine.
+/// The compiler's version on this machine, and the processor family.
 fn compiler() -> String {
     let output = Command::new("rustc").arg("--version").output();
     let text = output.map_or_else(|_| String::new(), |o| String::from_utf8_lossy(&o.stdout).into());
     let words: Vec<&str> = text.split_whitespace().take(2).collect();
-    if words.is_empty() { "an unknown rustc".to_owned() } else { words.join(" ") }
+    let version = if words.is_empty() { "an unknown rustc".to_owned() } else { words.join(" ") };
+    format!("{version} for {}", std::env::consts::ARCH)
 }
 
 #[cfg(test)]
