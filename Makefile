@@ -92,7 +92,7 @@ demo-rocketmq: rocketmq build ## RocketMQ's brokers, clients and mqadmin on Flot
 examples: build ## a replicated counter and a commit log of three processes each, with kill -9
 	cargo test $(CARGO_FLAGS) --workspace --test examples -- --nocapture --test-threads 1
 
-test: deps fmt seams build clippy doc unit python counts sweep ## everything that must hold before a push
+test: deps fmt seams build counts clippy doc unit python sweep ## everything that must hold before a push
 	@echo 'make test: all passed'
 
 fmt: ## check the formatting
