@@ -156,7 +156,7 @@ mutants: deps-build announce ## plant known mistakes one by one; the simulation 
 bench: build ## the published rows and latencies, side by side with ours (at most 6 minutes)
 	$(BIN)/throughput table --out $(BENCH_OUT)/short $(BENCH_FLAGS)
 
-bench-full: dist ## every row three times, with the programs of dist: median, page and plots (28 minutes)
+bench-full: dist ## every row three times, with the programs of dist: median, page and plots (28 minutes, after dist)
 	$(DIST)/bench throughput table --suite full --repeats 3 --seconds 6 --warmup 2 --out $(BENCH_OUT)/full $(BENCH_FLAGS)
 
 build-peers: deps-build announce
@@ -214,10 +214,12 @@ inside: build ## the engine alone: requests made inside three store processes (2
 microbench: deps-build announce ## micro-benchmarks by time (at most 5 minutes)
 	cargo bench --locked --workspace --bench '*' -- --noplot
 
-counts: deps build ## instructions an operation, compared with docs/instructions.md (2 minutes)
+counts: build ## instructions an operation, compared with docs/instructions.md (2 minutes)
+	@scripts/tool valgrind valgrind
 	$(BIN)/counts check
 
-counts-update: deps build ## write docs/instructions.md anew
+counts-update: build ## write docs/instructions.md anew
+	@scripts/tool valgrind valgrind
 	$(BIN)/counts update
 
 profile: build ## flame graphs of a store and of the load, in profiles/ (1 minute a row)

@@ -1,7 +1,7 @@
 //! Instructions per operation of the parts without a disk, kept as a table in the
 //! repository.
 //!
-//! Times are noisy on a shared machine, while instruction counts are the same every time. Each case
+//! Times are noisy on a shared machine, while instruction counts differ by under a percent. Each case
 //! runs twice under valgrind, each time in a new process: with all inputs prepared but no run, and
 //! with all runs. The difference is the cost of the runs.
 //!
