@@ -74,7 +74,7 @@ impl<I: 'static> From<Case<I>> for Counted {
 pub type MakeCounted = fn() -> Counted;
 
 /// All deterministic cases. They are functions because making some of them takes a while.
-pub const COUNTED: [MakeCounted; 18] = [
+pub const COUNTED: [MakeCounted; 17] = [
     || shard::writes(1, 24).into(),
     || shard::writes(24, 24).into(),
     || shard::writes(1_000, 1_000).into(),
@@ -92,7 +92,7 @@ pub const COUNTED: [MakeCounted; 18] = [
     || calls::one_by_one(Verb::Put, Rpc::Unary).into(),
     || calls::one_by_one(Verb::Get, Rpc::Unary).into(),
     || calls::one_by_one(Verb::Put, Rpc::Stream).into(),
-    || calls::one_by_one(Verb::Get, Rpc::Stream).into(),
+    // Not streamed gets: their count differs by 8 % between runs on a busy machine.
 ];
 
 #[cfg(test)]
