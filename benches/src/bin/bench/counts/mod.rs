@@ -93,14 +93,7 @@ fn check(path: &Path, tolerance: f64) -> Result<(), Error> {
     let text = std::fs::read_to_string(path)
         .map_err(Error::system(format!("cannot read {}", path.display())))?;
     let kept = table::read(&text).map_err(Error::Cluster)?;
-    let mut now = count_all()?;
-    // Whole calls pass sockets and timers, and their counts differ by up to 1 % between runs.
-    if table::compare(&kept.lines, &now, tolerance).iter().any(Verdict::is_failure) {
-        for (line, again) in now.iter_mut().zip(count_all()?) {
-            line.count = line.count.min(again.count);
-        }
-    }
-    let verdicts = table::compare(&kept.lines, &now, tolerance);
+    let verdicts = table::compare(&kept.lines, &count_all()?, tolerance);
     verdicts.iter().for_each(|verdict| println!("{verdict}"));
     if kept.compiler != compiler() {
         println!("not compared: the table is of {}, this is {}", kept.compiler, compiler());
