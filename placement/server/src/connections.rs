@@ -8,6 +8,7 @@
 //! Connections on which no request ever begins are closed after a while. Later HTTP/1.1 and HTTP/2
 //! have time-outs and pings of their own.
 
+use crate::peer::Peer;
 use crate::process::{descriptors, log};
 use futures::Stream;
 use futures::stream;
@@ -173,11 +174,13 @@ impl Connections {
                 }
             };
             match accepted {
-                Ok((stream, _)) => {
+                Ok((stream, address)) => {
                     // Without this option the connection is only slower.
                     let _ = stream.set_nodelay(true);
                     self.free_slot().await;
-                    if let Some(connection) = self.register(stream) {
+                    if let Some(connection) =
+                        self.register(stream, Peer { address, tls: false, certified: None })
+                    {
                         return connection;
                     }
                 }
@@ -206,7 +209,7 @@ impl Connections {
         }
     }
 
-    fn register(self: &Arc<Self>, stream: TcpStream) -> Option<Connection> {
+    fn register(self: &Arc<Self>, stream: TcpStream, peer: Peer) -> Option<Connection> {
         let mut open = self.open.lock();
         if open.connections.len() >= self.max_with_servers {
             drop(open);
@@ -216,6 +219,7 @@ impl Connections {
         let conn = Arc::new(ConnectionState {
             owner: Arc::clone(self),
             number: open.next_number,
+            peer,
             over_limit: open.connections.len() >= self.max,
             received: AtomicUsize::new(0),
             calls: AtomicUsize::new(0),
@@ -280,6 +284,7 @@ fn is_client_abort(error: &io::Error) -> bool {
 struct ConnectionState {
     owner: Arc<Connections>,
     number: u64,
+    peer: Peer,
     /// Accepted when the limit for clients was reached: only for other servers.
     over_limit: bool,
     /// Bytes received, counted only up to [`PREFACE_BYTES_MIN`].
@@ -310,6 +315,17 @@ impl ConnectionState {
 pub struct ConnectionHandle(Arc<ConnectionState>);
 
 impl ConnectionHandle {
+    #[must_use]
+    pub fn peer(&self) -> &Peer {
+        &self.0.peer
+    }
+
+    /// A number that no other connection of this port has.
+    #[must_use]
+    pub fn number(&self) -> u64 {
+        self.0.number
+    }
+
     /// A call begins; it lasts until the value is dropped.
     pub(super) fn call(&self) -> ActiveCall {
         self.0.calls.fetch_add(1, Ordering::Relaxed);

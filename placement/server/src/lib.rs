@@ -12,6 +12,7 @@ pub mod describe;
 pub mod folder;
 pub mod gateway;
 pub mod health;
+pub mod peer;
 pub mod process;
 pub mod router;
 pub mod units;
