@@ -11,6 +11,7 @@ pub mod fuzz;
 pub mod http2;
 mod ids;
 pub mod mutant;
+pub mod private;
 pub mod varint;
 pub mod version;
 pub mod wake_queue;
