@@ -2,16 +2,17 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let files = protox::compile(
-        [
+    let kv = compile(
+        "kv.descriptors",
+        &[
             "proto/kv.proto",
             "proto/admin.proto",
             "proto/members.proto",
             "proto/scheduling.proto",
             "proto/watch.proto",
         ],
-        ["proto"],
     )?;
+    let mq = compile("mq.descriptors", &["proto/mq.proto"])?;
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
@@ -31,14 +32,28 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .enum_attribute(".flotilla.kv.v1.Op.Kind", "#[non_exhaustive]")
         .enum_attribute(".flotilla.kv.v1.Condition.Target", "#[non_exhaustive]")
         .enum_attribute(".flotilla.kv.v1.Update.Kind", "#[non_exhaustive]")
-        .compile_fds(files)?;
+        .compile_fds(kv.file_descriptor_set())?;
     prost_build::Config::new()
         .btree_map(["."])
         .type_attribute(".", "#[derive(serde::Serialize)]")
         .enum_attribute(".", "#[non_exhaustive] #[serde(rename_all = \"snake_case\")]")
         .service_generator(Box::new(MqMethods))
-        .compile_fds(protox::compile(["proto/mq.proto"], ["proto"])?)?;
+        .compile_fds(mq.file_descriptor_set())?;
     Ok(())
+}
+
+/// Compiles `files`, and writes their descriptor set without comments to `OUT_DIR/descriptors`.
+fn compile(
+    descriptors: &str,
+    files: &[&str],
+) -> Result<protox::Compiler, Box<dyn std::error::Error>> {
+    let mut compiler = protox::Compiler::new(["proto"])?;
+    compiler.include_imports(true).include_source_info(true).open_files(files)?;
+    let encoded = compiler.include_source_info(false).encode_file_descriptor_set();
+    std::fs::write(std::path::Path::new(&std::env::var("OUT_DIR")?).join(descriptors), encoded)?;
+    // The generated code takes its documentation from the comments.
+    compiler.include_source_info(true);
+    Ok(compiler)
 }
 
 /// Ties each request of `mq.proto` to its method, and gives `MqClient` a function for it. One client

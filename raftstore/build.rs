@@ -6,6 +6,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-env-changed=CARGO_FEATURE_GRPC");
     if std::env::var_os("CARGO_FEATURE_GRPC").is_some() {
         let files = protox::compile(["proto/transport.proto"], ["proto"])?;
+        let mut compiler = protox::Compiler::new(["proto"])?;
+        let descriptors = compiler.open_file("proto/transport.proto")?.encode_file_descriptor_set();
+        std::fs::write(std::env::var("OUT_DIR")? + "/transport.descriptors", descriptors)?;
         tonic_prost_build::configure().bytes(".").compile_fds(files)?;
     }
     Ok(())

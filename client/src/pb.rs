@@ -3,6 +3,10 @@
 
 tonic::include_proto!("flotilla.kv.v1");
 
+/// The encoded `FileDescriptorSet` of the package `flotilla.kv.v1`, without comments.
+#[doc(hidden)]
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/kv.descriptors"));
+
 /// Digits of the revision behind a sequential key.
 pub const SEQUENTIAL_DIGITS: usize = 20;
 

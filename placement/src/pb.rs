@@ -4,3 +4,6 @@
 pub use flotilla_client::pb::Epoch;
 
 tonic::include_proto!("flotilla.placement.v1");
+
+/// The encoded `FileDescriptorSet` of the package `flotilla.placement.v1`, without comments.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/placement.descriptors"));

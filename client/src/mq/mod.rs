@@ -18,6 +18,10 @@ pub mod rooms;
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 pub mod pb {
     tonic::include_proto!("flotilla.mq.v1");
+
+    /// The encoded `FileDescriptorSet` of the package `flotilla.mq.v1`, without comments.
+    #[doc(hidden)]
+    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mq.descriptors"));
 }
 
 pub use auth::{USER_CHANGES_MAX, rocketmq_users};

@@ -24,6 +24,10 @@ mod pb {
     tonic::include_proto!("flotilla.raftstore.v1");
 }
 
+/// The encoded `FileDescriptorSet` of the package `flotilla.raftstore.v1`, without comments.
+#[doc(hidden)]
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/transport.descriptors"));
+
 #[cfg(test)]
 mod mod_test;
 
