@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "proto/admin.proto",
             "proto/members.proto",
             "proto/scheduling.proto",
+            "proto/users.proto",
             "proto/watch.proto",
         ],
     )?;

@@ -102,11 +102,11 @@ mod txn;
 mod warnings;
 
 pub use address::{Address, Addresses};
-pub use api::watch;
 pub use api::{Client, ClientBuilder, Got, Written, admin, recover, scheduling};
 pub use api::{Deleted, Keep};
 pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
 pub use api::{Expected, Renewal, Session, SessionInfo, SessionState};
+pub use api::{auth, watch};
 #[doc(hidden)]
 pub use connection::{CALL_PATH, UnaryBody, wrong_cluster_status};
 pub use connection::{

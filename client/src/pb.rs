@@ -16,6 +16,38 @@ impl std::fmt::Display for Epoch {
     }
 }
 
+impl AuthMode {
+    /// The word of `kv auth mode`.
+    pub fn name(self) -> &'static str {
+        match self {
+            AuthMode::Off => "off",
+            AuthMode::Report => "report",
+            AuthMode::On => "on",
+        }
+    }
+}
+
+impl Quotas {
+    /// Each quota with its name.
+    pub fn named(&self) -> [(&'static str, u64); 5] {
+        [
+            ("connections", self.connections),
+            ("bytes", self.bytes),
+            ("subscription_bytes", self.subscription_bytes),
+            ("session_bytes", self.session_bytes),
+            ("requests_per_second", self.requests_per_second),
+        ]
+    }
+}
+
+impl std::fmt::Display for Quotas {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let set = self.named().into_iter().filter(|(_, limit)| *limit > 0);
+        let set: Vec<_> = set.map(|(name, limit)| format!("{name}={limit}")).collect();
+        if set.is_empty() { f.write_str("none") } else { f.write_str(&set.join(" ")) }
+    }
+}
+
 impl Txn {
     /// The operations of both branches.
     pub fn ops(&self) -> impl Iterator<Item = &Op> + Clone {

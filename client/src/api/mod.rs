@@ -4,6 +4,7 @@
 //! several, and `session` the leases that records can hang on.
 
 pub mod admin;
+pub mod auth;
 mod builder;
 mod clear;
 mod client;

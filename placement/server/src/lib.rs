@@ -6,6 +6,7 @@
 //!   answers from the start of the process on: with health pages and refusals until the server takes requests.
 //!   `health` has the phase of a server, and reports it to probes. `gateway` is the JSON API.
 
+pub mod audit;
 pub mod build_info;
 pub mod connections;
 pub mod describe;
@@ -16,6 +17,7 @@ pub mod peer;
 pub mod process;
 pub mod router;
 pub mod units;
+pub mod users;
 
 use axum::Router;
 use axum::http::{StatusCode, header};

@@ -1,0 +1,97 @@
+//! Keeps the copy of the users current, under a lease.
+//!
+//! A server reads the head twice a second, and loads all users when the head has changed. To renew its
+//! lease it notes the time, and then runs one transaction: it records the version of its copy, and reads
+//! the head. If the two versions are equal, the copy is trusted until [`LEASE`] after the noted time.
+//!
+//! The server's record outlives its lease. So a change is in force when every record shows its version.
+//! A cluster that never had users gets no records.
+
+use super::records::{self, HEAD, Head, SERVERS};
+use super::{Accounts, Users, now};
+use flotilla_client::auth::{LEASE, REVOCATION_BOUND};
+use flotilla_client::{Client, Op, Result, Txn, pb};
+use prost::Message;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+/// `kv load` and `kv put` can change a user without the head.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+/// How long after the end of a lease open streams learn of it.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) async fn run(
+    users: &'static Users,
+    name: String,
+    addresses: Vec<String>,
+    tls_required: fn() -> bool,
+) {
+    let kv = loop {
+        match Client::connect(&addresses).await {
+            Ok(kv) => break kv,
+            Err(error) => tracing::debug!(%error, "the users wait for the cluster"),
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    users.client.get_or_init(Default::default).get_or_init(|| kv.clone());
+    let key = format!("{SERVERS}{:016x}", rand::random::<u64>());
+    let mut follower = Follower { users, kv, key, loaded: None, recorded: None };
+    let follow = async {
+        let mut failing = false;
+        loop {
+            let result = follower.step(&name, tls_required()).await;
+            match &result {
+                Err(error) if !failing => tracing::warn!(%error, "the users cannot be read"),
+                Ok(()) if failing => tracing::info!("the users can be read again"),
+                _ => {}
+            }
+            failing = result.is_err();
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let expire = async {
+        loop {
+            sleep(EXPIRY_INTERVAL).await;
+            users.extend_lease(Duration::ZERO);
+        }
+    };
+    tokio::join!(follow, expire);
+}
+
+struct Follower {
+    users: &'static Users,
+    kv: Client,
+    /// The key of this process's record.
+    key: String,
+    /// The version of the copy, and when it was loaded.
+    loaded: Option<(u64, Duration)>,
+    /// This process's record, and when it was written.
+    recorded: Option<(pb::UsersServer, Duration)>,
+}
+
+impl Follower {
+    async fn step(&mut self, name: &str, tls_required: bool) -> Result<()> {
+        let (head, version) = Head::read(&self.kv).await?;
+        if self.loaded.is_none_or(|(old, time)| old != version || now() >= time + RELOAD_INTERVAL) {
+            // The users are read after the head, so they have all changes up to its version.
+            let all = records::read_all(self.kv.prefix_scanner(records::user_key(""))).await?;
+            self.users.replace(head.mode(), Accounts::new(all));
+            self.loaded = Some((version, now()));
+        }
+        let record = pb::UsersServer { address: name.to_owned(), version, tls_required };
+        let is_current = |(old, time): &(_, _)| *old == record && now() < *time + RENEW_INTERVAL;
+        if version == 0 || self.recorded.as_ref().is_some_and(is_current) {
+            return Ok(());
+        }
+        let asked = now();
+        let put = Op::put(self.key.clone(), record.encode_to_vec());
+        let renew = Txn::new().time_to_live(REVOCATION_BOUND).then(Op::get(HEAD)).then(put);
+        if Head::of(self.kv.txn(renew).await?.record(0))?.1 == version {
+            self.users.extend_lease(asked + LEASE);
+            self.recorded = Some((record, asked));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,206 @@
+//! The users of the cluster: this process's copy, and changes.
+//!
+//! `records` has the stored format and `accounts` the form for look-ups. `follow` keeps the copy current
+//! under a lease. `change` decides what a change does, and `manage` commits it.
+//!
+//! A server without TLS can verify nobody. It never starts its copy, and its roles are off.
+
+mod accounts;
+mod change;
+mod follow;
+pub mod manage;
+mod records;
+
+pub use accounts::{Account, Accounts};
+use flotilla_base::{Clock, SystemClock};
+use flotilla_client::auth::AuthMode;
+use flotilla_client::{Client, Error, Result};
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// How a server treats its callers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    Off,
+    /// The copy is not loaded yet, or roles are on and its lease has ended. Only nodes and root are
+    /// served.
+    Unknown,
+    Report,
+    On,
+}
+
+/// The copy of this process.
+#[must_use]
+pub fn users() -> &'static Users {
+    static USERS: LazyLock<Users> = LazyLock::new(Users::default);
+    &USERS
+}
+
+#[derive(Default)]
+pub struct Users {
+    /// A [`State`]. This and `generation` are written under the lock of `copy`.
+    state: AtomicU8,
+    generation: AtomicU64,
+    changes: watch::Sender<u64>,
+    copy: Mutex<Option<Copy>>,
+    /// Set by [`Users::start`]; the inner value once the cluster is found.
+    client: OnceLock<OnceLock<Client>>,
+}
+
+struct Copy {
+    mode: AuthMode,
+    accounts: Arc<Accounts>,
+    lease_end: Duration,
+}
+
+impl Copy {
+    /// Only denials depend on the lease: without roles, no request needs the region of the users.
+    fn state(&self, now: Duration) -> State {
+        match self.mode {
+            AuthMode::Off => State::Off,
+            AuthMode::Report => State::Report,
+            AuthMode::On if now < self.lease_end => State::On,
+            AuthMode::On => State::Unknown,
+        }
+    }
+}
+
+/// Unlike `Instant`, it goes on while the machine is suspended.
+fn now() -> Duration {
+    Duration::from_nanos(SystemClock.now().0)
+}
+
+impl Users {
+    /// Keeps the copy current from now on, in a task of the current runtime. `name` is this server's
+    /// address, and `addresses` lead to its cluster. A second call has no effect.
+    pub fn start(&'static self, name: String, addresses: Vec<String>, tls_required: fn() -> bool) {
+        if self.client.set(OnceLock::new()).is_ok() {
+            self.publish(State::Unknown);
+            tokio::spawn(follow::run(self, name, addresses, tls_required));
+        }
+    }
+
+    /// The state as it was last published, which is at most a moment after a lease has ended.
+    #[must_use]
+    pub fn state(&self) -> State {
+        const ALL: [State; 4] = [State::Off, State::Unknown, State::Report, State::On];
+        ALL[usize::from(self.state.load(Ordering::Acquire) & 3)]
+    }
+
+    /// Grows whenever the state or a user changes.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
+    /// The generation, for streams that wait.
+    #[must_use]
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+
+    /// `None` before the copy is loaded, and while roles are on and its lease has ended.
+    #[must_use]
+    pub fn accounts(&self) -> Option<Arc<Accounts>> {
+        let copy = self.copy.lock();
+        let trusted = copy.as_ref().filter(|copy| copy.state(now()) != State::Unknown);
+        trusted.map(|copy| Arc::clone(&copy.accounts))
+    }
+
+    /// A client with the rights of this server.
+    ///
+    /// # Errors
+    /// The server has no TLS, or has not found its cluster yet.
+    pub fn client(&self) -> Result<&Client> {
+        let started = self.client.get().ok_or_else(|| {
+            let why = "users need TLS, and this server has none: start the servers with --tls-dir";
+            records::refused(why.to_owned())
+        })?;
+        let message = "this server has not found its cluster yet".to_owned();
+        started.get().ok_or(Error::Unavailable { message })
+    }
+
+    /// Replaces the content of the copy. The lease stays: newer content is as good as older.
+    fn replace(&self, mode: AuthMode, accounts: Accounts) {
+        let mut copy = self.copy.lock();
+        let lease_end = copy.as_ref().map_or(Duration::ZERO, |old| old.lease_end);
+        let same = copy.take().map(|old| old.accounts).filter(|old| **old == accounts);
+        let changed = same.is_none();
+        let accounts = same.unwrap_or_else(|| Arc::new(accounts));
+        let state = copy.insert(Copy { mode, accounts, lease_end }).state(now());
+        if changed || state != self.state() {
+            self.publish(state);
+        }
+    }
+
+    /// Extends the lease to `lease_end`, and publishes its beginning or its end.
+    fn extend_lease(&self, lease_end: Duration) {
+        if let Some(copy) = &mut *self.copy.lock() {
+            copy.lease_end = copy.lease_end.max(lease_end);
+            let state = copy.state(now());
+            if state != self.state() {
+                self.publish(state);
+            }
+        }
+    }
+
+    fn publish(&self, state: State) {
+        self.state.store(state as u8, Ordering::Release);
+        self.changes.send_replace(self.generation.fetch_add(1, Ordering::AcqRel) + 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use flotilla_client::pb;
+
+    const LONG: Duration = Duration::from_secs(3_600);
+
+    fn accounts(name: &str) -> Accounts {
+        Accounts::new(vec![pb::User { name: name.to_owned(), ..pb::User::default() }])
+    }
+
+    #[test]
+    fn with_roles_on_the_copy_answers_only_under_a_lease() {
+        let users = Users::default();
+        users.replace(AuthMode::On, accounts("a"));
+        assert_eq!((users.state(), users.accounts()), (State::Unknown, None));
+        users.extend_lease(now() + LONG);
+        assert_eq!(users.state(), State::On);
+        assert!(users.accounts().unwrap().by_name("a").is_some());
+
+        let generation = users.generation();
+        users.copy.lock().as_mut().unwrap().lease_end = now();
+        assert_eq!(users.accounts(), None);
+        users.extend_lease(Duration::ZERO);
+        assert_eq!((users.state(), users.generation()), (State::Unknown, generation + 1));
+    }
+
+    #[test]
+    fn without_roles_no_lease_is_needed() {
+        for (mode, state) in [(AuthMode::Off, State::Off), (AuthMode::Report, State::Report)] {
+            let users = Users::default();
+            users.replace(mode, accounts("a"));
+            assert_eq!(users.state(), state);
+            assert!(users.accounts().is_some());
+        }
+    }
+
+    #[test]
+    fn streams_are_woken_only_by_a_real_change() {
+        let users = Users::default();
+        users.replace(AuthMode::On, accounts("a"));
+        users.extend_lease(now() + LONG);
+        let changes = users.changes();
+        users.replace(AuthMode::On, accounts("a"));
+        users.extend_lease(now() + LONG);
+        assert!(!changes.has_changed().unwrap());
+        users.replace(AuthMode::On, accounts("b"));
+        assert!(changes.has_changed().unwrap());
+        assert_eq!(users.state(), State::On);
+    }
+}

@@ -1,0 +1,93 @@
+//! The records under `/flotilla-auth/`, which is one key group. Each value is a protobuf message.
+//!
+//! | key | value |
+//! |---|---|
+//! | `head` | [`Head`]. Every change writes it, so its revision is the version of all users. |
+//! | `history/SEQUENCE` | `UserChange`, for the last [`HISTORY_MAX`] changes |
+//! | `server/ID` | `UsersServer`, with a time to live, for each process that may hold a lease |
+//! | `user/NAME` | `User` |
+
+use flotilla_client::auth::{AuthMode, PREFIX};
+use flotilla_client::escape::escape;
+use flotilla_client::{Client, Error, KeyValue, Refusal, Result, pb};
+use prost::Message;
+
+pub(super) const HEAD: &str = "/flotilla-auth/head";
+pub(super) const HISTORY: &str = "/flotilla-auth/history/";
+pub(super) const SERVERS: &str = "/flotilla-auth/server/";
+pub(super) const HISTORY_MAX: u64 = 10_000;
+const FORMAT: u32 = 1;
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct Head {
+    #[prost(uint32, tag = "1")]
+    format: u32,
+    #[prost(enumeration = "AuthMode", tag = "2")]
+    pub(super) mode: i32,
+    /// The number of changes so far.
+    #[prost(uint64, tag = "3")]
+    pub(super) sequence: u64,
+    #[prost(uint64, tag = "4")]
+    pub(super) users: u64,
+}
+
+impl Head {
+    /// The head and its version. A cluster that never had users has version 0.
+    pub(super) fn of(record: Option<&KeyValue>) -> Result<(Head, u64)> {
+        let Some(record) = record else {
+            return Ok((Head { format: FORMAT, ..Head::default() }, 0));
+        };
+        let head: Head = decode(&record.key, &record.value)?;
+        if head.format != FORMAT || AuthMode::try_from(head.mode).is_err() {
+            return Err(refused(format!(
+                "the record {HEAD} has format {} and mode {}, which this version does not know: \
+                 upgrade this server",
+                head.format, head.mode
+            )));
+        }
+        Ok((head, record.mod_revision))
+    }
+
+    pub(super) async fn read(kv: &Client) -> Result<(Head, u64)> {
+        Head::of(kv.get_record(HEAD).await?.as_ref())
+    }
+}
+
+pub(super) fn user_key(name: &str) -> String {
+    format!("{PREFIX}user/{name}")
+}
+
+pub(super) fn history_key(sequence: u64) -> String {
+    format!("{HISTORY}{sequence:020}")
+}
+
+pub(super) fn refused(message: String) -> Error {
+    Error::NotApplied { kind: Refusal::Refused, message }
+}
+
+pub(super) fn decode<T: Message + Default>(key: &[u8], value: &[u8]) -> Result<T> {
+    T::decode(value).map_err(|error| {
+        let key = escape(key);
+        refused(format!("the record {key} is damaged ({error}): restore it, or delete it as root"))
+    })
+}
+
+/// Reads all records of a scan. A damaged record is logged and left out.
+pub(super) async fn read_all<T: Message + Default>(
+    mut scanner: flotilla_client::Scanner,
+) -> Result<Vec<T>> {
+    let mut all = Vec::new();
+    while let Some(page) = scanner.page().await? {
+        for record in page.records {
+            match decode(&record.key, &record.value) {
+                Ok(message) => all.push(message),
+                Err(error) => tracing::warn!(%error, "a record of users is left out"),
+            }
+        }
+    }
+    Ok(all)
+}
+
+pub(super) async fn servers(kv: &Client) -> Result<Vec<pb::UsersServer>> {
+    read_all(kv.prefix_scanner(SERVERS)).await
+}
