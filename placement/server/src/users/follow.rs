@@ -87,7 +87,7 @@ impl Follower {
         }
         let asked = now();
         let put = Op::put(self.key.clone(), record.encode_to_vec());
-        let renew = Txn::new().time_to_live(REVOCATION_BOUND).then(Op::get(HEAD)).then(put);
+        let renew = Txn::new().then(Op::get(HEAD)).then(put).time_to_live(REVOCATION_BOUND);
         if Head::of(self.kv.txn(renew).await?.record(0))?.1 == version {
             self.users.extend_lease(asked + LEASE);
             self.recorded = Some((record, asked));
