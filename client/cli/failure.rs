@@ -111,6 +111,7 @@ fn advice(kind: &str) -> &'static str {
         "unavailable" => "; check --placement and `kv status`, or give a longer --timeout",
         "not_leader" | "epoch_not_match" | "closed" | "busy" => "; try again, and see `kv status`",
         "disk_full" => "; delete records, or free disk space on the stores",
+        "denied" => "; see `kv auth whoami`",
         "too_old" => "; try another --consistency",
         "cross_region" => "; see `kv key-groups --help`",
         "session_expired" => "; a session holds only for the --prefix that it was opened for",

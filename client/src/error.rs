@@ -7,6 +7,10 @@ use crate::pb;
 /// The result of every call of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
+/// The client puts this in front of the message of a denial. [`Error`] and [`Refusal`] are
+/// exhaustive, so a denial cannot have a variant of its own.
+const DENIED: &str = "permission denied: ";
+
 /// Every way in which an operation ends other than well.
 ///
 /// Only [`Error::Unknown`] leaves open whether a write took place. After it, read the key first and
@@ -68,6 +72,7 @@ impl Error {
     pub fn kind(&self) -> &'static str {
         match self {
             Error::Invalid { .. } => "invalid",
+            _ if self.is_denied() => "denied",
             Error::NotApplied { kind, .. } => kind.name(),
             Error::Unknown { .. } => "unknown",
             Error::Unavailable { .. } => "unavailable",
@@ -82,9 +87,16 @@ impl Error {
         }
     }
 
+    /// Whether a server has refused the call because the caller has no valid identity, or lacks a
+    /// grant. Such an error is an [`Error::NotApplied`] of the kind [`Refusal::Refused`].
+    pub fn is_denied(&self) -> bool {
+        matches!(self, Error::NotApplied { kind: Refusal::Refused, message } if message.starts_with(DENIED))
+    }
+
     /// The text without the kind in front.
     pub fn message(&self) -> &str {
         match self {
+            Error::NotApplied { message, .. } if self.is_denied() => &message[DENIED.len()..],
             Error::Invalid { message }
             | Error::NotApplied { message, .. }
             | Error::Unknown { message }
@@ -95,12 +107,17 @@ impl Error {
     /// The same error with `context` in front of its text, such as what was being done.
     #[must_use]
     pub fn with_context(mut self, context: &str) -> Self {
+        let start = if self.is_denied() { DENIED.len() } else { 0 };
         let (Error::Invalid { message }
         | Error::NotApplied { message, .. }
         | Error::Unknown { message }
         | Error::Unavailable { message }) = &mut self;
-        message.insert_str(0, &format!("{context}: "));
+        message.insert_str(start, &format!("{context}: "));
         self
+    }
+
+    pub(crate) fn denied(message: &str) -> Self {
+        Error::NotApplied { kind: Refusal::Refused, message: format!("{DENIED}{message}") }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
@@ -150,5 +167,19 @@ impl Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(self.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_denial_is_a_refusal_and_stays_a_denial_with_context() {
+        let error = Error::denied("user a needs the grant admin").with_context("loading");
+        assert!(matches!(error, Error::NotApplied { kind: Refusal::Refused, .. }));
+        assert_eq!((error.kind(), error.applied()), ("denied", Some(false)));
+        assert_eq!(error.message(), "loading: user a needs the grant admin");
+        assert!(!Error::invalid(DENIED).is_denied());
     }
 }

@@ -128,6 +128,7 @@ impl KvError {
             Reason::NotANumber => KvError::NotANumber { key: key(0), message },
             Reason::Overflow => KvError::Overflow { key: key(0), message },
             Reason::TooLarge => KvError::TooLarge { message },
+            Reason::Denied => Error::denied(&message).into(),
             _ => Error::NotApplied { kind: Refusal::Refused, message }.into(),
         }
     }

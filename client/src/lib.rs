@@ -113,6 +113,8 @@ pub use connection::{
     FORWARD_METADATA, lazy_channel, refer_to_stores, settled_status, was_not_accepted,
 };
 pub use connection::{Rpc, dial};
+#[doc(hidden)]
+pub use connection::{USER_METADATA, denied_error, denied_status};
 pub use consistency::Consistency;
 pub use error::{Error, Refusal, Result};
 pub use key_value::{Holder, KeyValue};

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 
 use super::client::Client;
-use crate::connection::{MESSAGE_BYTES_MAX, channel, was_not_accepted};
+use crate::connection::{MESSAGE_BYTES_MAX, channel, denial, was_not_accepted};
 use crate::pb::admin_client::AdminClient;
 use crate::pb::error::Kind;
 use crate::{Error, Refusal, Result, pb};
@@ -59,6 +59,7 @@ pub struct SnapshotMade {
 enum CallOutcome {
     Answered(Option<pb::Error>),
     /// Not sent, or not accepted.
+    Denied(Error),
     Unsent(String),
     /// Sent, but there was no response.
     Lost(String),
@@ -103,7 +104,7 @@ impl Admin<'_> {
     /// [`Error::Unavailable`] when no server can list the stores.
     pub async fn describe(&self, group: u64) -> Result<Vec<StoreReplicas>> {
         let deadline = Instant::now() + self.client.timeout();
-        Ok(self.describe_on(self.client.routes_in("", "\0").await?.stores, group, deadline).await)
+        self.describe_on(self.client.routes_in("", "\0").await?.stores, group, deadline).await
     }
 
     pub(super) async fn describe_on(
@@ -111,15 +112,19 @@ impl Admin<'_> {
         mut stores: Vec<pb::Store>,
         group: u64,
         deadline: Instant,
-    ) -> Vec<StoreReplicas> {
+    ) -> Result<Vec<StoreReplicas>> {
         stores.sort_by_key(|store| store.store);
         let ask = stores.into_iter().map(|store| async move {
             let request = self.client.request(pb::DescribeRequest { group });
             let asked = timeout_at(deadline, describe_at(&store.address, request)).await;
-            let replicas = asked.unwrap_or_else(|_| Err("no answer in time".to_owned()));
-            StoreReplicas { store: store.store, replicas }
+            let replicas = match asked {
+                Ok(Err(error)) if error.is_denied() => return Err(error),
+                Ok(answer) => answer.map_err(|error| error.message().to_owned()),
+                Err(_) => Err("no answer in time".to_owned()),
+            };
+            Ok(StoreReplicas { store: store.store, replicas })
         });
-        futures::future::join_all(ask).await
+        futures::future::try_join_all(ask).await
     }
 
     pub(crate) async fn routes(&self) -> Result<pb::RoutesResponse> {
@@ -224,6 +229,7 @@ impl Admin<'_> {
                         !matches!(target, AdminTarget::Store(_)) && !leader.address.is_empty();
                     hint = to_leader.then_some(leader.address);
                 }
+                CallOutcome::Denied(denial) => return Err(or_unknown(maybe_applied, denial)),
                 // An attempt that only the deadline cut off says less than the error before it.
                 CallOutcome::Unsent(_) if attempt > 0 && Instant::now() >= deadline => break,
                 CallOutcome::Unsent(why) => last = Error::unavailable(why),
@@ -291,9 +297,10 @@ async fn call_once(
     };
     match timeout_at(deadline, send(channel)).await {
         Ok(Ok(error)) => CallOutcome::Answered(error),
-        Ok(Err(status)) if was_not_accepted(&status) => {
-            CallOutcome::Unsent(format!("{address}: {}", status.message()))
-        }
+        Ok(Err(status)) if was_not_accepted(&status) => match denial(&status) {
+            Some(denial) => CallOutcome::Denied(denial),
+            None => CallOutcome::Unsent(format!("{address}: {}", status.message())),
+        },
         Ok(Err(status)) => CallOutcome::Lost(format!("{address}: {}", status.message())),
         Err(_) => CallOutcome::Lost(format!("{address}: no answer")),
     }
@@ -329,9 +336,11 @@ fn refusal(address: &str, error: &pb::Error) -> Result<Error> {
 async fn describe_at(
     address: &str,
     request: tonic::Request<pb::DescribeRequest>,
-) -> std::result::Result<Vec<pb::ReplicaState>, String> {
+) -> Result<Vec<pb::ReplicaState>> {
     // The description of tens of thousands of replicas takes several MiB.
-    let admin = AdminClient::new(channel(address).await?);
+    let admin = AdminClient::new(channel(address).await.map_err(Error::unavailable)?);
     let answer = admin.max_decoding_message_size(MESSAGE_BYTES_MAX).describe(request).await;
-    answer.map(|answer| answer.into_inner().replicas).map_err(|status| status.message().to_owned())
+    answer
+        .map(|answer| answer.into_inner().replicas)
+        .map_err(|status| denial(&status).unwrap_or_else(|| Error::unavailable(status.message())))
 }

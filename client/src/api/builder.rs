@@ -35,6 +35,7 @@ pub struct ClientBuilder {
     timeout: Duration,
     in_flight_max: usize,
     cluster: Option<String>,
+    user: Option<String>,
 }
 
 impl Default for ClientBuilder {
@@ -51,6 +52,7 @@ impl Default for ClientBuilder {
             timeout: Duration::from_secs(5),
             in_flight_max: 1 << 16,
             cluster: None,
+            user: None,
         }
     }
 }
@@ -136,6 +138,13 @@ impl ClientBuilder {
         self
     }
 
+    /// For servers: all calls are made for this user, and have only the user's rights.
+    #[doc(hidden)]
+    pub fn on_behalf_of(mut self, user: &str) -> Self {
+        self.user = Some(user.to_owned());
+        self
+    }
+
     /// Learns the routes from any of the addresses (`HOST:PORT`, placement members or stores) and
     /// returns the client. Must be called within a tokio runtime. Servers that come up within the
     /// timeout are waited for. A name may have several addresses.
@@ -152,7 +161,9 @@ impl ClientBuilder {
             Some(id) => OnceLock::from(parse_cluster(id)?),
             None => OnceLock::new(),
         };
+        let user = self.user.as_deref().map(str::parse).transpose();
         let context = Arc::new(ClientContext {
+            user: user.map_err(|_| Error::invalid("the user's name is not ASCII"))?,
             ops_max: if self.batching { self.batch_ops_max } else { 1 },
             rpc: self.rpc,
             exactly_once: self.exactly_once,
@@ -166,7 +177,7 @@ impl ClientBuilder {
         let deadline = Instant::now() + self.timeout;
         while let Err(error) = router.refresh(&[], deadline).await {
             let again = Instant::now() + CONNECT_PAUSE;
-            if again >= deadline || matches!(error, Error::Invalid { .. }) {
+            if again >= deadline || error.is_denied() || matches!(error, Error::Invalid { .. }) {
                 return Err(error);
             }
             tokio::time::sleep_until(again).await;

@@ -140,7 +140,8 @@ impl Client {
         update.check()?;
         if self.inner.router.context.exactly_once {
             match self.execute(self.inner.txn(txn, self.consistency), self.timeout).await {
-                Err(Error::NotApplied { kind: Refusal::Refused, .. }) => {}
+                Err(error @ Error::NotApplied { kind: Refusal::Refused, .. })
+                    if !error.is_denied() => {}
                 ended => return ended.and_then(OpResponse::done),
             }
         }

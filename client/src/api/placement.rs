@@ -62,6 +62,13 @@ impl Client {
                 }
                 Err(status) => status,
             };
+            if let Some(denial) = crate::connection::denial(&status) {
+                return Err(if maybe_applied {
+                    Error::unknown(denial.to_string())
+                } else {
+                    denial
+                });
+            }
             let message = status.message().to_owned();
             match status.code() {
                 Code::InvalidArgument => return Err(Error::Invalid { message }),

@@ -46,6 +46,10 @@ pub(crate) struct InflightRequests {
     overdue_next: (Instant, u64),
     /// Operations a request in the last frame, to allocate the next one in that size.
     ops_per_request: usize,
+    /// The jobs of requests that were denied as a whole, although some of them may be allowed.
+    denied: Vec<Job>,
+    /// So many jobs at the front of the queue get a request each.
+    unbatched: usize,
 }
 
 /// The operations of one request in flight. The position of a job is the position of its operation
@@ -92,6 +96,8 @@ impl InflightRequests {
             overdue_below: 0,
             overdue_next: (Instant::now(), 0),
             ops_per_request: 1,
+            denied: Vec::new(),
+            unbatched: 0,
         }
     }
 
@@ -114,7 +120,10 @@ impl InflightRequests {
         let mut seen = [false; 256];
         let mut ops = 0;
         let mut bytes = 0;
-        while ops < self.ops_max {
+        let unbatched = self.unbatched.min(queue.len());
+        // A frame has only one of the two kinds, so that no other job joins an unbatched one.
+        let rest = if unbatched == 0 { 0 } else { queue.len() - unbatched };
+        while ops < self.ops_max && queue.len() > rest {
             let Some(job) = queue.front() else { break };
             let size = job.operation.bytes();
             if ops > 0 && bytes + size > FRAME_BYTES_MAX {
@@ -127,10 +136,11 @@ impl InflightRequests {
             self.earliest_expiry =
                 Some(self.earliest_expiry.map_or(job.expires, |at| at.min(job.expires)));
             let known = std::mem::replace(&mut seen[usize::from(job.region as u8)], true);
-            add(&mut builders, job, size, known, 2 * self.ops_per_request - 1);
+            add(&mut builders, job, size, known && unbatched == 0, 2 * self.ops_per_request - 1);
             ops += 1;
             bytes += size;
         }
+        self.unbatched = if unbatched == 0 { 0 } else { queue.len() - rest };
         if builders.is_empty() {
             return None;
         }
@@ -173,7 +183,18 @@ impl InflightRequests {
         if response.id >= self.overdue_below {
             self.ops -= batch.jobs.len();
         }
+        let is_denial = |error: &pb::Error| error.reason() == pb::error::Reason::Denied;
+        if response.error.as_ref().is_some_and(is_denial) && batch.jobs.len() > 1 {
+            return self.denied.extend(batch.jobs.into_iter().flatten());
+        }
         batch.answer(response);
+    }
+
+    /// Puts the jobs of denied requests at the front of the queue. Each is then sent in a request of
+    /// its own, so that the denial of one operation does not refuse those of other callers.
+    pub(crate) fn requeue_denied(&mut self, queue: &mut VecDeque<Job>) {
+        self.unbatched += self.denied.len();
+        self.denied.drain(..).rev().for_each(|job| queue.push_front(job));
     }
 
     /// Gives up every job whose deadline has passed, and notes which requests are overdue.

@@ -210,3 +210,25 @@ fn no_frame_waits_for_the_responses_of_a_slow_region() {
     inflight.answer(pb::Response { id, ..Default::default() });
     assert!(!inflight.should_wait_for_more(1));
 }
+
+#[test]
+fn the_operations_of_a_denied_request_are_sent_again_one_by_one() {
+    let (mut jobs, mut outcomes) = queue([(put("mine", "1"), 1), (put("other", "2"), 1)]);
+    let mut inflight = InflightRequests::new(100);
+    let denial = |id| pb::Response {
+        id,
+        error: Some(crate::denied_error("no".to_owned())),
+        ..Default::default()
+    };
+    let id = inflight.pack(&mut jobs).unwrap().requests[0].id;
+    let (mut jobs, _later) = queue([(put("a", "3"), 1), (put("b", "4"), 1)]);
+    inflight.answer(denial(id));
+    inflight.requeue_denied(&mut jobs);
+    let single = inflight.pack(&mut jobs).unwrap().requests;
+    assert_eq!((single.len(), jobs.len()), (2, 2));
+    assert_eq!(inflight.pack(&mut jobs).unwrap().requests.len(), 1, "later jobs are batched");
+    inflight.answer(pb::Response { id: single[0].id, ..Default::default() });
+    inflight.answer(denial(single[1].id));
+    assert!(matches!(outcomes[0].try_recv(), Ok(Outcome::Done(_))));
+    assert!(matches!(outcomes[1].try_recv(), Ok(Outcome::Refused(..))));
+}

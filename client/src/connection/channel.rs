@@ -47,6 +47,8 @@ pub(crate) struct ClientContext {
     pub(crate) retry_budget: u32,
     /// The stores through which all others are reached; empty without forwarding.
     pub(crate) relays: Vec<String>,
+    /// The user for whom a server makes the calls.
+    pub(crate) user: Option<MetadataValue<Ascii>>,
     /// The cluster's id, set by the caller or taken from the first routes. It never changes
     /// afterwards.
     pub(crate) cluster: OnceLock<String>,
@@ -56,6 +58,9 @@ impl ClientContext {
     /// Wraps a message and names the cluster in its metadata, once it is known.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
+        if let Some(user) = &self.user {
+            request.metadata_mut().insert(super::USER_METADATA, user.clone());
+        }
         if let Some(cluster) = self.cluster.get()
             && let Ok(value) = cluster.parse::<MetadataValue<Ascii>>()
         {

@@ -5,12 +5,13 @@
 //! 2. `stream` sends the operations of all callers in frames, which `batch` packs; `unary` makes a
 //!    call for each, on a connection of `calls`. Both use `encode`, and `txn` for transactions and renewals.
 //! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
-//!    done something.
+//!    done something, and `denial` whether the caller lacks a right.
 //! 4. `watch` has the stream of changes, on a connection of its own.
 
 mod batch;
 mod calls;
 mod channel;
+mod denial;
 pub mod dial;
 mod encode;
 mod health;
@@ -27,6 +28,8 @@ pub use calls::CALL_PATH;
 pub(crate) use channel::describe;
 pub(crate) use channel::{ClientContext, MESSAGE_BYTES_MAX, channel};
 pub use channel::{FORWARD_METADATA, Rpc, lazy_channel};
+pub(crate) use denial::denial;
+pub use denial::{USER_METADATA, denied_error, denied_status};
 pub(crate) use health::{Health, SUSPECT_AFTER_BREAK};
 pub(crate) use hedge::Hedged;
 pub(crate) use status::{is_settled, is_wrong_cluster, referred_stores};

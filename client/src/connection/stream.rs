@@ -24,6 +24,7 @@ use tonic::Streaming;
 
 use super::batch::InflightRequests;
 use super::channel::{CONNECT_TIMEOUT, ClientContext, describe};
+use super::denial::denial_in;
 use super::health::{Health, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
 use super::status::is_settled;
 use super::unary::UnaryClient;
@@ -115,6 +116,13 @@ struct OpenStream {
     settled: bool,
 }
 
+/// Why a stream was not opened.
+enum OpenError {
+    /// The store does not accept the caller's identity.
+    Denied(Arc<pb::Error>),
+    Failed(String),
+}
+
 impl ConnectionTask {
     async fn run(mut self) {
         while !self.closed {
@@ -131,7 +139,11 @@ impl ConnectionTask {
                     settled = stream.settled;
                     reason.into()
                 }
-                Err(reason) => reason.into(),
+                Err(OpenError::Denied(denial)) => {
+                    self.queue.drain(..).for_each(|job| job.refused(denial.clone()));
+                    continue;
+                }
+                Err(OpenError::Failed(reason)) => reason.into(),
             };
             tracing::debug!(store = self.health.store, %reason, "stream over");
             if self.closed && self.queue.is_empty() && self.inflight.is_empty() {
@@ -150,7 +162,7 @@ impl ConnectionTask {
     }
 
     /// Connects while jobs continue to arrive and expire.
-    async fn open(&mut self) -> Result<OpenStream, String> {
+    async fn open(&mut self) -> Result<OpenStream, OpenError> {
         let opening = tokio::time::timeout(
             CONNECT_TIMEOUT,
             open_stream(self.health.address.clone(), self.context.clone()),
@@ -160,7 +172,7 @@ impl ConnectionTask {
             tokio::select! {
                 opened = &mut opening => {
                     return opened.unwrap_or_else(|_| {
-                        Err(format!("{} does not answer", self.name()))
+                        Err(OpenError::Failed(format!("{} does not answer", self.name())))
                     });
                 }
                 closed = self.incoming.take(&mut self.queue), if !self.closed =>
@@ -231,6 +243,7 @@ impl ConnectionTask {
         match message {
             Ok(Some(frame)) => {
                 frame.responses.into_iter().for_each(|response| self.inflight.answer(response));
+                self.inflight.requeue_denied(&mut self.queue);
                 Ok(())
             }
             Ok(None) => Err(format!("{} closed the stream", self.name())),
@@ -297,14 +310,22 @@ impl ConnectionTask {
     }
 }
 
-async fn open_stream(address: String, context: Arc<ClientContext>) -> Result<OpenStream, String> {
-    let mut client = context.connect(&address).await?;
+async fn open_stream(
+    address: String,
+    context: Arc<ClientContext>,
+) -> Result<OpenStream, OpenError> {
+    let mut client = context.connect(&address).await.map_err(OpenError::Failed)?;
     let queued = if context.ops_max > 1 { FRAMES_QUEUED_BATCHED } else { FRAMES_QUEUED_SINGLE };
     let (frames, outgoing) = mpsc::channel(queued);
     let answers = client
         .stream(context.request_to(&address, ReceiverStream::new(outgoing)))
         .await
-        .map_err(|status| format!("{address} refuses the stream: {}", describe(&status)))?
+        .map_err(|status| match denial_in(&status) {
+            Some(denial) => OpenError::Denied(Arc::new(denial)),
+            None => {
+                OpenError::Failed(format!("{address} refuses the stream: {}", describe(&status)))
+            }
+        })?
         .into_inner();
     Ok(OpenStream { frames, answers, settled: false })
 }

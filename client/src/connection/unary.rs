@@ -60,6 +60,9 @@ impl UnaryClient {
                 outcome(operation, region, response)
             }
             Ok(Err(status)) => {
+                if let Some(denial) = super::denial::denial_in(&status) {
+                    return Outcome::Refused(operation, Arc::new(denial));
+                }
                 health.mark_suspect(SUSPECT_AFTER_BREAK);
                 self.calls.store(None);
                 let reason: Arc<str> =

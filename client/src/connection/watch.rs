@@ -47,7 +47,10 @@ impl From<Status> for End {
     fn from(status: Status) -> End {
         match status.code() {
             Code::Unimplemented => End::Unsupported,
-            _ => End::Unreachable(channel::describe(&status)),
+            _ => match super::denial::denial_in(&status) {
+                Some(denial) => End::Refused(denial.into()),
+                None => End::Unreachable(channel::describe(&status)),
+            },
         }
     }
 }

@@ -77,6 +77,7 @@ impl From<Error> for MqError {
     fn from(error: Error) -> Self {
         let kind = match error {
             Error::Invalid { .. } => ErrorKind::Invalid,
+            _ if error.is_denied() => ErrorKind::Denied,
             Error::NotApplied { kind: Refusal::Busy, .. } => ErrorKind::Busy,
             Error::NotApplied { kind: Refusal::DiskFull | Refusal::Refused, .. } => {
                 ErrorKind::Refused

@@ -68,6 +68,9 @@ pub(super) async fn ask(
         return Ok(false);
     }
     without_regions.map(|answer| take(&answer.address, answer.routes)).ok_or_else(|| {
+        if let Some(denial) = queries.denial {
+            return denial;
+        }
         let other_cluster = errors.iter().all(|error| error.other_cluster);
         let texts: Vec<String> = errors.into_iter().map(|error| error.text).collect();
         let mut message = texts.join("; ");
@@ -107,6 +110,8 @@ struct RouteQueries<'a> {
     running: Hedged<BoxFuture<'a, QueryStep>>,
     /// All that were or will be asked.
     addresses: FxHashSet<String>,
+    /// Set if a server has not accepted the caller's identity.
+    denial: Option<Error>,
 }
 
 /// The routes that one server returned.
@@ -126,6 +131,7 @@ enum QueryStep {
     /// The name resolves to several addresses, each of which may be another server.
     SeveralAddresses(Vec<String>),
     Answer(Answer),
+    Denied(Error),
     /// No routes, but perhaps the addresses of stores, each with its cluster.
     Referral(RouteError, Vec<(String, String)>),
 }
@@ -139,7 +145,13 @@ impl<'a> RouteQueries<'a> {
         let running =
             addresses.iter().map(|address| query_name(context, request, address.clone()).boxed());
         let running = Hedged::new(HEDGE_DELAY, running);
-        RouteQueries { context, request, running, addresses: addresses.into_iter().collect() }
+        RouteQueries {
+            context,
+            request,
+            running,
+            addresses: addresses.into_iter().collect(),
+            denial: None,
+        }
     }
 
     /// Asks all remaining addresses at once.
@@ -152,6 +164,11 @@ impl<'a> RouteQueries<'a> {
         loop {
             match self.running.next().await? {
                 QueryStep::Answer(answer) => return Some(answer),
+                QueryStep::Denied(denial) => {
+                    let text = denial.message().to_owned();
+                    self.denial = Some(denial);
+                    return Some(Err(RouteError { text, other_cluster: false }));
+                }
                 QueryStep::Referral(error, mut stores) => {
                     stores.retain(|(address, _)| self.addresses.insert(address.clone()));
                     for store in stores {
@@ -225,6 +242,9 @@ async fn query(context: &ClientContext, request: &pb::RoutesRequest, address: &s
             routes: routes.into_inner(),
         })),
         Err(status) => {
+            if let Some(denial) = crate::connection::denial(&status) {
+                return QueryStep::Denied(denial);
+            }
             let text = format!("{address} gives no routes: {}", status.message());
             // Before it returns routes a server only checks the cluster's name.
             let other_cluster = status.code() == Code::FailedPrecondition;

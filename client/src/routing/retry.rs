@@ -154,8 +154,15 @@ pub(crate) async fn join(
     joining: Option<KeyRange>,
     deadline: Instant,
 ) -> KvResult<pb::Joined> {
-    let operation = join::operation(session, key, range, joining);
-    join::joined(key, run(router, operation, deadline - Instant::now()).await)
+    let from_key = KeyRange::new(key.clone(), range.end.clone());
+    let operation = join::operation(session, key, range, joining.clone());
+    let mut answer = run(router, operation, deadline - Instant::now()).await;
+    if answer.as_ref().is_err_and(Error::is_denied) {
+        // The get of `key` needs a grant. Without it, the start of the range selects the region.
+        let operation = join::operation(session, &Bytes::new(), from_key, joining);
+        answer = Box::pin(run(router, operation, deadline - Instant::now())).await;
+    }
+    join::joined(key, answer)
 }
 
 /// Gives `call` a sequence of a new session, which all callers that wait meanwhile share; none if

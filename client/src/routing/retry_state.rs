@@ -124,6 +124,9 @@ impl RetryState {
                 _ => self.on_lost(target, operation, &with_store()),
             };
         };
+        if error.reason() == Reason::Denied {
+            return Err(Error::denied(&error.message));
+        }
         if kind == Refusal::Refused {
             return Err(Error::NotApplied { kind, message: with_store() });
         }

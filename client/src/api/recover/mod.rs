@@ -146,7 +146,7 @@ impl Admin<'_> {
         all_lost.dedup();
         let remaining = routes.stores.iter().filter(|s| !all_lost.contains(&s.store)).cloned();
         let deadline = Instant::now() + self.client.timeout();
-        let described = self.describe_on(remaining.collect(), 0, deadline).await;
+        let described = self.describe_on(remaining.collect(), 0, deadline).await?;
         let silent = |one: &&StoreReplicas| one.replicas.is_err();
         if let Some(StoreReplicas { store, replicas: Err(why) }) = described.iter().find(silent) {
             let message = format!(

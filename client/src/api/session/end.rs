@@ -33,7 +33,8 @@ pub(super) async fn end_in_background(
 ) {
     let turn = client.inner().keep_alive.ending.acquire().await;
     let mut end = pin!(async {
-        while end_in(&client, id, ranges.clone()).await.is_err() {
+        while end_in(&client, id, ranges.clone()).await.is_err_and(|error| error.kind() != "denied")
+        {
             sleep(PAUSE).await;
         }
     });

@@ -11,7 +11,7 @@ use crate::api::client::Client;
 use crate::connection::SUSPECT_AFTER_BREAK;
 use crate::connection::watch::End;
 use crate::operation::Operation;
-use crate::pb::error::Kind;
+use crate::pb::error::{Kind, Reason};
 use crate::routing::Target;
 use crate::{Error, Refusal};
 
@@ -147,6 +147,9 @@ impl Search {
         };
         let hinted = match error.kind() {
             Kind::Invalid => return Err(Error::invalid(named(&error.message)).into()),
+            _ if error.reason() == Reason::Denied => {
+                return Err(Error::denied(&error.message).into());
+            }
             Kind::Busy => false,
             Kind::EpochNotMatch if router.follow_regions(region, key, &error.regions) => true,
             // The end of a subscription has no hints; the refusal of the next one will.
