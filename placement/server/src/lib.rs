@@ -5,7 +5,9 @@
 //! - One port serves gRPC and HTTP/1.1. `connections` accepts as many as the process has file descriptors for. `router`
 //!   answers from the start of the process on: with health pages and refusals until the server takes requests.
 //!   `health` has the phase of a server, and reports it to probes. `gateway` is the JSON API.
+//! - `access` identifies the caller of each request, and checks its grants.
 
+pub mod access;
 pub mod audit;
 pub mod build_info;
 pub mod connections;

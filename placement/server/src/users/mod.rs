@@ -110,6 +110,12 @@ impl Users {
         trusted.map(|copy| Arc::clone(&copy.accounts))
     }
 
+    /// Whether the copy was loaded at least once.
+    #[must_use]
+    pub fn was_loaded(&self) -> bool {
+        self.copy.lock().is_some()
+    }
+
     /// A client with the rights of this server.
     ///
     /// # Errors

@@ -1,0 +1,203 @@
+//! What a user's grants allow. These are pure functions: they read no state and no clock.
+
+use super::table::Role;
+use bytes::Bytes;
+use flotilla_client::KeyRange;
+use flotilla_client::auth::{self, ANY_CLUSTER, Grant};
+use flotilla_client::pb::op::Kind;
+use flotilla_client::pb::{self, SEQUENTIAL_DIGITS};
+
+/// Only `admin` has access to these keys. Who can write them can give itself any right.
+const RESERVED: [&[u8]; 3] = [b"/mq/", b"/mq-", auth::PREFIX.as_bytes()];
+/// A denial names a prefix or a queue cluster of at most this length.
+const NAMED_BYTES_MAX: usize = 200;
+
+/// The error is a grant that would allow it.
+pub type Allowed = Result<(), Grant>;
+
+/// What a request does with a key. Neither includes the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    Read,
+    Write,
+}
+
+/// The grants of one user.
+#[derive(Clone, Copy, Debug)]
+pub struct Grants<'a> {
+    grants: &'a [Grant],
+    is_admin: bool,
+}
+
+impl<'a> Grants<'a> {
+    #[must_use]
+    pub fn new(grants: &'a [Grant]) -> Self {
+        Grants { grants, is_admin: grants.contains(&Grant::Admin) }
+    }
+
+    pub fn admin(self) -> Allowed {
+        if self.is_admin { Ok(()) } else { Err(Grant::Admin) }
+    }
+
+    /// Checks a role. An MQ role is checked for the queue cluster `cluster`, which may be
+    /// [`ANY_CLUSTER`] for all of them. With `None`, the role for any one cluster is enough.
+    pub fn role(self, role: Role, cluster: Option<&str>) -> Allowed {
+        let allows = |grant: &Grant| {
+            let granted = match (grant, role) {
+                (Grant::Monitor, Role::Monitor) => return true,
+                (Grant::MqRead(name), Role::MqRead)
+                | (Grant::MqClient(name), Role::MqRead | Role::MqClient)
+                | (Grant::MqBroker(name), Role::MqRead | Role::MqClient | Role::MqBroker) => name,
+                _ => return false,
+            };
+            granted == ANY_CLUSTER || cluster.is_none_or(|cluster| cluster == granted)
+        };
+        if self.is_admin || self.grants.iter().any(allows) {
+            return Ok(());
+        }
+        let name = cluster.unwrap_or("CLUSTER");
+        let name = || name[..name.floor_char_boundary(NAMED_BYTES_MAX)].to_owned();
+        match role {
+            Role::Anybody | Role::User | Role::Keys => Ok(()),
+            Role::Monitor => Err(Grant::Monitor),
+            Role::MqRead => Err(Grant::MqRead(name())),
+            Role::MqClient => Err(Grant::MqClient(name())),
+            Role::MqBroker => Err(Grant::MqBroker(name())),
+            Role::Admin | Role::Node => Err(Grant::Admin),
+        }
+    }
+
+    pub fn key(self, access: Access, key: &[u8]) -> Allowed {
+        if self.is_admin || RESERVED.iter().any(|prefix| key.starts_with(prefix)) {
+            return self.admin();
+        }
+        match self.prefixes(access).any(|prefix| key.starts_with(prefix)) {
+            true => Ok(()),
+            false => Err(access.grant(key)),
+        }
+    }
+
+    /// Checks all keys of `[start, end)`. An empty `end` is the end of all keys. Several grants may
+    /// cover the range together.
+    pub fn range(self, access: Access, start: &[u8], end: &[u8]) -> Allowed {
+        if !end.is_empty() && end <= start {
+            return self.key(access, start);
+        }
+        let overlaps = |prefix: &&[u8]| {
+            start.starts_with(prefix) || (start < *prefix && (end.is_empty() || *prefix < end))
+        };
+        if self.is_admin || RESERVED.iter().any(overlaps) {
+            return self.admin();
+        }
+        let mut from = Bytes::copy_from_slice(start);
+        // Each round passes the end of one grant.
+        while let Some(prefix) = self.prefixes(access).find(|prefix| from.starts_with(prefix)) {
+            from = KeyRange::prefix(prefix.clone()).end;
+            if reaches(&from, end) {
+                return Ok(());
+            }
+        }
+        Err(access.grant(common_prefix(start, end)))
+    }
+
+    /// Checks the conditions and both branches. The session is not checked here: it has an owner.
+    pub fn txn(self, txn: &pb::Txn) -> Allowed {
+        if let Some(key) = key_of_join(txn)
+            && self.key(Access::Write, key).is_ok()
+        {
+            return Ok(());
+        }
+        for condition in &txn.conditions {
+            self.key_or_range(Access::Read, &condition.key, condition.end.as_deref())?;
+        }
+        txn.ops().try_for_each(|op| self.op(op))
+    }
+
+    pub fn op(self, op: &pb::Op) -> Allowed {
+        let needs = |access| match op.kind() {
+            Kind::PutSequential => {
+                let first = [&op.key[..], &[b'0'; SEQUENTIAL_DIGITS]].concat();
+                self.range(access, &first, &KeyRange::key(op.routing_key()).end)
+            }
+            _ => self.key_or_range(access, &op.key, op.end.as_deref()),
+        };
+        let also_reads = match op.kind() {
+            Kind::Get => return needs(Access::Read),
+            // Its key only selects the region. It deletes only the records of the caller's session.
+            Kind::EndSession => return Ok(()),
+            Kind::Put | Kind::PutKeepLifetime | Kind::PutSequential | Kind::Delete => op.previous,
+            Kind::Append | Kind::Add => true,
+            // `RAISE_REVISION`, and every kind that has no rule yet.
+            _ => return self.admin(),
+        };
+        needs(Access::Write)?;
+        if also_reads { needs(Access::Read) } else { Ok(()) }
+    }
+
+    /// Checks all parts of a request but its `writes`, which only a store can walk.
+    pub fn reads_and_txns(self, request: &pb::Request) -> Allowed {
+        let pb::Request { gets, scan, txns, renew, .. } = request;
+        for key in gets.iter().flat_map(|gets| &gets.keys) {
+            self.key(Access::Read, key)?;
+        }
+        if let Some(scan) = scan {
+            self.range(Access::Read, &scan.start, &scan.end)?;
+        }
+        if let Some(renew) = renew.as_ref().filter(|renew| renew.list.is_some()) {
+            self.range(Access::Read, &renew.start, &renew.end)?;
+        }
+        txns.iter().try_for_each(|txn| self.txn(txn))
+    }
+
+    fn key_or_range(self, access: Access, key: &[u8], end: Option<&[u8]>) -> Allowed {
+        end.map_or_else(|| self.key(access, key), |end| self.range(access, key, end))
+    }
+
+    fn prefixes(self, access: Access) -> impl Iterator<Item = &'a Bytes> {
+        self.grants.iter().filter_map(move |grant| match (grant, access) {
+            (Grant::Read(prefix), Access::Read) | (Grant::Write(prefix), Access::Write) => {
+                Some(prefix)
+            }
+            _ => None,
+        })
+    }
+}
+
+impl Access {
+    fn grant(self, prefix: &[u8]) -> Grant {
+        let prefix = Bytes::copy_from_slice(&prefix[..prefix.len().min(NAMED_BYTES_MAX)]);
+        match self {
+            Access::Read => Grant::Read(prefix),
+            Access::Write => Grant::Write(prefix),
+        }
+    }
+}
+
+/// Clients send a join with a get that only selects the region. That get returns no value, and a user
+/// who may only write needs it before the first transaction.
+fn key_of_join(txn: &pb::Txn) -> Option<&[u8]> {
+    let joins = txn.session.as_ref().is_some_and(|session| session.ttl_ms != 0);
+    match (&txn.conditions[..], &txn.then[..], &txn.otherwise[..]) {
+        ([], [op], []) if joins && op.kind() == Kind::Get && op.keys_only && op.end.is_none() => {
+            Some(&op.key)
+        }
+        _ => None,
+    }
+}
+
+/// Whether the end of one range is not before `end`, the end of another.
+fn reaches(limit: &[u8], end: &[u8]) -> bool {
+    limit.is_empty() || (!end.is_empty() && end <= limit)
+}
+
+/// A long prefix of all keys in `[start, end)`.
+fn common_prefix<'a>(start: &'a [u8], end: &[u8]) -> &'a [u8] {
+    let equal = start.iter().zip(end).take_while(|(a, b)| a == b).count();
+    let longer = &start[..start.len().min(equal + 1)];
+    let covers = reaches(&KeyRange::prefix(Bytes::copy_from_slice(longer)).end, end);
+    if covers { longer } else { &start[..equal] }
+}
+
+#[cfg(test)]
+#[path = "grants_test.rs"]
+mod tests;

@@ -1,0 +1,118 @@
+//! The role that each gRPC method and each HTTP route needs. With TLS, a path that is not listed here
+//! is not served. Tests compare this table with the proto files and with docs/reference/roles.md.
+
+use Role::{Admin, Anybody, Keys, Monitor, MqBroker, MqClient, MqRead, Node, User};
+
+/// Who may use a method, a route or a request code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    Anybody,
+    /// Every caller with a valid identity.
+    User,
+    /// As `User`. The service then checks the keys of each request.
+    Keys,
+    Monitor,
+    /// The door accepts the three MQ roles for any queue cluster. The service checks the cluster.
+    MqRead,
+    MqClient,
+    MqBroker,
+    Admin,
+    /// Only the servers of the cluster.
+    Node,
+}
+
+impl Role {
+    /// The name in the manual.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Anybody => "anybody",
+            User => "any user",
+            Keys => "read or write",
+            Monitor => "monitor",
+            MqRead => "mq-read",
+            MqClient => "mq-client",
+            MqBroker => "mq-broker",
+            Admin => "admin",
+            Node => "node",
+        }
+    }
+}
+
+/// Stands for every name. The JSON API answers an unknown operation with the list of the known ones.
+const ANY: &str = "*";
+
+/// The beginning of a path, a role, and the rest of each path. The most frequent calls come first.
+#[rustfmt::skip]
+const TABLE: &[(&str, Role, &[&str])] = &[
+    ("/flotilla.kv.v1.Kv/", Keys, &["Call", "Stream"]),
+    ("/flotilla.kv.v1.Kv/", User, &["Routes"]),
+    ("/flotilla.kv.v1.Watch/", Keys, &["Changes", "Snapshot"]),
+    ("/v1/", Keys, &[ANY]),
+    ("/", Anybody, &["", "page.css", "page.js", "livez", "readyz", "healthz"]),
+    ("/", Monitor, &["metrics", "status", "overview", "queues"]),
+    ("/grpc.health.v1.Health/", Anybody, &["Check", "Watch"]),
+    ("/grpc.reflection.v1.ServerReflection/", User, &["ServerReflectionInfo"]),
+    ("/grpc.reflection.v1alpha.ServerReflection/", User, &["ServerReflectionInfo"]),
+
+    ("/flotilla.kv.v1.Admin/", Monitor, &["Describe"]),
+    ("/flotilla.kv.v1.Admin/", Admin, &["ChangeMembers", "TransferLeader", "Snapshot", "Recover"]),
+    ("/flotilla.kv.v1.Recovery/", Admin, &["Resume"]),
+    ("/flotilla.kv.v1.Stores/", Admin, &["GiveUp"]),
+    ("/flotilla.kv.v1.PlacementMembers/", Monitor, &["List"]),
+    ("/flotilla.kv.v1.PlacementMembers/", Admin, &["Add", "Remove"]),
+    ("/flotilla.kv.v1.Scheduling/", Monitor, &["GetOverview", "ListOperators", "GetPolicy"]),
+    ("/flotilla.kv.v1.Scheduling/", Admin, &["Submit"]),
+    ("/flotilla.kv.v1.Users/", User, &["WhoAmI"]),
+    ("/flotilla.kv.v1.Users/", Admin, &["ChangeUsers", "ListUsers", "ListServers", "GetHistory"]),
+
+    ("/flotilla.raftstore.v1.Peer/", Node, &["Open", "Fetch"]),
+    ("/flotilla.placement.v1.Placement/", Node, &["Register", "Heartbeat"]),
+    ("/flotilla.placement.v1.Members/", Node, &["Greet", "Join"]),
+    ("/flotilla.placement.v1.Identity/", Node, &["Identify"]),
+    ("/flotilla.placement.v1.Witness/", Node, &["Exchange"]),
+
+    ("/flotilla.mq.v1.Servers/", User, &["DescribeServer"]),
+    ("/flotilla.mq.v1.Auth/", MqBroker, &["CheckAccess"]),
+    ("/flotilla.mq.v1.Auth/", Admin, &["ChangeUsers", "GetUser", "ListUsers", "RotateSecretsKey", "CheckSecrets"]),
+    ("/flotilla.mq.v1.Catalog/", MqRead, &["GetConfig", "ListConfigs", "GetHistory", "ReadAudit", "GetDataVersions"]),
+    ("/flotilla.mq.v1.Catalog/", Admin, &["PutTopic", "PutGroup", "PutProducerGroup", "DeleteConfig", "RollBackConfig"]),
+    ("/flotilla.mq.v1.Election/", MqRead, &["GetBrokerSet", "ListBrokerSets"]),
+    ("/flotilla.mq.v1.Election/", MqBroker, &["ClaimBrokerId", "JoinBrokerSet", "HeartbeatMember", "AlterInSyncSet"]),
+    ("/flotilla.mq.v1.Election/", Admin, &["ElectMaster", "UpdateElectionPolicy", "RemoveSetMembers"]),
+    ("/flotilla.mq.v1.Imports/", MqRead, &["GetAutoImport"]),
+    ("/flotilla.mq.v1.Imports/", Admin, &["ImportCluster", "SetAutoImport"]),
+    ("/flotilla.mq.v1.Logs/", MqRead, &["ListLogs", "GetLogEntry", "ReadLog", "GetLogMetadata", "ListConsumeQueues", "ReadConsumeQueue"]),
+    ("/flotilla.mq.v1.Logs/", MqClient, &["AppendLog"]),
+    ("/flotilla.mq.v1.Logs/", Admin, &["CreateLog", "SetLogRetention", "DeleteLog", "TransferLogLeader", "PreferLogLeader"]),
+    ("/flotilla.mq.v1.Metering/", MqRead, &["ListUsageWindows", "GetMetering"]),
+    ("/flotilla.mq.v1.Metering/", MqBroker, &["RecordUsage"]),
+    ("/flotilla.mq.v1.Metering/", Admin, &["ConfigureMetering"]),
+    ("/flotilla.mq.v1.Offsets/", MqRead, &["GetOffsets", "ListOffsets", "GetDelayOffsets"]),
+    ("/flotilla.mq.v1.Offsets/", MqClient, &["CommitOffsets", "CommitGroups", "BeginGeneration"]),
+    ("/flotilla.mq.v1.Offsets/", MqBroker, &["ReportQueueEnds", "PutDelayOffsets"]),
+    ("/flotilla.mq.v1.Offsets/", Admin, &["ResetOffsets", "CloneOffsets", "DeleteOffsets", "SetOffsetPolicy"]),
+    ("/flotilla.mq.v1.Registry/", MqRead, &["ListBrokers", "ListBrokerClusters", "GetRoute", "ListRoutes"]),
+    ("/flotilla.mq.v1.Registry/", MqBroker, &["RegisterBroker", "RenewBroker", "UnregisterBroker"]),
+    ("/flotilla.mq.v1.Registry/", Admin, &["SetBrokerWritable", "DeleteRoute"]),
+    ("/flotilla.mq.v1.Rooms/", MqRead, &["ListRooms", "NearQueues", "GetAllocation"]),
+    ("/flotilla.mq.v1.Rooms/", MqClient, &["JoinAllocation", "LeaveAllocation"]),
+    ("/flotilla.mq.v1.Rooms/", Admin, &["DrainRoom", "RestoreRoom"]),
+    ("/flotilla.mq.v1.Standbys/", MqRead, &["GetStandby"]),
+    ("/flotilla.mq.v1.Standbys/", Admin, &["FollowPrimary", "PromoteStandby"]),
+];
+
+/// The role that `path` needs. `None` if the table does not list it.
+#[must_use]
+pub fn role_of(path: &str) -> Option<Role> {
+    TABLE.iter().find_map(|(start, role, names)| {
+        let rest = path.strip_prefix(start)?;
+        names.iter().any(|name| *name == rest || *name == ANY).then_some(*role)
+    })
+}
+
+/// The rows of the table: the beginning of a path, a role, and the rest of each path.
+#[must_use]
+pub fn table() -> &'static [(&'static str, Role, &'static [&'static str])] {
+    TABLE
+}
