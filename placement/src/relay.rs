@@ -7,6 +7,7 @@ use axum::extract::Request;
 use axum::http::{StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use flotilla_client::settled_status;
+use flotilla_server::access::Caller;
 use flotilla_server::router::is_grpc;
 use std::future::poll_fn;
 use tonic::Status;
@@ -41,12 +42,13 @@ pub fn routes(address: &str) -> Result<Router, String> {
     Ok(PATHS.iter().fold(Router::new(), |router, path| router.route(path, relay.clone())))
 }
 
-/// Sends `request` once. The error has the text `lost`, and tells whether the request was sent.
+/// Sends `request` once, in the name of its caller. The error has the text `lost`, and tells whether the request was sent.
 pub(crate) async fn pass_on(
     mut channel: Channel,
     mut request: Request,
     lost: &str,
 ) -> Result<Response, Status> {
+    Caller::of(request.extensions()).pass_on(request.headers_mut());
     let version = std::mem::replace(request.version_mut(), Version::HTTP_2);
     let call = async {
         poll_fn(|context| channel.poll_ready(context)).await?;

@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use flotilla_client::Client;
 use flotilla_client::mq::{MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCodec};
+use flotilla_server::access::Caller;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -157,7 +158,9 @@ impl Host {
         let permit = Arc::clone(&self.request_bytes).try_acquire_many_owned(bytes);
         let permit =
             permit.map_err(|_| MqError::busy("this server has too many calls: try later"))?;
-        let (streams, served) = (handler.streams, (handler.serve)(request.into_inner()));
+        let (streams, who) = (handler.streams, Caller::of(request.extensions()));
+        let (access, methods) = (services.access.clone(), services.methods.clone());
+        let served = access.serve(methods, who, path.to_owned(), request.into_inner());
         let (mut caller, responses) = oneshot::channel();
         self.runtime()?.spawn(async move {
             let _permit = permit;

@@ -13,6 +13,7 @@
 //! # Ok(()) }
 //! ```
 
+mod access;
 mod auth;
 pub mod catalog;
 mod cluster_role;
@@ -24,6 +25,7 @@ mod jobs;
 pub mod keys;
 pub mod log;
 pub mod metering;
+mod networks;
 pub mod offsets;
 pub mod registry;
 mod rocketmq;
@@ -35,7 +37,10 @@ mod standby;
 pub mod transact;
 pub mod write_fence;
 
+pub use networks::NetworkGrants;
 pub use rocketmq::remoting;
+#[doc(hidden)]
+pub use rocketmq::roles::ROCKETMQ_ROLES;
 pub use services::Services;
 #[doc(hidden)]
 pub use settings::GateArgs;

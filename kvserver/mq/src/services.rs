@@ -1,6 +1,7 @@
 //! Starts all services of one server, each with those that it builds on.
 
 use crate::Settings;
+use crate::access::Access;
 use crate::auth::Auth;
 use crate::catalog::Catalog;
 use crate::context::Context;
@@ -13,6 +14,7 @@ use crate::rocketmq::controller::Controller;
 use crate::rocketmq::import::Imports;
 use crate::rocketmq::name_server::NameServer;
 use crate::rocketmq::remoting;
+use crate::rocketmq::roles::Roles;
 use crate::rooms::Rooms;
 use crate::rpc::Methods;
 use crate::standby::Standbys;
@@ -27,6 +29,7 @@ use tokio::sync::watch;
 pub struct Services {
     pub(crate) methods: Arc<Methods>,
     pub(crate) context: Context,
+    pub(crate) access: Arc<Access>,
     auth: Arc<Auth>,
     _keep_running: watch::Sender<()>,
 }
@@ -55,12 +58,26 @@ impl Services {
         Rooms::start(&context, &mut methods, &registry, &election);
         Standbys::start(&context, &mut methods);
         Imports::start(&context, &mut methods, &registry, &catalog, &offsets);
+        let access = Arc::new(Access { election: election.clone(), registry: registry.clone() });
         if let Some(listener) = rocketmq {
             let name_server = NameServer::start(&context, &registry);
             let controller = Controller::start(&context, &election);
-            remoting::serve(&context, listener, vec![name_server, controller])?;
+            let networks = context.settings.rocketmq_network_grants.clone();
+            let roles = Box::new(Roles { access: access.clone(), networks });
+            remoting::serve_guarded(
+                &context,
+                listener,
+                vec![name_server, controller],
+                Some(roles),
+            )?;
         }
-        Ok(Services { methods: Arc::new(methods), context, auth, _keep_running: keep_running })
+        Ok(Services {
+            methods: Arc::new(methods),
+            context,
+            access,
+            auth,
+            _keep_running: keep_running,
+        })
     }
 
     /// Fails if the key file of the settings is not that of the cluster.

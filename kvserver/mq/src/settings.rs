@@ -1,6 +1,7 @@
 //! The settings of one server of the services: flags of `kvserver run` and `mqgate`, and the table
 //! `[mq]` of a store's file.
 
+use crate::networks::NetworkGrants;
 use clap::Args;
 use flotilla_client::mq::key_file;
 use flotilla_client::mq::rooms::check_room;
@@ -23,6 +24,11 @@ pub struct Settings {
     #[arg(long, env = "FLOTILLA_ROCKETMQ_ADVERTISE_ADDR", value_name = "HOST:PORT")]
     #[serde(deserialize_with = "unless_empty")]
     pub rocketmq_advertise_addr: Option<Address>,
+    /// Grants for RocketMQ's programs that have no certificate, by their source network. They count
+    /// only on --rocketmq-addr, while roles are on. Example: 10.1.0.0/16=mq-broker:prod,10.9.0.7/32=admin
+    #[arg(long, env = "FLOTILLA_ROCKETMQ_NETWORK_GRANTS", value_name = "NETWORK=GRANT[,…]")]
+    #[serde(deserialize_with = "unless_empty")]
+    pub rocketmq_network_grants: Option<NetworkGrants>,
     /// The room (data centre) in which this server runs. A store also uses it as its label `zone`
     #[arg(long, env = "FLOTILLA_ROOM", value_name = "NAME")]
     #[serde(deserialize_with = "unless_empty")]
@@ -51,6 +57,7 @@ impl Settings {
         Settings {
             rocketmq_addr: self.rocketmq_addr.or(file.rocketmq_addr),
             rocketmq_advertise_addr: self.rocketmq_advertise_addr.or(file.rocketmq_advertise_addr),
+            rocketmq_network_grants: self.rocketmq_network_grants.or(file.rocketmq_network_grants),
             room: self.room.or(file.room),
             secrets_key_file: self.secrets_key_file.or(file.secrets_key_file),
             fallback_key_file: self.fallback_key_file.or(file.fallback_key_file),

@@ -3,6 +3,7 @@
 //! A new member begins with the leader's invitation and then asks for a snapshot, which brings its
 //! region with it: a store that is to get one need not be asked before.
 
+use super::access::audited;
 use super::core::Core;
 use super::refuse::error;
 use crate::directory::Directory;
@@ -242,17 +243,17 @@ impl Admin for AdminService {
 
     async fn change_members(&self, request: Request<pb::ChangeMembersRequest>) -> AdminResult {
         self.core.check_cluster(request.metadata())?;
-        admin_response(self.change(request.into_inner()).await)
+        admin_response(self.change(audited(request)).await)
     }
 
     async fn transfer_leader(&self, request: Request<pb::TransferLeaderRequest>) -> AdminResult {
         self.core.check_cluster(request.metadata())?;
-        admin_response(self.transfer(request.into_inner()).await)
+        admin_response(self.transfer(audited(request)).await)
     }
 
     async fn recover(&self, request: Request<pb::RecoverRequest>) -> AdminResult {
         self.core.check_cluster(request.metadata())?;
-        admin_response(self.recover_group(request.into_inner()).await)
+        admin_response(self.recover_group(audited(request)).await)
     }
 
     async fn snapshot(
@@ -260,7 +261,7 @@ impl Admin for AdminService {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<pb::SnapshotResponse>, Status> {
         self.core.check_cluster(request.metadata())?;
-        let made = self.make_snapshot(request.into_inner()).await;
+        let made = self.make_snapshot(audited(request)).await;
         let refused = |error| pb::SnapshotResponse { error: Some(error), ..Default::default() };
         Ok(Response::new(made.unwrap_or_else(refused)))
     }
@@ -270,7 +271,7 @@ impl Admin for AdminService {
 impl Recovery for AdminService {
     async fn resume(&self, request: Request<pb::ResumeRequest>) -> AdminResult {
         self.core.check_cluster(request.metadata())?;
-        admin_response(self.resume_region(request.into_inner()).await)
+        admin_response(self.resume_region(audited(request)).await)
     }
 }
 

@@ -11,6 +11,7 @@ use flotilla_client::pb::kv_client::KvClient;
 use flotilla_client::pb::request::Consistency;
 use flotilla_client::pb::watch_client::WatchClient;
 use flotilla_client::{FORWARD_METADATA, lazy_channel, pb, was_not_accepted};
+use flotilla_server::access::Caller;
 use parking_lot::Mutex;
 use prost::Message;
 use rustc_hash::FxHashMap;
@@ -104,9 +105,11 @@ impl Core {
 }
 
 impl Hop {
-    /// Names the cluster, since another one may have taken the address.
-    pub(super) fn request<T>(&self, message: T) -> Request<T> {
+    /// Names the cluster, since another one may have taken the address. Names the caller, so that the
+    /// request does not get the rights of this store.
+    pub(super) fn request<T>(&self, caller: &Caller, message: T) -> Request<T> {
         let mut request = Request::new(message);
+        caller.pass_on(request.metadata_mut().as_mut());
         request.metadata_mut().insert(super::core::CLUSTER_METADATA, self.cluster.clone());
         request
     }
@@ -122,7 +125,7 @@ impl Hop {
     }
 
     /// The other store's response, or what is known without one.
-    pub(super) async fn call(&self, request: pb::Request) -> pb::Response {
+    pub(super) async fn call(&self, request: pb::Request, caller: &Caller) -> pb::Response {
         let id = request.id;
         let failed = |kind, why: &str| {
             refused(id, error(kind, format!("forwarding to {}: {why}", self.address)))
@@ -131,7 +134,7 @@ impl Hop {
         let Ok(_room) = self.room.try_acquire_many(bytes as u32) else {
             return failed(Kind::Busy, "too many requests are under way");
         };
-        let request = self.request(pb::Request { forward: false, ..request });
+        let request = self.request(caller, pb::Request { forward: false, ..request });
         match tokio::time::timeout(TIMEOUT, self.kv().call(request)).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) if was_not_accepted(&status) => failed(Kind::Closed, status.message()),

@@ -1,5 +1,6 @@
 //! The service's three calls.
 
+use super::access;
 use super::core::{Core, InflightRequest, NextStep};
 use super::forward::Addressee;
 use super::refuse::refused;
@@ -10,6 +11,7 @@ use crate::kv::KvStateMachine;
 use flotilla_client::pb;
 use flotilla_client::pb::kv_server::Kv;
 use flotilla_raftstore::{Reply, Store};
+use flotilla_server::access::Caller;
 use futures::Stream;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -44,7 +46,8 @@ impl Kv for KvService {
 
     async fn call(&self, request: Request<pb::Request>) -> Result<Response<pb::Response>, Status> {
         let addressee = self.core.addressee(request.metadata())?;
-        self.core.call(request.into_inner(), addressee).await.map(Response::new)
+        let caller = Caller::of(request.extensions());
+        self.core.call(request.into_inner(), addressee, &caller).await.map(Response::new)
     }
 
     async fn stream(
@@ -52,10 +55,11 @@ impl Kv for KvService {
         request: Request<Streaming<pb::RequestFrame>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
         let addressee = self.core.addressee(request.metadata())?;
-        let frames = request.into_inner();
-        let frames =
-            stream::serve(self.core.clone(), self.limits, &self.streams, addressee, frames);
-        Ok(Response::new(Box::pin(frames)))
+        let caller = Caller::of(request.extensions());
+        Ok(Response::new(access::until_revoked(&caller, request.into_inner(), |frames| {
+            let (core, caller) = (self.core.clone(), caller.clone());
+            stream::serve(core, self.limits, &self.streams, addressee, caller, frames)
+        })))
     }
 
     async fn routes(
@@ -65,7 +69,7 @@ impl Kv for KvService {
         if let Addressee::Other(hop) = self.core.addressee(request.metadata())? {
             return hop
                 .kv()
-                .routes(hop.request(request.into_inner()))
+                .routes(hop.request(&Caller::of(request.extensions()), request.into_inner()))
                 .await
                 .map(|routes| Response::new(routes.into_inner()));
         }
@@ -80,9 +84,13 @@ impl Core {
         self: &Arc<Self>,
         request: pb::Request,
         addressee: Addressee,
+        caller: &Caller,
     ) -> Result<pb::Response, Status> {
+        if let Err(denial) = access::check(caller, &request) {
+            return Ok(refused(request.id, *denial));
+        }
         if let Some(hop) = self.next_hop(&request, &addressee) {
-            return Ok(Box::pin(hop.call(request)).await);
+            return Ok(Box::pin(hop.call(request, caller)).await);
         }
         let id = request.id;
         let (reply, outcome) = Reply::pending();

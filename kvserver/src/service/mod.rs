@@ -1,7 +1,7 @@
 //! The public gRPC services of a store (`client/proto/kv.proto` and `admin.proto`).
 //!
 //! 1. A message comes in by `Call` (`unary.rs`, `kv.rs`) or on a `Stream` (`stream.rs`).
-//! 2. `core.rs` checks limits, region and epoch, and says what to submit to the store.
+//! 2. `access.rs` checks the grants. `core.rs` checks limits, region and epoch, and says what to submit to the store.
 //! 3. The outcome comes back through a completion; reads are done then, in a view of that moment.
 //! 4. `refuse.rs` converts errors to those of the API, with hints from the directory.
 //!
@@ -11,6 +11,7 @@
 //!
 //! All of it runs on network threads, except long scans, which may block.
 
+mod access;
 mod admin;
 mod core;
 mod forward;

@@ -131,6 +131,7 @@ impl Fixture {
             limits,
             &self.streams,
             Default::default(),
+            Default::default(),
             inbound,
         ));
         Link { frames: Some(frames), answers }

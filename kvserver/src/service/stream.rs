@@ -23,6 +23,7 @@ use flotilla_client::pb::error::Kind;
 use flotilla_client::{pb, settled_status};
 use flotilla_raftstore::wake_queue::WakeQueue;
 use flotilla_raftstore::{Completion, Outcome, Outcomes, Reply};
+use flotilla_server::access::Caller;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
@@ -90,6 +91,7 @@ pub fn serve<S>(
     limits: Limits,
     streams: &ClientStreams,
     addressee: Addressee,
+    caller: Caller,
     inbound: S,
 ) -> impl Stream<Item = Result<pb::ResponseFrame, Status>> + Send + 'static + use<S>
 where
@@ -99,6 +101,7 @@ where
         core,
         limits,
         addressee,
+        caller,
         inbound: Some(inbound),
         queue: streams.open(),
         inflight: InflightRequests::default(),
@@ -115,6 +118,7 @@ struct ClientStream<S> {
     core: Arc<Core>,
     limits: Limits,
     addressee: Addressee,
+    caller: Caller,
     /// `None` once the client has sent its last frame.
     inbound: Option<S>,
     queue: Arc<EventQueue>,
@@ -203,6 +207,10 @@ where
         let mut requests =
             Vec::with_capacity(frames.iter().map(|frame| frame.requests.len()).sum());
         for request in frames.into_iter().flat_map(|frame| frame.requests) {
+            if let Err(denial) = super::access::check(&self.caller, &request) {
+                self.responses.push_back(refused(request.id, *denial));
+                continue;
+            }
             if request.forward
                 && self.admit().is_ok()
                 && let Some(hop) = self.core.next_hop(&request, &self.addressee)
@@ -278,8 +286,8 @@ where
     #[cold]
     fn forward(&mut self, hop: Arc<Hop>, request: pb::Request) {
         self.inflight.count += 1;
-        let queue = self.queue.clone();
-        tokio::spawn(async move { queue.push(Event::Response(hop.call(request).await)) });
+        let (queue, caller) = (self.queue.clone(), self.caller.clone());
+        tokio::spawn(async move { queue.push(Event::Response(hop.call(request, &caller).await)) });
     }
 
     fn pack(&mut self) -> pb::ResponseFrame {

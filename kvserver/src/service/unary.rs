@@ -5,6 +5,7 @@ use super::KvService;
 use crate::config::MESSAGE_BYTES_MAX;
 use bytes::Bytes;
 use flotilla_client::UnaryBody;
+use flotilla_server::access::Caller;
 use http_body::{Body as _, Frame};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -22,14 +23,14 @@ impl KvService {
     ) -> impl Future<Output = Response<Body>> + use<> {
         let (head, body) = request.into_parts();
         let addressee = self.core.addressee(&MetadataMap::from_headers(head.headers));
-        let core = self.core.clone();
+        let (core, caller) = (self.core.clone(), Caller::of(&head.extensions));
         async move {
             let (addressee, message) = match (addressee, read(body).await) {
                 (Ok(addressee), Ok(message)) => (addressee, message),
                 (Err(status), _) | (_, Err(status)) => return status.into_http(),
             };
             let response = match message.decode() {
-                Ok(request) => core.call(request, addressee).await,
+                Ok(request) => core.call(request, addressee, &caller).await,
                 Err(status) => Err(status),
             };
             response

@@ -17,6 +17,7 @@ use crate::service::kv::check_cluster;
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::scheduling_server::{Scheduling, SchedulingServer};
 use flotilla_client::pb::{self, OperatorsRequest, OperatorsResponse, OrderRequest, OrderResponse};
+use flotilla_server::access::Caller;
 use heat::Heat;
 use parking_lot::Mutex;
 use std::sync::atomic::Ordering;
@@ -126,6 +127,7 @@ impl Scheduling for Console {
     }
 
     async fn submit(&self, request: Request<OrderRequest>) -> Answer<OrderResponse> {
+        Caller::of(request.extensions()).set_target(|| format!("{:?}", request.get_ref()));
         let OrderRequest { force, order } = self.admit(request)?;
         let refuse = |kind: Kind, message, forceable| OrderResponse {
             error: Some(pb::Error { kind: kind.into(), message, ..pb::Error::default() }),

@@ -155,10 +155,18 @@ function showTables({ stores, busiest, operators }) {
 const fetched = {};
 const outdated = (part) => (fetched[part] ? ` (the figures shown are ${time(Date.now() - fetched[part])} old)` : '');
 
+// The token stays in its input field: it is in no cookie and no storage, and a reload forgets it.
+async function fetchJson(path, signal) {
+  const token = byId('token').value.trim();
+  const response = await fetch(path, { signal, headers: token ? { Authorization: `Bearer ${token}` } : {} });
+  if (response.ok) return response.json();
+  if (response.status === 401 || response.status === 403) byId('login').hidden = false;
+  const isJson = response.headers.get('Content-Type') === 'application/json';
+  throw new Error(isJson ? (await response.json()).error.message : await response.text());
+}
+
 async function update() {
-  const response = await fetch('overview', { signal: AbortSignal.timeout(TIMEOUT_MS) });
-  if (!response.ok) throw new Error(await response.text());
-  const overview = await response.json();
+  const overview = await fetchJson('overview', AbortSignal.timeout(TIMEOUT_MS));
   show('cluster', overview.cluster);
   show('alerts', ...overview.alerts.map((alert) => element('li', '', alert)));
   showTotals(overview);
@@ -213,9 +221,7 @@ async function updateQueues() {
   const signal = AbortSignal.any([queuesRequest.signal, AbortSignal.timeout(QUEUES_TIMEOUT_MS)]);
   const query = new URLSearchParams({ cluster: byId('queue-cluster').value, prefix: byId('prefix').value });
   try {
-    const response = await fetch(`queues?${query}`, { signal });
-    if (!response.ok) throw new Error(await response.text());
-    const queues = await response.json();
+    const queues = await fetchJson(`queues?${query}`, signal);
     byId('queues').hidden = !queues.clusters.length;
     if (queues.clusters.length) showQueues(queues);
     fetched.queues = Date.now();

@@ -18,6 +18,7 @@ use flotilla_client::pb::{
 };
 use flotilla_client::settled_status;
 use flotilla_raftstore::{Change, ChangeRefusal, GroupDesc, ReplicaId, ReplicaRole, StoreId};
+use flotilla_server::access::Caller;
 use futures::future::join_all;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -236,6 +237,7 @@ impl PlacementMembers for MembersService {
         request: Request<AddMemberRequest>,
     ) -> Result<Response<MemberChange>, Status> {
         super::kv::check_cluster(self.0.cluster, &request)?;
+        Caller::of(request.extensions()).set_target(|| format!("{:?}", request.get_ref()));
         let address =
             request.get_ref().address.parse::<Address>().map_err(Status::invalid_argument)?;
         self.0.promote(address.to_string()).await.map(Response::new)
@@ -246,6 +248,7 @@ impl PlacementMembers for MembersService {
         request: Request<RemoveMemberRequest>,
     ) -> Result<Response<MemberChange>, Status> {
         super::kv::check_cluster(self.0.cluster, &request)?;
+        Caller::of(request.extensions()).set_target(|| format!("{:?}", request.get_ref()));
         self.0.remove_member(request.get_ref().member).await.map(Response::new)
     }
 }

@@ -3,6 +3,7 @@
 //! - `remoting` has the frames, the server and the client, without the meaning of any request.
 //! - `name_server` answers what RocketMQ's name server answers, with the registry.
 //! - `controller` answers what RocketMQ's controller answers, with the election.
+//! - `roles` says who may send which request.
 //! - `import` reads the metadata of running brokers into the catalog.
 //!
 //! No service imports this module. Another wire protocol gets a module beside it.
@@ -11,3 +12,4 @@ pub(crate) mod controller;
 pub(crate) mod import;
 pub(crate) mod name_server;
 pub mod remoting;
+pub(crate) mod roles;

@@ -8,6 +8,7 @@ use flotilla_client::limits::SUBSCRIBES_MAX;
 use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;
 use flotilla_raftstore::{GroupId, ReadMode};
+use flotilla_server::access::{Access, Caller};
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt};
@@ -31,6 +32,7 @@ type Passed = (pb::Subscribe, Result<GroupId, Box<pb::Error>>, Instant);
 
 pub(super) fn serve(
     core: Arc<Core>,
+    caller: Caller,
     requests: Streaming<pb::WatchRequest>,
 ) -> impl Stream<Item = Result<pb::WatchResponse, Status>> {
     let ready = Arc::<Ready>::default();
@@ -38,6 +40,7 @@ pub(super) fn serve(
     let (barriers, waiting, stuck) = Default::default();
     let changes = Changes {
         core,
+        caller,
         id,
         ready,
         requests: requests.fuse(),
@@ -62,6 +65,7 @@ impl Wake for Ready {
 
 struct Changes {
     core: Arc<Core>,
+    caller: Caller,
     id: StreamId,
     ready: Arc<Ready>,
     requests: stream::Fuse<Streaming<pb::WatchRequest>>,
@@ -110,7 +114,13 @@ impl Changes {
             self.waiting.insert(subscribe.id);
             self.waiting_bytes += BARRIER_BYTES + subscribe.encoded_len();
             let (core, stuck) = (self.core.clone(), self.stuck.get(&subscribe.region).cloned());
+            let allowed = self
+                .caller
+                .check(|grants| grants.range(Access::Read, &subscribe.start, &subscribe.end));
             self.barriers.push(Box::pin(async move {
+                if let Err(denial) = allowed {
+                    return (subscribe, Err(Box::new(denial.into())), now);
+                }
                 let pb::Subscribe { region, epoch, any_replica, .. } = subscribe;
                 let mode = if any_replica { ReadMode::Follower } else { ReadMode::Linearizable };
                 let passed = match stuck {
@@ -143,6 +153,7 @@ impl Changes {
 
     fn subscribe(&mut self, (request, passed, begun): Passed) -> Option<pb::WatchUpdate> {
         if let Err(error) = &passed
+            && error.reason() != pb::error::Reason::Denied
             && self.waiting_bytes >= WAITING_BYTES_MAX
             && begun.elapsed() >= TICK
         {

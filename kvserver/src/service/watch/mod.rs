@@ -15,6 +15,7 @@ use flotilla_client::pb::watch_server::{Watch, WatchServer};
 use flotilla_client::{pb, settled_status};
 use flotilla_placement::reply::oneshot_reply;
 use flotilla_raftstore::{GroupId, ReadMode, Store};
+use flotilla_server::access::{Access, Caller, Grants, until_denied};
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{Stream, StreamExt};
 use std::convert::Infallible;
@@ -111,25 +112,33 @@ impl Watch for WatchService {
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::ChangesStream>, Status> {
+        let caller = Caller::of(request.extensions());
+        let revoked = caller.clone().lost_a_right();
         if let Addressee::Other(hop) = self.core.addressee(request.metadata())? {
             let requests = tokio_stream::StreamExt::map_while(request.into_inner(), Result::ok);
-            return Ok(
-                self.until_closed(hop.watch().changes(hop.request(requests)).await?.into_inner())
-            );
+            // The other store checks each subscription.
+            let changes = hop.watch().changes(hop.request(&caller, requests)).await?;
+            return Ok(self.until_closed(until_denied(changes.into_inner(), revoked)));
         }
-        Ok(self.until_closed(changes::serve(self.core.clone(), request.into_inner())))
+        let changes = changes::serve(self.core.clone(), caller, request.into_inner());
+        Ok(self.until_closed(until_denied(changes, revoked)))
     }
 
     async fn snapshot(
         &self,
         request: Request<pb::RangeSnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
+        let caller = Caller::of(request.extensions());
+        let pb::RangeSnapshotRequest { start, end, .. } = request.get_ref().clone();
+        let needs = move |grants: Grants<'_>| grants.range(Access::Read, &start, &end);
+        caller.check(&needs)?;
+        let revoked = caller.clone().denied(needs);
         if let Addressee::Other(hop) = self.core.addressee(request.metadata())? {
-            let pages = hop.watch().snapshot(hop.request(request.into_inner())).await?;
-            return Ok(self.until_closed(pages.into_inner()));
+            let pages = hop.watch().snapshot(hop.request(&caller, request.into_inner())).await?;
+            return Ok(self.until_closed(until_denied(pages.into_inner(), revoked)));
         }
         let pages = snapshot::serve(self.core.clone(), self.slots.clone(), request.into_inner());
-        Ok(self.until_closed(pages.map(Ok)))
+        Ok(self.until_closed(until_denied(pages.map(Ok), revoked)))
     }
 }
 

@@ -3,6 +3,7 @@
 
 use super::request::{Acquire, Held, Scan};
 use super::response::Answer;
+use crate::access::Caller;
 use crate::health::Health;
 use bytes::Bytes;
 use flotilla_client::json::{Found, Object, insert_bytes, record_object};
@@ -94,12 +95,18 @@ impl Scan {
 }
 
 /// If this is cut off, the lock's session ends or expires, and the lock with it.
-pub(super) async fn acquire(client: &Client, asked: Acquire, health: &Health) -> Answered {
+pub(super) async fn acquire(
+    client: &Client,
+    caller: Caller,
+    asked: Acquire,
+    health: &Health,
+) -> Answered {
     let lock = client.lock(asked.name).lease(asked.ttl).context(asked.context).watchdog(false);
     let guard = match asked.wait {
         Duration::ZERO => lock.try_acquire().await?,
         wait => tokio::select! {
             guard = lock.acquire_within(wait) => guard?,
+            denial = caller.denied(|_| Ok(())) => return Err(denial.into()),
             () = health.stopping() => return Err(Answer::closed()),
         },
     };

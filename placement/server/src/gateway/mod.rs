@@ -6,13 +6,15 @@
 //!    groups: `request` reads the JSON, `execute` calls the client, `watch` streams changes.
 //! 3. `response` chooses the status. A request counts against the limits until its answer is sent.
 //!
-//! Thread and client are made for the first request.
+//! The thread is made for the first request, and a client for the first request of each user (`access`).
 
+mod access;
 mod execute;
 mod request;
 mod response;
 mod watch;
 
+use super::access::Caller;
 use super::health::{Health, Phase};
 use axum::Router;
 use axum::body::Body;
@@ -47,7 +49,7 @@ struct Gateway {
     cluster: String,
     addresses: Vec<String>,
     runtime: OnceCell<Runtime>,
-    client: OnceCell<Client>,
+    clients: access::Clients,
     calls: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
 }
@@ -63,7 +65,7 @@ pub fn routes<'a>(
         cluster,
         addresses: addresses.map(Address::to_string).collect(),
         runtime: OnceCell::new(),
-        client: OnceCell::new(),
+        clients: access::Clients::default(),
         calls: Arc::new(Semaphore::new(CALLS_MAX)),
         waiting: Arc::new(Semaphore::new(WAITING_MAX)),
     };
@@ -74,6 +76,7 @@ pub fn routes<'a>(
 async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Result<Response, Answer> {
     let reader = request::reader(&request.uri().path()[PREFIX.len()..])?;
     gateway.check(&request)?;
+    let caller = Caller::of(request.extensions());
     let permit = timeout(ADMISSION_TIMEOUT, Arc::clone(&gateway.calls).acquire_owned()).await;
     let Ok(Ok(permit)) = permit else { return Err(busy(CALLS_MAX, "requests")) };
     let body = timeout(BODY_TIMEOUT, read(request.into_body())).await.map_err(|_| {
@@ -87,7 +90,7 @@ async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Result
     let runtime = runtime.map_err(|error| Answer::error("unavailable", &error.to_string()))?;
     // Ends the task when the caller has gone away.
     let mut task = JoinSet::new();
-    task.spawn_on(Arc::clone(&gateway).serve(reader, body, permit), runtime.handle());
+    task.spawn_on(Arc::clone(&gateway).serve(caller, reader, body, permit), runtime.handle());
     let served = task.join_next().await.and_then(Result::ok);
     served.ok_or_else(|| Answer::error("unknown", "the server has given the request up"))?
 }
@@ -112,6 +115,7 @@ impl Gateway {
 
     async fn serve(
         self: Arc<Self>,
+        caller: Caller,
         reader: request::Reader,
         body: Vec<u8>,
         mut permit: OwnedSemaphorePermit,
@@ -119,30 +123,38 @@ impl Gateway {
         let request =
             request::parse(reader, &body).map_err(|why| Answer::error("invalid", &why))?;
         drop(body);
+        caller.check(|grants| access::needs(grants, &request.operation))?;
         if request.operation.waits() {
             let waiting = Arc::clone(&self.waiting).try_acquire_owned();
             permit = waiting.map_err(|_| busy(WAITING_MAX, "watches and waits for locks"))?;
         }
-        let client = self.client(request.timeout).await?.with_consistency(request.consistency);
+        let client = self.client(&caller, request.timeout).await?;
+        let client = client.with_consistency(request.consistency);
         let answer = match request.operation {
             Operation::Watch(start) => {
-                return watch::stream(&client, start, self.health.clone(), permit).await;
+                return watch::stream(&client, caller, start, self.health.clone(), permit).await;
             }
             Operation::Call(call) => call.run(&client).await?.into(),
             Operation::GetMany(keys) => execute::get_many(&client, keys, request.timeout).await?,
             Operation::Scan(scan) => {
                 execute::scan(&client, scan, request.timeout, request.consistency).await?
             }
-            Operation::Acquire(lock) => execute::acquire(&client, lock, &self.health).await?,
+            Operation::Acquire(lock) => {
+                execute::acquire(&client, caller, lock, &self.health).await?
+            }
             Operation::Renew(held) => execute::renew(&client, held).await?,
             Operation::Release(held) => execute::release(&client, held).await?,
         };
         Ok(answer.holding(permit).into_response())
     }
 
-    async fn client(&self, limit: Duration) -> Result<Client, Answer> {
-        let builder = Client::builder().cluster(&self.cluster);
-        let connect = self.client.get_or_try_init(|| builder.connect(&self.addresses));
+    async fn client(&self, caller: &Caller, limit: Duration) -> Result<Client, Answer> {
+        let user = access::named_user(caller);
+        let (slot, mut builder) = (self.clients.of(user), Client::builder().cluster(&self.cluster));
+        if let Some(user) = user {
+            builder = builder.on_behalf_of(user);
+        }
+        let connect = slot.get_or_try_init(|| builder.connect(&self.addresses));
         match timeout(limit, connect).await {
             Ok(client) => Ok(client?.with_timeout(limit)),
             Err(_) => Err(Answer::error("unavailable", "this server knows no routes yet")),

@@ -1,5 +1,6 @@
 //! Replies and errors as HTTP responses.
 
+use crate::access::Denial;
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -44,6 +45,7 @@ impl Answer {
 fn status(error_kind: &str) -> StatusCode {
     match error_kind {
         "invalid" => StatusCode::BAD_REQUEST,
+        "denied" => StatusCode::FORBIDDEN,
         "session_expired" | "compacted" => StatusCode::GONE,
         "exists" | "conflict" => StatusCode::PRECONDITION_FAILED,
         "too_large" => StatusCode::PAYLOAD_TOO_LARGE,
@@ -76,6 +78,12 @@ impl From<Reply> for Answer {
             _ if reply.is_absent() => Answer::from(reply.json()).with_status(StatusCode::NOT_FOUND),
             _ => reply.json().into(),
         }
+    }
+}
+
+impl From<Denial> for Answer {
+    fn from(denial: Denial) -> Answer {
+        Answer::from(denial.json()).with_status(denial.http_status())
     }
 }
 

@@ -1,6 +1,7 @@
 //! A watch as a response of JSON lines. It is read only as fast as the caller reads.
 
 use super::response::Answer;
+use crate::access::{Access, Caller};
 use crate::health::Health;
 use axum::body::Body;
 use axum::http::header;
@@ -19,16 +20,21 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) async fn stream(
     client: &Client,
+    caller: Caller,
     start: FeedStart,
     health: Health,
     permit: OwnedSemaphorePermit,
 ) -> Result<Response, Answer> {
+    let keys = super::access::watched_keys(&start);
+    let denied = caller.denied(move |grants| grants.range(Access::Read, &keys.start, &keys.end));
     let mut feed = Feed::open(client, start).await?;
     // Until here an error has a status of its own.
     let first = feed.next().await?;
     let (lines, mut receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let error = tokio::select! {
+            biased;
+            denial = denied => denial.into(),
             Err(error) = forward(feed, first, &lines) => error,
             () = health.stopping() => Answer::closed(),
             () = lines.closed() => return,

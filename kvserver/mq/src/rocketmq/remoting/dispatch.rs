@@ -6,6 +6,7 @@ use super::command::{Command, ONEWAY_FLAG, RESPONSE_FLAG};
 use super::incoming::Request;
 use crate::context::Context;
 use flotilla_client::mq::{ErrorKind, MqError, MqResult};
+use flotilla_server::peer::Peer as Identity;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
@@ -39,9 +40,23 @@ pub trait Handler: Send + Sync {
     fn closed(self: Arc<Self>, _peer: Peer) {}
 }
 
+/// Decides who may send which request.
+pub trait Guard: Send + Sync {
+    /// A code that it does not know reaches no handler.
+    fn knows(&self, code: i32) -> bool;
+
+    /// `None` if the request needs no check.
+    fn check<'a>(
+        &'a self,
+        identity: &'a Identity,
+        request: &'a Command,
+    ) -> Option<BoxFuture<'a, MqResult<()>>>;
+}
+
 /// What all connections of a server share.
 pub struct Dispatcher {
     pub handlers: Vec<Arc<dyn Handler>>,
+    pub guard: Option<Box<dyn Guard>>,
     pub budget: Budget,
     requests: IntCounter,
     refusals: IntCounter,
@@ -58,6 +73,7 @@ impl Dispatcher {
     pub fn new(handlers: Vec<Arc<dyn Handler>>, context: &Context) -> Dispatcher {
         Dispatcher {
             handlers,
+            guard: None,
             budget: Budget::default(),
             requests: context
                 .counter("flotilla_mq_remoting_requests_total", "RocketMQ's requests."),
@@ -68,20 +84,34 @@ impl Dispatcher {
     }
 
     /// `None` if nobody waits for a response.
-    pub async fn answer(self: Arc<Self>, peer: Peer, request: Request) -> Option<Response> {
+    pub async fn answer(
+        self: Arc<Self>,
+        peer: Peer,
+        identity: Identity,
+        request: Request,
+    ) -> Option<Response> {
         let Command { code, opaque, flag, .. } = request.command;
         if flag & RESPONSE_FLAG != 0 {
             return None;
         }
         self.requests.inc();
-        let handled = self.handle(peer, request).await;
+        let handled = self.handle(peer, &identity, request).await;
         let response = handled.unwrap_or_else(|error| self.refuse(peer, Some(code), error));
         (flag & ONEWAY_FLAG == 0).then(|| self.respond(peer, opaque, response))
     }
 
-    async fn handle(&self, peer: Peer, Request { command, memory }: Request) -> MqResult<Command> {
+    async fn handle(
+        &self,
+        peer: Peer,
+        identity: &Identity,
+        Request { command, memory }: Request,
+    ) -> MqResult<Command> {
         let (_memory, code) = (memory?, command.code);
-        let serving = self.handlers.iter().filter(|handler| handler.serves(code));
+        if let Some(check) = self.guard.as_ref().and_then(|guard| guard.check(identity, &command)) {
+            check.await?;
+        }
+        let is_known = self.guard.as_ref().is_none_or(|guard| guard.knows(code));
+        let serving = self.handlers.iter().filter(|handler| is_known && handler.serves(code));
         let calls: Vec<_> =
             serving.map(|handler| Arc::clone(handler).handle(peer, command.clone())).collect();
         // A handler can free a large body as soon as it has read it.
@@ -100,8 +130,12 @@ impl Dispatcher {
         if self.may_log() {
             tracing::warn!(peer = %peer.address, code, error = error.message, "a RocketMQ request is refused");
         }
-        let busy = error.kind == ErrorKind::Busy;
-        Command::error(if busy { code::SYSTEM_BUSY } else { code::SYSTEM_ERROR }, error.message)
+        let code = match error.kind {
+            ErrorKind::Busy => code::SYSTEM_BUSY,
+            ErrorKind::Denied => code::NO_PERMISSION,
+            _ => code::SYSTEM_ERROR,
+        };
+        Command::error(code, error.message)
     }
 
     pub fn respond(&self, peer: Peer, opaque: i32, response: Command) -> Response {

@@ -18,6 +18,8 @@ mod server;
 
 pub use command::Command;
 pub use connection::{Connection, call, send_oneway};
+pub(crate) use dispatch::Guard;
 pub use dispatch::{Handler, Peer};
 pub use frame::BODY_BYTES_MAX;
 pub use server::serve;
+pub(crate) use server::serve_guarded;

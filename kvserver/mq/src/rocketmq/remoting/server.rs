@@ -1,6 +1,6 @@
 //! The port, and a task for each of its connections.
 
-use super::dispatch::{Dispatcher, Handler, Peer, Response};
+use super::dispatch::{Dispatcher, Guard, Handler, Peer, Response};
 use super::incoming::{FRAME_TIMEOUT, Incoming};
 use crate::context::Context;
 use flotilla_client::mq::{MqError, MqResult};
@@ -32,13 +32,25 @@ pub fn serve(
     listener: std::net::TcpListener,
     handlers: Vec<Arc<dyn Handler>>,
 ) -> MqResult<()> {
+    serve_guarded(context, listener, handlers, None)
+}
+
+/// As [`serve`]. Each request passes `guard` first.
+pub(crate) fn serve_guarded(
+    context: &Context,
+    listener: std::net::TcpListener,
+    handlers: Vec<Arc<dyn Handler>>,
+    guard: Option<Box<dyn Guard>>,
+) -> MqResult<()> {
     let socket = TcpSocket::from_std_stream(std::os::fd::OwnedFd::from(listener).into());
     let listener = socket
         .listen(BACKLOG)
         .map_err(|error| MqError::refused(format!("--rocketmq-addr cannot be served: {error}")))?;
     let (name, help) = ("flotilla_mq_remoting_connections", "Connections of RocketMQ's programs.");
     let open = prometheus::register_int_gauge_with_registry!(name, help, context.metrics);
-    let dispatcher = Arc::new(Dispatcher::new(handlers, context));
+    let mut dispatcher = Dispatcher::new(handlers, context);
+    dispatcher.guard = guard;
+    let dispatcher = Arc::new(dispatcher);
     context.spawn(accept(listener, dispatcher, open.expect("the name is valid and new")));
     Ok(())
 }
@@ -108,7 +120,8 @@ async fn exchange(
             request = requests.try_next(), if reading && has_room => match request {
                 Ok(Some(request)) => {
                     // Most requests are answered from memory, and need no task.
-                    let mut answer = Arc::clone(dispatcher).answer(peer, request).boxed();
+                    let identity = flotilla_server::peer::Peer { address: peer.address, tls: false, certified: None };
+                    let mut answer = Arc::clone(dispatcher).answer(peer, identity, request).boxed();
                     (&mut answer).now_or_never().unwrap_or_else(|| {
                         running.spawn(answer);
                         None
