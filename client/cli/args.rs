@@ -9,6 +9,7 @@ use flotilla_client::settings::{all_given, given};
 
 use crate::admin::GroupCommand;
 use crate::backup::{dump, load};
+use crate::cert::CertCommand;
 use crate::cluster::RegionsArgs;
 use crate::common::Common;
 use crate::connect::ClientArgs;
@@ -145,6 +146,9 @@ pub enum Command {
     /// Print or change the members of the placement driver
     #[command(subcommand, after_help = "Example:\n  kv placement members")]
     Placement(PlacementCommand),
+    /// Create, renew and inspect the certificates for TLS
+    #[command(subcommand, after_help = "Example:\n  kv cert init certs --hosts 10.0.0.1,10.0.0.2")]
+    Cert(CertCommand),
     /// Low-level administration: inspect and change a Raft group's replicas and leader
     #[command(subcommand, after_help = "Example:\n  kv admin group describe 1")]
     Admin(AdminCommand),

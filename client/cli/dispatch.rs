@@ -56,6 +56,7 @@ async fn dispatch(command: &Command, cx: &mut Context<'_>) -> Result<(), Failure
         Command::Stores => cluster::stores(&connect().await?, out).await,
         Command::Store(command) => store::execute(&connect().await?, command, out).await,
         Command::Placement(command) => placement::execute(&connect().await?, command, out).await,
+        Command::Cert(command) => command.run(out),
         Command::Admin(AdminCommand::Group(command)) => {
             admin::execute(&connect().await?, command, out).await
         }

@@ -8,6 +8,7 @@
 mod admin;
 mod args;
 mod backup;
+mod cert;
 mod cluster;
 mod colour;
 mod common;

@@ -66,6 +66,9 @@
 
 mod address;
 mod api;
+#[cfg(feature = "authority")]
+#[doc(hidden)]
+pub mod authority;
 #[doc(hidden)]
 pub mod bench;
 pub mod blocking;
