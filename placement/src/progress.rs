@@ -47,6 +47,15 @@ pub struct Restore {
     pub outdated: Members,
 }
 
+/// The marks of a member that an administrator has given up by vouching for an older directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Discarded {
+    /// How far that directory had come.
+    pub after: Mark,
+    /// Its first run after the administrator vouched.
+    pub before_run: u64,
+}
+
 /// What a member stores, and sends to the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -72,6 +81,10 @@ pub struct Progress {
     pub restore: Option<Restore>,
     /// The latest time of a whole restore that another member has reported.
     pub reported_restore_ms: u64,
+    /// What was given up when an administrator last vouched for the directory.
+    pub discarded: Option<Discarded>,
+    /// The members that have given up a state that this member has seen.
+    pub left_by: Members,
 }
 
 /// Whether a member may vote.
@@ -117,6 +130,12 @@ impl Progress {
         !self.is_copy() && !self.rebuilding
     }
 
+    /// Whether this member has never seen `other`, and has no vote in its Raft groups.
+    fn is_stranger_to(&self, other: &Progress) -> bool {
+        !self.seen.contains_key(&other.member)
+            && other.groups.iter().all(|group| !group.contains(&self.member))
+    }
+
     /// Notes where the member's own log ends now.
     pub fn advance(&mut self, log_end: u64) {
         if let Some(last) = self.runs.last_mut() {
@@ -148,7 +167,10 @@ impl Progress {
         let own_run = |one: &Progress| one.seen.get(&self.member).map(|mark| mark.run);
         let is_rolled_back =
             if self.rebuilding { own_run(other) > own_run(self) } else { other.contradicts(self) };
-        if is_rolled_back && !self.is_copy() && !self.vouched {
+        if !self.vouched && self.has_seen_discarded_state_of(other) {
+            self.left_by.insert(other.member);
+        }
+        if (is_rolled_back || self.is_left_behind()) && !self.is_copy() && !self.vouched {
             (self.copy, self.stopped) = (Some(token), false);
         }
         if other.is_original() {
@@ -166,6 +188,21 @@ impl Progress {
         }
     }
 
+    fn has_seen_discarded_state_of(&self, other: &Progress) -> bool {
+        let (Some(seen), Some(theirs)) = (self.seen.get(&other.member), other.discarded) else {
+            return false;
+        };
+        let is_restored_too = self.discarded.is_some_and(|own| seen.run < own.before_run);
+        theirs.after < *seen && seen.run < theirs.before_run && !is_restored_too
+    }
+
+    /// Whether a majority of each Raft group was restored without this member. Its log then has
+    /// entries that conflict with theirs.
+    fn is_left_behind(&self) -> bool {
+        let has_left = |group| has_majority(group, &self.left_by);
+        !self.groups.is_empty() && self.groups.iter().all(has_left)
+    }
+
     fn remember(&mut self, member: u64, mark: Mark) {
         let seen = self.seen.entry(member).or_default();
         *seen = mark.max(*seen);
@@ -176,6 +213,9 @@ impl Progress {
     #[must_use]
     pub fn judge(&self, heard: &[Progress], now_ms: u64) -> Verdict {
         let Some(token) = self.copy else { return Verdict::Current };
+        if self.is_left_behind() {
+            return Verdict::Outdated("the other members were restored without it".to_owned());
+        }
         let all: Vec<&Progress> = heard.iter().chain([self]).collect();
         let mut restores = all.iter().filter_map(|one| one.restore.as_ref());
         // A restore admits each copy once.
@@ -190,8 +230,10 @@ impl Progress {
         {
             return Verdict::Restored(restore.clone());
         }
-        if heard.iter().all(Progress::is_copy) {
-            return judge_copies(&all, now_ms);
+        // A member that has joined after the backup starts empty, and knows nothing about the copies.
+        let (copies, others): (Vec<&Progress>, Vec<_>) = all.iter().partition(|one| one.is_copy());
+        if others.iter().all(|other| copies.iter().all(|copy| other.is_stranger_to(copy))) {
+            return judge_copies(&copies, now_ms);
         }
         if let Some(witness) = heard.iter().find(|other| other.contradicts(self)) {
             let witness = witness.member;
@@ -225,6 +267,10 @@ impl Progress {
     pub fn begin(&mut self, log_end: u64, now_ms: u64) {
         let known = self.runs.last().into_iter().chain(self.seen.get(&self.member));
         let run = known.map(|mark| mark.run.saturating_add(1)).fold(now_ms, u64::max);
+        if let Some(&after) = self.runs.last().filter(|_| self.vouched) {
+            self.discarded = Some(Discarded { after, before_run: run });
+        }
+        self.left_by.clear();
         // Without its history, the member is no longer contradicted by marks of earlier runs.
         if self.vouched || self.rebuilding || self.is_restored() {
             self.runs.clear();
@@ -238,11 +284,13 @@ impl Progress {
     /// the marks of the newest directory, which may still return. Call [`Self::begin`] when all
     /// replicas are rebuilt.
     pub fn begin_rebuilding(&mut self) {
+        self.left_by.clear();
         (self.copy, self.stopped, self.vouched, self.rebuilding) = (None, false, false, true);
     }
 
     /// An administrator declares that the directory is the member's newest state.
     pub fn vouch(&mut self) {
+        self.left_by.clear();
         (self.copy, self.vouched) = (None, true);
     }
 
@@ -256,7 +304,10 @@ impl Progress {
 /// newest data, so all must be present.
 fn judge_copies(all: &[&Progress], now_ms: u64) -> Verdict {
     let groups: BTreeSet<&Members> = all.iter().flat_map(|one| &one.groups).collect();
-    let missing = absent(groups.iter().copied(), all);
+    // Members without replicas cannot tell a restore from a move. If they were admitted first, they
+    // would count as originals, and hide the restore from the others.
+    let known: Members = all.iter().flat_map(|one| one.seen.keys().copied()).collect();
+    let missing = absent(groups.iter().copied().chain(groups.is_empty().then_some(&known)), all);
     planted!(
         "restore_by_majority",
         let missing = if missing.len() < all.len() { Members::new() } else { missing }

@@ -169,3 +169,54 @@ fn the_copy_of_a_sole_member_is_a_whole_restore() {
     all[0] = Progress { stopped: false, ..copy(&all[0], 1) };
     assert!(restored(ask(&mut all, 0, &[])).outdated.is_empty());
 }
+
+#[test]
+fn a_member_without_replicas_does_not_hide_a_restore() {
+    let mut live = cluster(4);
+    live.iter_mut().for_each(|one| one.groups = [[0, 1, 2].into()].into());
+    live[3].groups.clear();
+    let mut all: Vec<_> = live.iter().map(|one| copy(one, 1)).collect();
+    assert_eq!(ask(&mut all, 3, &[]), Verdict::Wait([0, 1, 2].into()));
+    assert_eq!(restored(ask(&mut all, 3, &[0, 1, 2])).copies.len(), 4);
+
+    // It has joined after the backup, and starts empty.
+    all[3] = Progress { member: 4, ..Default::default() };
+    all[3].begin(0, NOW);
+    assert_eq!(ask(&mut all, 0, &[1, 3]), Verdict::Wait([2].into()));
+    assert_eq!(restored(ask(&mut all, 0, &[1, 2, 3])).copies.len(), 3);
+
+    // It alone was moved.
+    live[3] = copy(&live[3], 1);
+    assert_eq!(ask(&mut live, 3, &[0]), Verdict::Current);
+}
+
+#[test]
+fn a_member_that_was_off_while_the_majority_was_restored_is_rebuilt() {
+    let restore = |backup: &Progress| {
+        let mut restored = copy(backup, 1);
+        restored.vouch();
+        restored.begin(10, NOW);
+        restored
+    };
+    let mut all = cluster(3);
+    let backup = all.clone();
+    write(&mut all, &[0, 1, 2], 20);
+    all[0] = restore(&backup[0]);
+    assert_eq!(ask(&mut all, 2, &[0]), Verdict::Current, "one member is no majority");
+    all[1] = restore(&backup[1]);
+    assert!(is_outdated(&ask(&mut all, 2, &[0, 1])));
+    assert_eq!([0, 1].map(|one| ask(&mut all, one, &[0, 1, 2])), [const { Verdict::Current }; 2]);
+    all[2].begin_rebuilding();
+    assert_eq!(ask(&mut all, 2, &[0, 1]), Verdict::Current);
+
+    // Nothing is given up if the directories are the newest, or if the third is restored too.
+    for third_is_restored in [false, true] {
+        let mut all = backup.clone();
+        if third_is_restored {
+            write(&mut all, &[0, 1, 2], 20);
+            all[2] = restore(&all[2]);
+        }
+        (0..2).for_each(|member| all[member] = restore(&backup[member]));
+        assert_eq!(ask(&mut all, 2, &[0, 1]), Verdict::Current);
+    }
+}

@@ -36,7 +36,7 @@ impl Observed {
         };
         let reason = format!(
             "the folder of store {store} is not its newest state: {why}; it waits until {needed} run on their newest \
-             folders; if all were restored together, stop them and say so for each: kvserver trust --dir DIR"
+             folders; if all were restored together, stop them and say so for each: kvserver trust --restored --dir DIR"
         );
         self.note_waiting(store, start, reason.clone(), now);
         Err(reason)

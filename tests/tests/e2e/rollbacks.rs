@@ -3,7 +3,7 @@
 
 use flotilla_harness::http;
 use flotilla_harness::playground::kv;
-use flotilla_harness::process::{Process, copy_folder, free_ports};
+use flotilla_harness::process::{Process, command, copy_folder, free_ports};
 use flotilla_harness::wait::{require, until};
 use serde_json::Value;
 use std::fs;
@@ -191,6 +191,34 @@ fn a_moved_peer_continues_and_copies_of_different_ages_are_a_restore() {
     (0..3).for_each(|peer| peers.wait_admitted(peer));
     let times = [0, 1, 2].map(|peer| peers.restored_ms(peer));
     assert!(times[0].is_some() && times == [times[0]; 3], "{times:?}");
+}
+
+#[test]
+fn a_peer_that_was_off_during_a_restore_is_rebuilt() {
+    let mut peers = Peers::start(3);
+    for peer in 0..2 {
+        peers.stop_and_copy(peer);
+        peers.processes[peer].start();
+        peers.wait_admitted(peer);
+    }
+    peers.put("abandoned");
+    peers.processes.iter_mut().for_each(|process| assert!(process.terminate().success()));
+    for peer in 0..2 {
+        restore(&peers.backup(peer), &peers.dir(peer));
+        let mut trust = command("kvserver");
+        let trusted = trust.args(["trust", "--restored", "--dir"]).arg(peers.dir(peer)).output();
+        assert!(trusted.unwrap().status.success());
+        peers.processes[peer].start();
+    }
+    let revision: Value = serde_json::from_str(&peers.kv(&["--json", "put", "k", "new"])).unwrap();
+    assert!(revision["revision"].as_u64() > Some(1 << 50), "{revision}");
+
+    peers.processes[2].start();
+    peers.wait_admitted(2);
+    assert!(peers.processes[2].log().contains("restored without it"));
+    assert_eq!(peers.kv(&["get", "k"]), "new");
+    peers.processes[0].kill();
+    peers.put("newer");
 }
 
 #[test]

@@ -13,14 +13,23 @@ fn server(root: &Path, name: &str, program: &'static str, flags: &str) -> (Proce
     (Process::new(name, program, words, dir.with_extension("log")), dir)
 }
 
+const SPARE: &str = "spare";
+
+fn is_spare(dir: &Path) -> bool {
+    dir.ends_with(SPARE)
+}
+
 fn restore_twice(user: &User, mut servers: Vec<(Process, PathBuf)>) {
     // A member's copy is recognised once it has recorded a run.
     let has_run = |dir: &Path| {
         fs::read_to_string(dir.join("progress")).is_ok_and(|text| text.contains("log_end"))
     };
     let lock = || user.json("kv lock job --ttl 5m -- printenv FLOTILLA_LOCK_TOKEN").as_u64();
-    servers.iter_mut().for_each(|(process, _)| process.start());
+    servers.iter_mut().filter(|(_, dir)| !is_spare(dir)).for_each(|(process, _)| process.start());
     until(|| user.run("kv txn 'put route old'").code == 0);
+    if let Some((spare, _)) = servers.iter_mut().find(|(_, dir)| is_spare(dir)) {
+        spare.start();
+    }
     for (_, dir) in &servers {
         let member = dir.join("placement");
         until(|| has_run(dir) && (!member.exists() || has_run(&member)));
@@ -46,7 +55,13 @@ fn restore_twice(user: &User, mut servers: Vec<(Process, PathBuf)>) {
             fs::remove_dir_all(&dir).unwrap();
             copy_folder(&dir.with_extension("backup"), dir);
         }
-        servers.iter_mut().for_each(|(process, _)| process.start());
+        for (process, dir) in &mut servers {
+            let waits = |process: &Process| process.log().matches("waits to hear from").count();
+            let before = waits(process);
+            process.start();
+            // A store without replicas must not be admitted alone. It would hide the restore.
+            until(|| !is_spare(dir) || waits(process) > before);
+        }
         until(|| user.run("kv get route --if-value old").code == 0);
         let after = lock();
         assert!(before < after && after < Some(1 << 53), "{before:?}, {after:?}");
@@ -58,13 +73,15 @@ fn restore_twice(user: &User, mut servers: Vec<(Process, PathBuf)>) {
 
 #[test]
 fn tokens_grow_after_each_restore_with_separate_placement() {
-    let (root, port) = (tempfile::tempdir().unwrap(), free_ports(4));
+    let (root, port) = (tempfile::tempdir().unwrap(), free_ports(5));
     let (dir, placement) = (root.path().to_owned(), format!("127.0.0.1:{port}"));
     let mut servers = vec![server(&dir, "placement", "placement", &format!("--addr {placement}"))];
-    servers.extend((1..=3).map(|store| {
-        let flags = format!("--addr 127.0.0.1:{} --placement {placement}", port + store);
-        server(&dir, &format!("store-{store}"), "kvserver", &flags)
-    }));
+    servers.extend([SPARE, "store-1", "store-2", "store-3"].iter().zip(1..).map(
+        |(name, store)| {
+            let flags = format!("--addr 127.0.0.1:{} --placement {placement}", port + store);
+            server(&dir, name, "kvserver", &flags)
+        },
+    ));
     restore_twice(&User { placement, dir }, servers);
 }
 
