@@ -6,6 +6,7 @@ use clap::Args;
 use flotilla_client::escape::printable;
 use flotilla_client::{Client, Error, json, pb, warnings};
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use crate::common::Common;
 use crate::failure::{Failure, print_note};
@@ -30,6 +31,10 @@ const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(3);
 /// Placement answers a store every second. If a store's cache is older than this, placement is
 /// unavailable.
 const CACHE_AGE_MAX_MS: u64 = 3_000;
+
+/// How long `kv status` waits until a new placement leader has heard the stores.
+const HEARTBEAT_WAIT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The age of a store's cached view, as in `RoutesResponse.cache_age_ms`.
 #[derive(Clone, Copy)]
@@ -70,6 +75,16 @@ struct Summary {
     alerts: Vec<String>,
     /// Set if a store has answered, and not placement.
     cached: Option<CacheAge>,
+}
+
+impl Summary {
+    /// Whether nothing shows that a region works. A new placement leader calls no store down at first.
+    fn is_silent(&self) -> bool {
+        let stores = self.stores.iter().flat_map(|detail| &detail.store);
+        let up = stores.filter(|store| store.state == "up").count();
+        let is_unjudged = self.cached.is_none() && self.without_majority == 0;
+        is_unjudged && self.regions > 0 && self.leaders == 0 && 2 * up <= self.stores.len()
+    }
 }
 
 /// From placement's overview if there is one, since that is small at any number of regions.
@@ -135,7 +150,13 @@ fn needless(stores: &[pb::Store]) -> String {
 
 /// Prints the summary. Then it fails as unavailable if placement or a region has no majority.
 pub async fn status(client: &Client, out: &mut Output) -> Result<(), Failure> {
-    let summary = summary(client).await?;
+    let deadline = Instant::now() + HEARTBEAT_WAIT;
+    let summary = loop {
+        match summary(client).await? {
+            early if early.is_silent() && Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            summary => break summary,
+        }
+    };
     print_status(&summary, out)?;
     let Summary { regions, without_majority, cached, .. } = summary;
     let message = match cached.filter(|age| age.is_outdated()) {
@@ -145,6 +166,10 @@ pub async fn status(client: &Client, out: &mut Output) -> Result<(), Failure> {
         ),
         None if without_majority > 0 => {
             format!("{without_majority} of {regions} regions have no majority")
+        }
+        None if summary.is_silent() => {
+            "no region has a leader, and placement has not heard a majority of the stores"
+                .to_owned()
         }
         None => return Ok(()),
     };

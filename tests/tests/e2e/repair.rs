@@ -148,3 +148,13 @@ async fn empty_stores_that_cost_a_majority_replace_nothing() {
     let regions = client.routes().await.expect("routes").regions;
     assert!(regions.iter().all(|region| region.epoch.unwrap().members == 1), "{regions:?}");
 }
+
+#[tokio::test]
+async fn status_fails_while_a_new_placement_has_heard_no_store() {
+    let mut cluster = Cluster::start(Options::default()).await;
+    cluster.store_indexes().for_each(|store| cluster.kill_store(store));
+    cluster.placement().kill();
+    cluster.placement().start();
+    let status = kv(&cluster.placement_address(), &["status", "--timeout=20s"]);
+    assert!(status.code == 5 && status.out.contains("0 of 3 up"), "{status:?}");
+}
