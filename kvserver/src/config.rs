@@ -134,6 +134,11 @@ pub struct RunArgs {
     #[arg(long, env = "FLOTILLA_KV_TABLE_MIB", value_name = "MIB",
           value_parser = clap::value_parser!(u32).range(..=TABLE_MIB_MAX))]
     pub kv_table_mib: Option<u32>,
+    /// The memory in MiB for requests, answers and subscriptions, at least 128. Without this flag,
+    /// it is a quarter of the memory that the process may use
+    #[arg(long, env = "FLOTILLA_MEMORY_BUDGET_MIB", value_name = "MIB",
+          value_parser = clap::value_parser!(u64).range(flotilla_server::budget::MIB))]
+    pub memory_budget_mib: Option<u64>,
     #[command(flatten)]
     pub mq: flotilla_mq::Settings,
     /// A TOML file with any of these settings, and with the tables raft, log, kv, transport,
@@ -172,6 +177,8 @@ pub struct File {
     /// As `--storage`.
     #[serde(deserialize_with = "unless_empty")]
     pub storage: Option<Storage>,
+    /// As `--memory-budget-mib`.
+    pub memory_budget_mib: Option<u64>,
     /// As `--log-level`.
     #[serde(deserialize_with = "unless_empty")]
     pub log_level: Option<String>,
@@ -303,6 +310,8 @@ pub struct Settings {
     pub labels: Labels,
     /// As asked for; `None` = what the folder holds, RocksDB for a new one.
     pub storage: Option<Storage>,
+    /// The memory budget; `None` = the default.
+    pub memory_budget_mib: Option<u64>,
     /// Filter of log lines.
     pub log_level: String,
     /// Look of log lines.
@@ -394,6 +403,7 @@ impl Settings {
             placement_member,
             labels,
             storage: args.storage.or(file.storage),
+            memory_budget_mib: args.memory_budget_mib.or(file.memory_budget_mib),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
             raft: file.raft,
@@ -413,6 +423,7 @@ impl Settings {
     /// allowed.
     fn validate(&self) -> Result<(), String> {
         process::level(&self.log_level).map_err(|e| format!("log_level = {e}"))?;
+        flotilla_server::budget::check_mib("memory_budget_mib", self.memory_budget_mib)?;
         self.raft.validate().map_err(|e| format!("raft.{e}"))?;
         self.transport.validate().map_err(|e| format!("transport.{e}"))?;
         self.mq.validate().map_err(|e| format!("mq.{e}"))?;

@@ -101,6 +101,12 @@ pub struct RunArgs {
           value_parser = clap::value_parser!(u64).range(LEADER_SETTLE_MS))]
     pub leader_settle_ms: Option<u64>,
 
+    /// The memory in MiB for requests, answers and subscriptions, at least 128. Without this flag,
+    /// it is a quarter of the memory that the process may use
+    #[arg(long, env = "FLOTILLA_MEMORY_BUDGET_MIB", value_name = "MIB",
+          value_parser = clap::value_parser!(u64).range(flotilla_server::budget::MIB))]
+    pub memory_budget_mib: Option<u64>,
+
     /// The lowest level that is logged: error, warn, info, debug or trace. Filters such as
     /// info,flotilla_raftstore=debug also work [default: info]
     #[arg(long, env = "FLOTILLA_LOG_LEVEL", value_name = "LEVEL", value_parser = process::level)]
@@ -141,6 +147,8 @@ pub struct File {
     pub store_replace_after: Option<String>,
     /// See [`RunArgs::leader_settle_ms`].
     pub leader_settle_ms: Option<u64>,
+    /// See [`RunArgs::memory_budget_mib`].
+    pub memory_budget_mib: Option<u64>,
     /// See [`RunArgs::log_level`].
     #[serde(deserialize_with = "unless_empty")]
     pub log_level: Option<String>,
@@ -185,6 +193,8 @@ pub struct Settings {
     pub store_replace_after: Duration,
     /// How long leaders must have been stable before any is moved, in milliseconds.
     pub leader_settle_ms: u64,
+    /// The memory budget; `None` = the default.
+    pub memory_budget_mib: Option<u64>,
     /// Filter of log lines.
     pub log_level: String,
     /// Form of log lines.
@@ -228,6 +238,7 @@ impl Settings {
                 args.store_replace_after.or(file.store_replace_after),
             )?,
             leader_settle_ms: args.leader_settle_ms.or(file.leader_settle_ms).unwrap_or(2_000),
+            memory_budget_mib: args.memory_budget_mib.or(file.memory_budget_mib),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
             raft: raft(file.raft)?,
@@ -267,6 +278,8 @@ impl Settings {
                 return wrong(format!("{field} = {value}: must be {least} to {most}"));
             }
         }
+        flotilla_server::budget::check_mib("memory_budget_mib", self.memory_budget_mib)
+            .or_else(wrong)?;
         if let Err(e) = process::level(&self.log_level) {
             return wrong(format!("log_level = {e}"));
         }

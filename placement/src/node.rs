@@ -153,6 +153,7 @@ impl Node {
         if locked.identity().is_none() {
             early = early.add_service(MembersServer::from_arc(Arc::clone(&newcomer)));
         }
+        flotilla_server::budget::add_descriptors(crate::pb::DESCRIPTORS);
         let router = ServerRouter::new(&health, early);
         let connections = Connections::new(None);
         let (stop, server) = router.serve(connections.accept(listener), None);

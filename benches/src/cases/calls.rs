@@ -5,7 +5,7 @@
 use super::Case;
 use super::apply::{GROUPS, open_in_memory, region};
 use crate::keys::spread_key;
-use flotilla_client::{CALL_PATH, Client, ClientBuilder, Rpc};
+use flotilla_client::{Client, ClientBuilder, Rpc};
 use flotilla_kvserver::config::Limits;
 use flotilla_kvserver::directory::Directory;
 use flotilla_kvserver::kv::{KvStateMachine, RegionMeta};
@@ -162,7 +162,7 @@ async fn serve(store: &Store, machine: Arc<KvStateMachine>) -> (String, watch::S
     let kv = KvService::new(store.clone(), machine, directory, Limits::default(), Arc::default());
     let router = ServerRouter::new(&Health::new(&[]), Routes::default());
     router.set_routes(Routes::new(kv_service(kv.clone())));
-    router.set_shortcut(CALL_PATH, move |request| Box::pin(kv.serve_call(request)));
+    kv.set_shortcuts(&router);
     let (open, _task) = router.serve(Connections::new(None).accept(listener), None);
     (address, open)
 }

@@ -124,6 +124,11 @@ pub struct GateArgs {
     pub cluster_id: Option<String>,
     #[command(flatten)]
     pub settings: Settings,
+    /// The memory in MiB for requests, answers and subscriptions, at least 128. Without this flag,
+    /// it is a quarter of the memory that the process may use
+    #[arg(long, env = "FLOTILLA_MEMORY_BUDGET_MIB", value_name = "MIB",
+          value_parser = clap::value_parser!(u64).range(flotilla_server::budget::MIB))]
+    pub memory_budget_mib: Option<u64>,
     /// The lowest level that is logged: error, warn, info, debug or trace. Filters such as
     /// info,flotilla_mq=debug also work [default: info]
     #[arg(long, env = "FLOTILLA_LOG_LEVEL", value_name = "LEVEL", value_parser = process::level)]

@@ -8,7 +8,6 @@ use crate::metrics::Metrics;
 use crate::placement_agent::IdentityService;
 use crate::service::{ADMIN_SERVICE, KV_SERVICE, KvService, NotServingKv};
 use crate::status::BasicStatus;
-use flotilla_client::CALL_PATH;
 use flotilla_client::pb::kv_server::KvServer;
 use flotilla_mq::host::Host;
 use flotilla_placement::relay;
@@ -70,6 +69,7 @@ impl StoreServer {
         let identity_service = IdentityService::default();
         let pages = Routes::from(pages).add_service(KvServer::new(NotServingKv(health.clone())));
         let pages = pages.add_service(identity_service.service()).add_service(witness.service());
+        flotilla_server::budget::add_descriptors(flotilla_placement::pb::DESCRIPTORS);
         let router = ServerRouter::new(&health, pages);
         let streams_max = Some(settings.server.streams_max);
         let (close, task) = router.serve(connections.accept(listener), streams_max);
@@ -95,7 +95,7 @@ impl StoreServer {
 
     /// Takes requests from now on.
     pub(super) fn serve(&self, routes: Routes, kv: KvService) {
-        self.router.set_shortcut(CALL_PATH, move |request| Box::pin(kv.serve_call(request)));
+        kv.set_shortcuts(&self.router);
         self.router.set_routes(routes);
         self.health.enter(Phase::Serving, "serving");
     }

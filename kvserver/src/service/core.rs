@@ -9,7 +9,8 @@ use super::refuse::{error, refused};
 use crate::directory::Directory;
 use crate::kv::answer::{ApplyResult, response};
 use crate::kv::command::{
-    BATCH_BYTES_MAX, BatchNeeds, Command, KEY_BYTES_MAX, check_batch, check_key, keys,
+    BATCH_BYTES_MAX, BatchNeeds, Command, KEY_BYTES_MAX, VALUE_BYTES_MAX, check_batch, check_key,
+    keys,
 };
 use crate::kv::load::Access;
 use crate::kv::reader::{Gets, ReadError, Reader, RegionView, ScanPage, ScanRange};
@@ -26,6 +27,13 @@ use tonic::metadata::MetadataMap;
 
 /// A scan of more records runs on a thread that may block.
 const SCAN_RECORDS_INLINE: usize = 128;
+
+/// So does a read whose request takes more memory.
+const READ_BYTES_INLINE: usize = 1 << 20;
+/// The keys that one answer to gets has at most. The client asks again for the rest.
+const GETS_MAX: usize = 1 << 16;
+/// The memory of a request in flight besides its contents, with its small response.
+pub(super) const REQUEST_BYTES: usize = 512;
 
 const UNREADABLE: &str = "the state machine's answer cannot be read";
 
@@ -50,6 +58,10 @@ pub struct InflightRequest {
     pub id: u64,
     /// Bytes that it holds.
     pub bytes: usize,
+    /// Its memory: `bytes`, and the items of its lists.
+    pub memory: usize,
+    /// What is reserved for its answer. [`Core::prepare`] sets it only for a batch with updates.
+    pub answer_bytes: usize,
     region: u64,
     epoch: Epoch,
     operation: Operation,
@@ -63,6 +75,27 @@ pub(super) enum Operation {
     /// They only read.
     Txns(Vec<pb::Txn>),
     Renew(Box<pb::Renew>, Box<Renewing>),
+}
+
+impl Operation {
+    #[inline]
+    fn item_bytes(&self) -> usize {
+        match self {
+            Operation::Write | Operation::Scan(_) => 0,
+            Operation::Gets(keys) => size_of_val(&keys[..]),
+            Operation::Txns(txns) => txns.iter().map(txn_item_bytes).sum(),
+            Operation::Renew(renew, _) => size_of_val(&renew.tickets[..]),
+        }
+    }
+}
+
+fn txn_item_bytes(txn: &pb::Txn) -> usize {
+    size_of::<pb::Txn>() + (txn.conditions.len() + txn.ops().count()) * size_of::<pb::Op>()
+}
+
+/// The most that an answer with so many records has.
+pub(super) fn records_bytes_max(records: usize) -> usize {
+    records.saturating_mul(KEY_BYTES_MAX + VALUE_BYTES_MAX).min(BATCH_BYTES_MAX)
 }
 
 /// A checked request: what to submit for it.
@@ -108,6 +141,7 @@ impl InflightRequest {
     pub fn may_block(&self) -> bool {
         match &self.operation {
             Operation::Scan(range) => range.limit == 0 || range.limit > SCAN_RECORDS_INLINE,
+            _ if self.memory > READ_BYTES_INLINE => true,
             Operation::Txns(txns) => txns.iter().any(|txn| {
                 txn.conditions.iter().any(|condition| condition.end.is_some())
                     || txn.ops().any(|op| op.end.is_some())
@@ -188,6 +222,7 @@ impl Core {
                 "more than one of writes, gets, scan, txns, renew is set".to_owned(),
             ));
         }
+        let mut answer_bytes = 0;
         let (operation, raft_request, bytes) = match (gets, scan, renew) {
             _ if !txns.is_empty() => self.prepare_txns(txns, &meta, mode)?,
             (None, None, _) if mode != ReadMode::Linearizable => {
@@ -197,6 +232,10 @@ impl Core {
             (None, None, _) => {
                 let BatchNeeds { count, puts, level } = check_batch(&writes).map_err(invalid)?;
                 self.check_level(level)?;
+                // Only updates need a feature level.
+                if level > 0 {
+                    answer_bytes = records_bytes_max(count);
+                }
                 self.machine.load().note(Access::Write, count, keys(&writes));
                 let frees_space = puts == 0;
                 let command = Command { region, epoch, batch: writes }.encode();
@@ -215,7 +254,9 @@ impl Core {
                 (Operation::Scan(range), RaftRequest::ReadBarrier(mode), bytes)
             }
         };
-        let inflight = InflightRequest { id, bytes, region, epoch, operation };
+        let memory = REQUEST_BYTES + bytes + operation.item_bytes();
+        let inflight =
+            InflightRequest { id, bytes, memory, answer_bytes, region, epoch, operation };
         Ok(PreparedRequest { inflight, group: meta.group, raft_request })
     }
 
@@ -251,8 +292,12 @@ impl Core {
     }
 
     /// Serves reads whose barrier was passed, those of one region at one moment. May block on the
-    /// disk.
-    pub(super) fn read(&self, mut reads: Vec<InflightRequest>, mut done: impl FnMut(pb::Response)) {
+    /// disk. It sorts `reads`, and serves them in that order until `done` returns `false`.
+    pub(super) fn read(
+        &self,
+        reads: &mut [InflightRequest],
+        mut done: impl FnMut(pb::Response) -> bool,
+    ) {
         reads.sort_by_key(InflightRequest::region);
         for of_region in reads.chunk_by(|a, b| a.region == b.region) {
             let region = of_region[0].region;
@@ -262,7 +307,7 @@ impl Core {
                     Ok(view) => read_one(view, inflight),
                     Err(error) => Err(error.clone()),
                 };
-                done(match response {
+                let continues = done(match response {
                     Ok(mut response) => {
                         self.explain(region, &mut response.results);
                         pb::Response { id: inflight.id, ..response }
@@ -271,6 +316,9 @@ impl Core {
                         refused(inflight.id, self.read_error(region, inflight.epoch, cause))
                     }
                 });
+                if !continues {
+                    return;
+                }
             }
         }
     }
@@ -291,7 +339,9 @@ fn first_key(request: &pb::Request) -> Bytes {
 
 fn read_one(view: &RegionView<'_>, inflight: &InflightRequest) -> Result<pb::Response, ReadError> {
     match &inflight.operation {
-        Operation::Gets(keys) => view.gets(inflight.epoch, keys).map(|gets| gets_to_pb(keys, gets)),
+        Operation::Gets(keys) => view
+            .gets(inflight.epoch, &keys[..keys.len().min(GETS_MAX)])
+            .map(|gets| gets_to_pb(keys, gets)),
         Operation::Scan(range) => {
             view.scan(inflight.epoch, range).map(|page| page_to_pb(page, range.reverse))
         }

@@ -1,7 +1,8 @@
 //! The service's three calls.
 
 use super::access;
-use super::core::{Core, InflightRequest, NextStep};
+use super::answers::{answer_bytes_max, busy, response_bytes};
+use super::core::{Core, NextStep};
 use super::forward::Addressee;
 use super::refuse::refused;
 use super::stream::{self, ClientStreams};
@@ -10,12 +11,17 @@ use crate::directory::Directory;
 use crate::kv::KvStateMachine;
 use flotilla_client::pb;
 use flotilla_client::pb::kv_server::Kv;
-use flotilla_raftstore::{Reply, Store};
+use flotilla_raftstore::{Outcome, Reply, Store};
 use flotilla_server::access::Caller;
+use flotilla_server::budget::{Busy, Charge, HEAVY_BYTES, Meter};
+use flotilla_server::router::meter;
 use futures::Stream;
 use std::pin::Pin;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
+
+/// The charge of a call covers a request or an answer up to this size.
+const COVERED_BYTES: usize = 2 << 10;
 
 /// Implements `flotilla.kv.v1.Kv`.
 #[derive(Clone)]
@@ -37,6 +43,20 @@ impl KvService {
     ) -> Self {
         KvService { core: Core::new(store, machine, directory), limits, streams }
     }
+
+    /// The response frames for the request `frames` of a stream.
+    pub(super) fn serve_frames(
+        &self,
+        addressee: Addressee,
+        caller: &Caller,
+        meter: Meter,
+        frames: impl Stream<Item = Result<pb::RequestFrame, Status>> + Send + 'static,
+    ) -> <Self as Kv>::StreamStream {
+        access::until_revoked(caller, frames, |frames| {
+            let (core, caller) = (self.core.clone(), caller.clone());
+            stream::serve(core, self.limits, &self.streams, addressee, caller, meter, frames)
+        })
+    }
 }
 
 #[tonic::async_trait]
@@ -46,8 +66,12 @@ impl Kv for KvService {
 
     async fn call(&self, request: Request<pb::Request>) -> Result<Response<pb::Response>, Status> {
         let addressee = self.core.addressee(request.metadata())?;
-        let caller = Caller::of(request.extensions());
-        self.core.call(request.into_inner(), addressee, &caller).await.map(Response::new)
+        let (caller, meter) = (Caller::of(request.extensions()), meter(request.extensions()));
+        let mut charge = meter.account().empty();
+        self.core
+            .call(request.into_inner(), addressee, &caller, &meter, &mut charge)
+            .await
+            .map(Response::new)
     }
 
     async fn stream(
@@ -55,11 +79,8 @@ impl Kv for KvService {
         request: Request<Streaming<pb::RequestFrame>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
         let addressee = self.core.addressee(request.metadata())?;
-        let caller = Caller::of(request.extensions());
-        Ok(Response::new(access::until_revoked(&caller, request.into_inner(), |frames| {
-            let (core, caller) = (self.core.clone(), caller.clone());
-            stream::serve(core, self.limits, &self.streams, addressee, caller, frames)
-        })))
+        let (caller, meter) = (Caller::of(request.extensions()), meter(request.extensions()));
+        Ok(Response::new(self.serve_frames(addressee, &caller, meter, request.into_inner())))
     }
 
     async fn routes(
@@ -79,44 +100,80 @@ impl Kv for KvService {
 }
 
 impl Core {
-    /// Serves one request by itself.
+    /// Serves one request by itself. `charge` is that of the call, and grows by the answer.
     pub(super) async fn call(
         self: &Arc<Self>,
         request: pb::Request,
         addressee: Addressee,
         caller: &Caller,
+        meter: &Meter,
+        charge: &mut Charge,
     ) -> Result<pb::Response, Status> {
+        let id = request.id;
         if let Err(denial) = access::check(caller, &request) {
-            return Ok(refused(request.id, *denial));
+            return Ok(refused(id, *denial));
         }
-        if let Some(hop) = self.next_hop(&request, &addressee) {
+        let hop = self.next_hop(&request, &addressee);
+        let mut answer_bytes = answer_bytes_max(&request, hop.is_some());
+        if answer_bytes > 0
+            && let Err(why) = Box::pin(reserve(charge, answer_bytes)).await
+        {
+            return Ok(busy(id, why));
+        }
+        if let Some(hop) = hop {
             return Ok(Box::pin(hop.call(request, caller)).await);
         }
-        let id = request.id;
         let (reply, outcome) = Reply::pending();
-        let inflight = match self.prepare(request) {
-            Ok(prepared) => {
-                let (submit, inflight) = prepared.split(reply);
-                self.store.submit(vec![submit]);
-                inflight
-            }
+        let (submit, inflight) = match self.prepare(request) {
+            Ok(prepared) => prepared.split(reply),
             Err(error) => return Ok(refused(id, *error)),
         };
-        let inflight = match self.outcome(inflight, outcome.await) {
-            NextStep::Respond(response) => return Ok(response),
-            NextStep::Read(inflight) => inflight,
-        };
-        if !inflight.may_block() {
-            return Ok(read_one(self, inflight));
+        answer_bytes += inflight.answer_bytes;
+        let more = inflight.answer_bytes + inflight.memory;
+        if more > COVERED_BYTES
+            && let Err(why) = Box::pin(reserve(charge, more)).await
+        {
+            return Ok(busy(id, why));
         }
-        let core = Arc::clone(self);
-        let read = tokio::task::spawn_blocking(move || read_one(&core, inflight));
-        read.await.map_err(|e| Status::internal(format!("the scan ended early: {e}")))
+        self.store.submit(vec![submit]);
+        let outcome = match answer_bytes {
+            0 => outcome.await,
+            _ => Box::pin(keeping(charge, outcome)).await?,
+        };
+        let mut reads = match self.outcome(inflight, outcome) {
+            NextStep::Respond(response) => return Ok(response),
+            NextStep::Read(inflight) => [inflight],
+        };
+        if !reads[0].may_block() && meter.unsent() < HEAVY_BYTES {
+            let mut answer = None;
+            self.read(&mut reads, |response| answer.replace(response).is_none());
+            let answer = answer.expect("a read gives one response");
+            let bytes = response_bytes(&answer);
+            if bytes <= COVERED_BYTES || charge.grow(bytes).is_ok() {
+                return Ok(answer);
+            }
+        }
+        let mut read = Box::pin(Arc::clone(self).read_large(reads.into(), meter.clone())).await?;
+        charge.set(charge.bytes() + read.charge.bytes());
+        Ok(read.responses.pop().expect("at least one read is answered"))
     }
 }
 
-fn read_one(core: &Core, inflight: InflightRequest) -> pb::Response {
-    let mut response = None;
-    core.read(vec![inflight], |read| response = Some(read));
-    response.expect("a read gives one response")
+/// Waits until `charge` can grow by `bytes`.
+async fn reserve(charge: &mut Charge, bytes: usize) -> Result<(), Busy> {
+    let _granted = charge.account().wait_for(bytes).await?;
+    charge.set(charge.bytes() + bytes);
+    Ok(())
+}
+
+/// Waits for `outcome`. Its answer is built even if the caller leaves, so `charge` lasts until then.
+async fn keeping(
+    charge: &mut Charge,
+    outcome: impl Future<Output = Outcome> + Send + 'static,
+) -> Result<Outcome, Status> {
+    let kept = std::mem::replace(charge, charge.account().empty());
+    let ended = tokio::spawn(async move { (outcome.await, kept) }).await;
+    let (outcome, kept) = ended.map_err(|_| Status::unavailable("the store is stopping"))?;
+    *charge = kept;
+    Ok(outcome)
 }

@@ -5,16 +5,19 @@
 //! 3. The outcome comes back through a completion; reads are done then, in a view of that moment.
 //! 4. `refuse.rs` converts errors to those of the API, with hints from the directory.
 //!
-//! `forward.rs` passes on what a client means for another store.
+//! `answers.rs` keeps answers within the memory budget. `forward.rs` passes on what a client means for another store.
 //! `admin.rs` serves operators in the same way; `not_serving.rs` refuses all calls until the store
 //! serves. `watch` streams changes and snapshots.
 //!
-//! All of it runs on network threads, except long scans, which may block.
+//! All of it runs on network threads, except long reads and the decoding of large messages.
 
 mod access;
 mod admin;
+mod answers;
 mod core;
 mod forward;
+mod frames;
+mod inflight;
 mod kv;
 mod not_serving;
 mod refuse;

@@ -132,6 +132,7 @@ impl Fixture {
             &self.streams,
             Default::default(),
             Default::default(),
+            Default::default(),
             inbound,
         ));
         Link { frames: Some(frames), answers }

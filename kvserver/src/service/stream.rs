@@ -3,35 +3,44 @@
 //! The stream is polled by its connection's task, which does everything in turn:
 //! 1. frames came: check their requests, submit them in one call;
 //! 2. outcomes came: the event queue collected them and woke the task once for the burst; reads
-//!    whose barrier was passed are done together, long scans on threads that may block;
+//!    whose barrier was passed are done together, long ones on threads that may block;
 //! 3. responses are there: pack as many as fit into a frame and hand it out.
 //!
 //! The stream of a client that does not read its responses is not polled, so it accepts no more
 //! requests. When the client closes the stream, everything here is dropped, and later outcomes are
 //! ignored.
 //!
+//! Requests and responses are charged to the memory budget. A read waits until its answer can be sent.
+//! A write or a forwarded request that may have a large answer waits until that is reserved.
+//!
 //! A store that stops ends its streams itself ([`ClientStreams::close`]): once a client has been
 //! quiet for a moment, or after [`CLOSE_TIMEOUT`] in any case, it accepts no more requests, answers
 //! the accepted ones, and says so in the status ([`settled_status`]): a request without a
 //! response then was not accepted.
 
-use super::core::{Core, InflightRequest, NextStep};
+use super::answers::{
+    Deferred, LargeRead, Reserved, STEP_BYTES_MAX, Work, answer_bytes_max, busy, request_bytes,
+    response_bytes,
+};
+use super::core::{Core, InflightRequest, NextStep, PreparedRequest};
 use super::forward::{Addressee, Hop};
+use super::inflight::{InflightRequests, StreamMemory};
 use super::refuse::{error, refused};
 use crate::config::Limits;
 use flotilla_client::pb::error::Kind;
-use flotilla_client::{pb, settled_status};
+use flotilla_client::{pb, settled_status, was_not_accepted};
 use flotilla_raftstore::wake_queue::WakeQueue;
-use flotilla_raftstore::{Completion, Outcome, Outcomes, Reply};
+use flotilla_raftstore::{Completion, Outcome, Outcomes, Reply, Request};
 use flotilla_server::access::Caller;
+use flotilla_server::budget::{Blocked, Charge, Meter, Paused};
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
-use prost::Message;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
@@ -39,6 +48,9 @@ use tonic::Status;
 const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Frames taken before anything else is done.
 const FRAMES_TAKEN_MAX: usize = 64;
+/// The tasks that serve a stream's waiting reads, and the reads that each takes.
+const READ_TASKS_MAX: usize = 2;
+const READS_PER_TASK_MAX: usize = 256;
 
 /// While the store stops, a client that has sent nothing for so long will send nothing more.
 const QUIET_TIMEOUT: Duration = Duration::from_millis(50);
@@ -92,6 +104,7 @@ pub fn serve<S>(
     streams: &ClientStreams,
     addressee: Addressee,
     caller: Caller,
+    meter: Meter,
     inbound: S,
 ) -> impl Stream<Item = Result<pb::ResponseFrame, Status>> + Send + 'static + use<S>
 where
@@ -107,6 +120,14 @@ where
         inflight: InflightRequests::default(),
         responses: VecDeque::new(),
         close_deadline: None,
+        rejection: None,
+        memory: StreamMemory::new(meter.account()),
+        reserved: Reserved::new(meter.account()),
+        deferred: VecDeque::new(),
+        waiting_reads: VecDeque::new(),
+        reading: JoinSet::new(),
+        blocked: None,
+        meter,
     };
     futures::stream::unfold(client_stream, |mut client_stream| async move {
         let frame = client_stream.next_frame().await?;
@@ -123,15 +144,28 @@ struct ClientStream<S> {
     inbound: Option<S>,
     queue: Arc<EventQueue>,
     inflight: InflightRequests,
-    responses: VecDeque<pb::Response>,
+    /// Each with its memory.
+    responses: VecDeque<(pb::Response, usize)>,
     /// Set when the store stops: no request is accepted after this time.
     close_deadline: Option<Instant>,
+    /// Why a frame was not accepted. The stream ends with it when the earlier ones are answered.
+    rejection: Option<Status>,
+    meter: Meter,
+    memory: StreamMemory,
+    reserved: Reserved,
+    deferred: VecDeque<Deferred>,
+    /// Their barrier is passed.
+    waiting_reads: VecDeque<InflightRequest>,
+    reading: JoinSet<Result<LargeRead, Status>>,
+    /// Set from a frame until the connection asks for the next.
+    blocked: Option<(Blocked, Paused)>,
 }
 
 /// Everything that is ready when a stream is woken, so that it is submitted in one call.
 #[derive(Default)]
 struct ReadyInput {
     events: Vec<Event>,
+    read: Option<Box<LargeRead>>,
     frames: Vec<pb::RequestFrame>,
     end: Option<InboundEnd>,
 }
@@ -148,6 +182,7 @@ where
 {
     /// The next frame for the client; `None` when all is answered and nothing more will come.
     async fn next_frame(&mut self) -> Option<Result<pb::ResponseFrame, Status>> {
+        self.blocked = None;
         loop {
             if !self.responses.is_empty() {
                 return Some(Ok(self.pack()));
@@ -157,7 +192,8 @@ where
             }
             if self.inbound.is_none() && self.inflight.count == 0 {
                 let why = "the store has stopped, and answered all that it took";
-                return self.close_deadline.take().map(|_| Err(settled_status(why)));
+                let closed = self.close_deadline.take().map(|_| settled_status(why));
+                return self.rejection.take().or(closed).map(Err);
             }
             let input = match self.close_deadline {
                 Some(end) if self.inbound.is_some() => {
@@ -175,8 +211,15 @@ where
             };
             // Outcomes first: they make space for the requests of the frames.
             self.take_events(input.events);
+            if let Some(read) = input.read {
+                self.take_read(*read);
+            }
             self.take_frames(input.frames);
+            self.start_reads();
             match input.end {
+                Some(InboundEnd::Broken(status)) if was_not_accepted(&status) => {
+                    (self.inbound, self.rejection) = (None, Some(status));
+                }
                 Some(InboundEnd::Broken(status)) => {
                     self.inbound = None;
                     self.inflight = InflightRequests::default();
@@ -189,14 +232,22 @@ where
         }
     }
 
-    /// Waits for outcomes or frames.
+    /// Waits for outcomes, reads or frames.
     async fn wait_for_input(&mut self) -> ReadyInput {
-        let (queue, inbound) = (&self.queue, &mut self.inbound);
+        let (queue, inbound, reading) = (&self.queue, &mut self.inbound, &mut self.reading);
         poll_fn(|context| {
             let events = queue.0.take(context);
             let mut input = ReadyInput { events, ..ReadyInput::default() };
             if let Some(inbound) = inbound {
                 input.take_ready(inbound, context);
+            }
+            if !reading.is_empty()
+                && let Poll::Ready(Some(read)) = reading.poll_join_next(context)
+            {
+                match read.unwrap_or_else(|_| Err(Status::unavailable("the store is stopping"))) {
+                    Ok(read) => input.read = Some(Box::new(read)),
+                    Err(status) => input.end = Some(InboundEnd::Broken(status)),
+                }
             }
             if input.is_empty() { Poll::Pending } else { Poll::Ready(input) }
         })
@@ -204,36 +255,91 @@ where
     }
 
     fn take_frames(&mut self, frames: Vec<pb::RequestFrame>) {
-        let mut requests =
-            Vec::with_capacity(frames.iter().map(|frame| frame.requests.len()).sum());
+        let mut submits = Vec::with_capacity(frames.iter().map(|frame| frame.requests.len()).sum());
+        while let Some(deferred) =
+            self.deferred.pop_front_if(|it| self.reserved.has_space(it.answer_bytes))
+        {
+            self.inflight.count -= 1;
+            self.inflight.bytes -= deferred.memory;
+            self.memory.remove(deferred.memory);
+            self.resume(deferred.work, deferred.answer_bytes, &mut submits);
+        }
         for request in frames.into_iter().flat_map(|frame| frame.requests) {
-            if let Err(denial) = super::access::check(&self.caller, &request) {
-                self.responses.push_back(refused(request.id, *denial));
+            if let Err(error) =
+                super::access::check(&self.caller, &request).and_then(|()| self.admit())
+            {
+                self.respond(refused(request.id, *error));
                 continue;
             }
-            if request.forward
-                && self.admit().is_ok()
-                && let Some(hop) = self.core.next_hop(&request, &self.addressee)
-            {
-                self.forward(hop, request);
+            let hop = self.core.next_hop(&request, &self.addressee);
+            let answer_bytes = answer_bytes_max(&request, hop.is_some());
+            if answer_bytes > 0 || hop.is_some() {
+                self.start_large(Work::Request(request, hop), answer_bytes, &mut submits);
                 continue;
             }
             let id = request.id;
-            let prepared = self.admit().and_then(|()| self.core.prepare(request));
-            match prepared {
-                Ok(prepared) => {
-                    let ticket = self.inflight.next_ticket();
-                    let reply = Reply::new(self.queue.clone(), ticket);
-                    let (request, inflight) = prepared.split(reply);
-                    self.inflight.insert(ticket, inflight);
-                    requests.push(request);
+            match self.core.prepare(request) {
+                Ok(prepared) if prepared.inflight.answer_bytes > 0 => {
+                    let answer_bytes = prepared.inflight.answer_bytes;
+                    self.start_large(Work::Prepared(prepared), answer_bytes, &mut submits);
                 }
-                Err(error) => self.responses.push_back(refused(id, *error)),
+                Ok(prepared) => self.submit(prepared, &mut submits),
+                Err(error) => self.respond(refused(id, *error)),
             }
         }
-        if !requests.is_empty() {
-            self.core.store.submit(requests);
+        if !submits.is_empty() {
+            self.core.store.submit(submits);
         }
+    }
+
+    /// Starts a request whose answer cannot wait for memory once it is started. While the answers of
+    /// earlier ones have the stream's reservations, it is deferred.
+    fn start_large(&mut self, work: Work, answer_bytes: usize, submits: &mut Vec<Request>) {
+        if self.deferred.is_empty() && self.reserved.has_space(answer_bytes) {
+            return self.resume(work, answer_bytes, submits);
+        }
+        let (id, memory) = work.id_and_memory();
+        if let Err(why) = self.memory.reserve(memory) {
+            return self.respond(busy(id, why));
+        }
+        self.inflight.count += 1;
+        self.inflight.bytes += memory;
+        self.deferred.push_back(Deferred { work, answer_bytes, memory });
+    }
+
+    fn resume(&mut self, work: Work, answer_bytes: usize, submits: &mut Vec<Request>) {
+        let (id, prepared) = match work {
+            Work::Request(request, Some(hop)) => return self.forward(hop, request, answer_bytes),
+            Work::Request(request, None) => (request.id, self.core.prepare(request)),
+            Work::Prepared(prepared) => (prepared.inflight.id, Ok(prepared)),
+        };
+        match prepared {
+            Ok(mut prepared) => {
+                prepared.inflight.answer_bytes = answer_bytes;
+                self.submit(prepared, submits);
+            }
+            Err(error) => self.respond(refused(id, *error)),
+        }
+    }
+
+    #[inline]
+    fn submit(&mut self, prepared: PreparedRequest, submits: &mut Vec<Request>) {
+        let InflightRequest { id, memory, answer_bytes, .. } = prepared.inflight;
+        if let Err(why) = self.memory.reserve(memory + answer_bytes) {
+            return self.respond(busy(id, why));
+        }
+        self.reserved.bytes += answer_bytes;
+        let ticket = self.inflight.next_ticket();
+        let (request, inflight) = prepared.split(Reply::new(self.queue.clone(), ticket));
+        self.inflight.insert(ticket, inflight);
+        submits.push(request);
+    }
+
+    #[inline]
+    fn respond(&mut self, response: pb::Response) {
+        let bytes = response_bytes(&response);
+        self.memory.add(bytes);
+        self.responses.push_back((response, bytes));
     }
 
     fn admit(&self) -> Result<(), Box<pb::Error>> {
@@ -254,59 +360,127 @@ where
             match event {
                 Event::Outcome(ticket, outcome) => {
                     let inflight = self.inflight.remove(ticket);
+                    self.memory.remove(inflight.memory + inflight.answer_bytes);
+                    self.reserved.bytes -= inflight.answer_bytes;
                     match self.core.outcome(inflight, outcome) {
-                        NextStep::Respond(response) => self.responses.push_back(response),
+                        NextStep::Respond(response) => self.respond(response),
                         NextStep::Read(inflight) if inflight.may_block() => {
-                            self.read_blocking(inflight)
+                            self.read_later(inflight)
                         }
                         NextStep::Read(inflight) => reads.push(inflight),
                     }
                 }
-                Event::Response(response) => {
+                Event::Forwarded { response, memory, answer_bytes } => {
                     self.inflight.count -= 1;
-                    self.responses.push_back(response);
+                    self.memory.remove(memory + answer_bytes);
+                    self.reserved.bytes -= answer_bytes;
+                    self.respond(*response);
                 }
                 Event::Close => self.close_deadline = Some(Instant::now() + CLOSE_TIMEOUT),
+                Event::Ended { .. } => {}
             }
         }
-        let responses = &mut self.responses;
-        self.core.read(reads, |response| responses.push_back(response));
+        if !reads.is_empty() {
+            self.read_now(reads);
+        }
     }
 
-    /// Reads on a thread that may block; still counts as in flight.
-    fn read_blocking(&mut self, inflight: InflightRequest) {
-        self.inflight.count += 1;
-        let (core, queue) = (self.core.clone(), self.queue.clone());
-        tokio::task::spawn_blocking(move || {
-            core.read(vec![inflight], |response| queue.push(Event::Response(response)));
+    /// Serves reads on this thread while their answers are small and the budget has space for them.
+    fn read_now(&mut self, mut reads: Vec<InflightRequest>) {
+        let (before, mut total) = (self.responses.len(), 0);
+        self.core.read(&mut reads, |response| {
+            let bytes = response_bytes(&response);
+            if self.memory.reserve(bytes).is_err() {
+                return false;
+            }
+            self.responses.push_back((response, bytes));
+            total += bytes;
+            total < STEP_BYTES_MAX
         });
+        for inflight in reads.drain(self.responses.len() - before..) {
+            self.read_later(inflight);
+        }
+    }
+
+    /// The read still counts as in flight.
+    fn read_later(&mut self, inflight: InflightRequest) {
+        self.inflight.count += 1;
+        self.inflight.bytes += inflight.bytes;
+        self.memory.add(inflight.memory);
+        self.waiting_reads.push_back(inflight);
+    }
+
+    /// Starts the next waiting reads. They have tasks of their own, since a stream that is not polled
+    /// must not keep its place in a queue that others share.
+    fn start_reads(&mut self) {
+        while !self.waiting_reads.is_empty() && self.reading.len() < READ_TASKS_MAX {
+            let count = self.waiting_reads.len().div_ceil(READ_TASKS_MAX).min(READS_PER_TASK_MAX);
+            let reads = self.waiting_reads.drain(..count).collect();
+            self.reading.spawn(Arc::clone(&self.core).read_large(reads, self.meter.clone()));
+        }
+    }
+
+    fn take_read(&mut self, read: LargeRead) {
+        let LargeRead { mut reads, responses, charge: _answers } = read;
+        for inflight in reads.drain(responses.len()..).rev() {
+            self.waiting_reads.push_front(inflight);
+        }
+        for (inflight, response) in reads.into_iter().zip(responses) {
+            self.inflight.count -= 1;
+            self.inflight.bytes -= inflight.bytes;
+            self.memory.remove(inflight.memory);
+            self.respond(response);
+        }
     }
 
     /// Still counts as in flight, so that a stop waits for its response.
     #[cold]
-    fn forward(&mut self, hop: Arc<Hop>, request: pb::Request) {
+    fn forward(&mut self, hop: Arc<Hop>, request: pb::Request, answer_bytes: usize) {
+        let memory = request_bytes(&request);
+        if let Err(why) = self.memory.reserve(memory + answer_bytes) {
+            return self.respond(busy(request.id, why));
+        }
         self.inflight.count += 1;
+        self.reserved.bytes += answer_bytes;
         let (queue, caller) = (self.queue.clone(), self.caller.clone());
-        tokio::spawn(async move { queue.push(Event::Response(hop.call(request, &caller).await)) });
+        tokio::spawn(async move {
+            let response = Box::new(hop.call(request, &caller).await);
+            queue.push(Event::Forwarded { response, memory, answer_bytes });
+        });
     }
 
     fn pack(&mut self) -> pb::ResponseFrame {
         let mut responses = Vec::with_capacity(self.responses.len());
-        let mut bytes = 0;
-        while let Some(response) = self.responses.front() {
-            bytes += response.encoded_len();
-            if bytes > FRAME_BYTES_MAX && !responses.is_empty() {
-                break;
-            }
-            responses.extend(self.responses.pop_front());
+        let mut total = 0;
+        while let Some((response, bytes)) = self
+            .responses
+            .pop_front_if(|(_, bytes)| total == 0 || total + *bytes <= FRAME_BYTES_MAX)
+        {
+            total += bytes;
+            responses.push(response);
         }
+        self.memory.remove(total);
+        self.memory.trim();
+        // The reads that are running will add their answers.
+        let held = self.meter.account().held() + self.reading.len() * STEP_BYTES_MAX;
+        self.blocked = Some((self.meter.block(held), self.meter.pause()));
         pb::ResponseFrame { responses }
+    }
+}
+
+impl<S> Drop for ClientStream<S> {
+    /// The answers of submitted requests are still built, and collect in the queue.
+    fn drop(&mut self) {
+        self.queue.push(Event::Ended { _charge: self.memory.take() });
     }
 }
 
 impl ReadyInput {
     fn is_empty(&self) -> bool {
-        self.events.is_empty() && self.frames.is_empty() && self.end.is_none()
+        self.events.is_empty()
+            && self.read.is_none()
+            && self.frames.is_empty()
+            && self.end.is_none()
     }
 
     fn take_ready<S>(&mut self, inbound: &mut S, context: &mut Context<'_>)
@@ -332,7 +506,16 @@ impl ReadyInput {
 
 enum Event {
     Outcome(u64, Outcome),
-    Response(pb::Response),
+    /// The response of another store, and what was charged for it.
+    Forwarded {
+        response: Box<pb::Response>,
+        memory: usize,
+        answer_bytes: usize,
+    },
+    /// The stream is gone. Its charge lasts until its last outcome is dropped with the queue.
+    Ended {
+        _charge: Charge,
+    },
     /// The store stops.
     Close,
 }
@@ -354,39 +537,5 @@ impl Completion for EventQueue {
 
     fn complete_all(&self, outcomes: &mut Outcomes) {
         self.0.extend(outcomes.drain(..).map(|(ticket, outcome)| Event::Outcome(ticket, outcome)));
-    }
-}
-
-/// Requests in flight by ticket. A ticket is used again once it was answered.
-#[derive(Default)]
-struct InflightRequests {
-    slots: Vec<Option<InflightRequest>>,
-    free: Vec<usize>,
-    count: usize,
-    bytes: usize,
-}
-
-impl InflightRequests {
-    fn next_ticket(&mut self) -> u64 {
-        let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(None);
-            self.slots.len() - 1
-        });
-        slot as u64
-    }
-
-    fn insert(&mut self, ticket: u64, inflight: InflightRequest) {
-        self.count += 1;
-        self.bytes += inflight.bytes;
-        self.slots[ticket as usize] = Some(inflight);
-    }
-
-    fn remove(&mut self, ticket: u64) -> InflightRequest {
-        let slot = ticket as usize;
-        let inflight = self.slots[slot].take().expect("a ticket is completed exactly once");
-        self.free.push(slot);
-        self.count -= 1;
-        self.bytes -= inflight.bytes;
-        inflight
     }
 }

@@ -1,13 +1,15 @@
-//! `Kv.Call` from its HTTP request to its HTTP response, without the router and the codec that all other
-//! methods pass. Most programs in other languages make no other call.
+//! `Kv.Call` and `Kv.Stream` from the HTTP request to the HTTP response, without the router and the codec that
+//! all other methods pass. Most programs in other languages make no other call than `Kv.Call`.
 
 use super::KvService;
-use crate::config::MESSAGE_BYTES_MAX;
+use super::frames::{RequestFrames, ResponseFrames, decode};
 use bytes::Bytes;
-use flotilla_client::UnaryBody;
+use flotilla_client::{CALL_PATH, UnaryBody};
 use flotilla_server::access::Caller;
-use http_body::{Body as _, Frame};
-use std::future::poll_fn;
+use flotilla_server::budget::{Blocked, Charge, HEAVY_BYTES, Intake, Method, Received, off_thread};
+use flotilla_server::router::{ServerRouter, meter};
+use http_body::Frame;
+use std::future::{poll_fn, ready};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tonic::Status;
@@ -15,42 +17,85 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response, header};
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 
+const STREAM_PATH: &str = "/flotilla.kv.v1.Kv/Stream";
+/// The task of a unary call, its HTTP/2 stream, and a small request and answer.
+const CALL_BYTES: usize = 8 << 10;
+
 impl KvService {
-    /// Answers a request for [`flotilla_client::CALL_PATH`], as the generated server would.
-    pub fn serve_call(
+    /// Makes `router` pass `Kv.Call` and `Kv.Stream` directly to this service.
+    pub fn set_shortcuts(self, router: &ServerRouter) {
+        let (kv, method) = (self.clone(), Method::of(CALL_PATH));
+        router.set_shortcut(CALL_PATH, move |request| Box::pin(kv.serve_call(request, method)));
+        router.set_shortcut(STREAM_PATH, move |request| {
+            Box::pin(ready(self.serve_stream(request).unwrap_or_else(Status::into_http)))
+        });
+    }
+
+    /// Answers as the generated server would.
+    fn serve_call(
         &self,
         request: Request<Body>,
+        method: Method,
     ) -> impl Future<Output = Response<Body>> + use<> {
         let (head, body) = request.into_parts();
+        let mut intake = Intake::new(body, meter(&head.extensions), method);
         let addressee = self.core.addressee(&MetadataMap::from_headers(head.headers));
         let (core, caller) = (self.core.clone(), Caller::of(&head.extensions));
         async move {
-            let (addressee, message) = match (addressee, read(body).await) {
+            let mut charge = match intake.meter().account().charge(CALL_BYTES) {
+                Ok(charge) => charge,
+                Err(busy) => return Status::from(busy).into_http(),
+            };
+            let (addressee, message) = match (addressee, read(&mut intake).await) {
                 (Ok(addressee), Ok(message)) => (addressee, message),
                 (Err(status), _) | (_, Err(status)) => return status.into_http(),
             };
-            let response = match message.decode() {
-                Ok(request) => core.call(request, addressee, &caller).await,
+            let Received { bytes, item_bytes, charge: _message } = message;
+            let request = match item_bytes > HEAVY_BYTES {
+                true => Box::pin(off_thread(|| decode(bytes))).await.and_then(|decoded| decoded),
+                false => decode(bytes),
+            };
+            let meter = intake.meter();
+            let response = match request {
+                Ok(request) => core.call(request, addressee, &caller, meter, &mut charge).await,
                 Err(status) => Err(status),
             };
-            response
-                .map_or_else(Status::into_http, |response| respond(UnaryBody::encode(&response)))
+            response.map_or_else(Status::into_http, |response| {
+                let message = Some(meter.send(UnaryBody::encode(&response)));
+                charge.set(CALL_BYTES);
+                respond(Success { message, ended: false, _held: (charge, meter.block(CALL_BYTES)) })
+            })
         }
+    }
+
+    fn serve_stream(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        let (head, body) = request.into_parts();
+        let addressee = self.core.addressee(&MetadataMap::from_headers(head.headers))?;
+        let meter = meter(&head.extensions);
+        let charge = meter.account().charge(2 * CALL_BYTES)?;
+        let inbound = RequestFrames::new(Intake::new(body, meter.clone(), Method::of(STREAM_PATH)));
+        let frames =
+            self.serve_frames(addressee, &Caller::of(&head.extensions), meter.clone(), inbound);
+        Ok(respond(ResponseFrames::new(frames, meter, charge)))
     }
 }
 
-async fn read(mut body: Body) -> Result<UnaryBody, Status> {
-    let mut message = UnaryBody::new(MESSAGE_BYTES_MAX);
-    while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
-        if let Ok(piece) = frame?.into_data() {
-            message.push(piece)?;
+/// The only message of a unary call.
+fn read(intake: &mut Intake) -> impl Future<Output = Result<Received, Status>> {
+    let mut message = None;
+    poll_fn(move |context| {
+        while let Some(received) = std::task::ready!(intake.poll_message(context))? {
+            message = Some(received);
         }
-    }
-    Ok(message)
+        let missing = || Status::internal("the call has ended before its message");
+        Poll::Ready(message.take().ok_or_else(missing))
+    })
 }
 
-fn respond(message: Bytes) -> Response<Body> {
-    let mut response = Response::new(Body::new(Success { message: Some(message), ended: false }));
+fn respond(
+    body: impl http_body::Body<Data = Bytes, Error = Status> + Send + 'static,
+) -> Response<Body> {
+    let mut response = Response::new(Body::new(body));
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
 }
@@ -59,6 +104,7 @@ fn respond(message: Bytes) -> Response<Body> {
 struct Success {
     message: Option<Bytes>,
     ended: bool,
+    _held: (Charge, Blocked),
 }
 
 impl http_body::Body for Success {

@@ -8,6 +8,7 @@
 //! Connections on which no request ever begins are closed after a while. Later HTTP/1.1 and HTTP/2
 //! have time-outs and pings of their own.
 
+use crate::budget::{Link, budget};
 use crate::peer::Peer;
 use crate::process::{descriptors, log};
 use futures::Stream;
@@ -18,8 +19,8 @@ use prometheus::{IntCounter, IntGauge, Registry};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -99,6 +100,7 @@ impl ConnectionMetrics {
         for counter in [&closed, &refused, &log::lost_lines()] {
             registry.register(Box::new(counter.clone()))?;
         }
+        crate::budget::register_metrics(&registry)?;
         Ok(ConnectionMetrics { registry, open, closed, refused })
     }
 }
@@ -226,6 +228,7 @@ impl Connections {
             idle_since: Mutex::new(Instant::now()),
             closing: AtomicBool::new(false),
             waker: AtomicWaker::new(),
+            link: OnceLock::new(),
         });
         open.next_number += 1;
         open.connections.insert(conn.number, Arc::clone(&conn));
@@ -295,6 +298,7 @@ struct ConnectionState {
     idle_since: Mutex<Instant>,
     closing: AtomicBool,
     waker: AtomicWaker,
+    link: OnceLock<Arc<Link>>,
 }
 
 impl ConnectionState {
@@ -324,6 +328,12 @@ impl ConnectionHandle {
     #[must_use]
     pub fn number(&self) -> u64 {
         self.0.number
+    }
+
+    /// What this connection holds of the memory budget.
+    #[must_use]
+    pub fn link(&self) -> &Arc<Link> {
+        self.0.link.get_or_init(|| Link::new(budget(), self.peer().address.ip()))
     }
 
     /// A call begins; it lasts until the value is dropped.

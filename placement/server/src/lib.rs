@@ -6,9 +6,11 @@
 //!   answers from the start of the process on: with health pages and refusals until the server takes requests.
 //!   `health` has the phase of a server, and reports it to probes. `gateway` is the JSON API.
 //! - `access` identifies the caller of each request, and checks its grants.
+//! - `budget` bounds the memory that requests, answers and subscriptions take.
 
 pub mod access;
 pub mod audit;
+pub mod budget;
 pub mod build_info;
 pub mod connections;
 pub mod describe;

@@ -4,6 +4,7 @@
 //! [`ServerRouter::set_routes`] adds the rest, also for connections that are open already. A call
 //! ends at its deadline, and its connection counts as busy until the last byte of the response.
 
+use super::budget::{self, Account, Meter};
 use super::connections::{ActiveCall, Connection, ConnectionHandle};
 use super::gateway::{self, Answer};
 use super::health::Health;
@@ -13,7 +14,7 @@ use axum::response::{IntoResponse, Response as HttpResponse};
 use bytes::Bytes;
 use flotilla_base::http2;
 use flotilla_client::settled_status;
-use futures::Stream;
+use futures::{FutureExt, Stream};
 use http_body::{Frame, SizeHint};
 use std::convert::Infallible;
 use std::io;
@@ -27,14 +28,19 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::codegen::http::{Extensions, HeaderMap, Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::service::Routes;
 use tonic::transport::Server;
+use tonic::transport::server::Connected;
 
 /// Prefixes of the paths of all services for clients.
 const CLIENT_SERVICES: [&str; 2] = ["/flotilla.kv.", "/flotilla.mq."];
 const TIMEOUT_HEADER: &str = "grpc-timeout";
+/// The default limit of concurrent calls on one connection.
+const STREAMS_MAX: u32 = 4_096;
+/// Each connection has a buffer for one HTTP/2 frame, which the memory budget does not cover.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// Passes requests to the health pages, and later to all routes. Cheap to clone; the clones share
 /// their routes.
@@ -48,8 +54,8 @@ struct RouterInner {
     all: OnceLock<Routes>,
     /// The startup routes are used again.
     suspended: AtomicBool,
-    /// A path that is looked for before the routes.
-    shortcut: OnceLock<(&'static str, Box<Serve>)>,
+    /// Paths that are looked for before the routes.
+    shortcuts: [OnceLock<(&'static str, Box<Serve>)>; 2],
 }
 
 /// The future of a response.
@@ -68,7 +74,7 @@ impl ServerRouter {
             startup: Routes::from(pages).prepare(),
             all: OnceLock::new(),
             suspended: AtomicBool::new(false),
-            shortcut: OnceLock::new(),
+            shortcuts: Default::default(),
         }))
     }
 
@@ -80,9 +86,11 @@ impl ServerRouter {
         streams_max: Option<u32>,
     ) -> (watch::Sender<bool>, JoinHandle<Result<(), tonic::transport::Error>>) {
         let (close, mut closing) = watch::channel(false);
+        let incoming = budget::guard(incoming, |it| Arc::clone(it.connect_info().link()));
         let server = http2::tune(Server::builder())
+            .max_frame_size(FRAME_BYTES_MAX)
             .accept_http1(true)
-            .max_concurrent_streams(streams_max)
+            .max_concurrent_streams(streams_max.unwrap_or(STREAMS_MAX))
             .serve_with_incoming_shutdown(self.clone(), incoming, async move {
                 // An error means that the sender is gone: close as well.
                 let _ = closing.wait_for(|closing| *closing).await;
@@ -96,13 +104,15 @@ impl ServerRouter {
         let _ = self.0.all.set(routes.prepare());
     }
 
-    /// From now on `serve` gets the gRPC calls of `path`, which are too many to be routed.
+    /// From now on `serve` gets the gRPC calls of `path`, which are too many to be routed. It must
+    /// apply the memory budget itself. A router has at most two shortcuts.
     pub fn set_shortcut(
         &self,
         path: &'static str,
         serve: impl Fn(Request<Body>) -> Served + Send + Sync + 'static,
     ) {
-        let _ = self.0.shortcut.set((path, Box::new(serve)));
+        let free = self.0.shortcuts.iter().find(|shortcut| shortcut.get().is_none());
+        let _ = free.expect("there are at most two shortcuts").set((path, Box::new(serve)));
     }
 
     /// Rejects new requests as before [`ServerRouter::set_routes`], until the process exits.
@@ -112,24 +122,47 @@ impl ServerRouter {
 
     fn route(&self, request: Request<Body>) -> Served {
         let serves = !self.0.suspended.load(Ordering::Relaxed);
-        if let Some((path, serve)) = self.0.shortcut.get().filter(|_| serves)
-            && request.uri().path() == *path
+        let mut shortcuts = self.0.shortcuts.iter().map_while(OnceLock::get);
+        if let Some((_, serve)) = shortcuts.find(|(path, _)| request.uri().path() == *path)
+            && serves
             && is_grpc(request.headers())
         {
             return serve(request);
         }
         let routes = self.0.all.get().filter(|_| serves).unwrap_or(&self.0.startup);
-        let response = routes.clone().call(request);
-        Box::pin(async move {
-            let Ok(response) = response.await;
-            response
-        })
+        route_within_budget(routes.clone(), request)
     }
+}
+
+fn route_within_budget(mut routes: Routes, request: Request<Body>) -> Served {
+    let (meter, grpc) = (meter(request.extensions()), is_grpc(request.headers()));
+    let route = move |request| routes.call(request).map(|Ok(response)| response);
+    let refusal = match budget::serve(request, meter, route) {
+        Ok(response) => return Box::pin(response),
+        Err(busy) if grpc => Status::from(busy).into_http(),
+        Err(busy) => Answer::from(busy).into_response().map(Body::new),
+    };
+    Box::pin(std::future::ready(refusal))
 }
 
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// The account that pays for a request: that of its verified user, else that of its connection.
+#[must_use]
+pub fn account(extensions: &Extensions) -> Account {
+    meter(extensions).account().clone()
+}
+
+/// The connection and the account of a request. A request from inside the process gets new ones.
+#[must_use]
+pub fn meter(extensions: &Extensions) -> Meter {
+    match extensions.get::<ConnectionHandle>() {
+        Some(connection) => Meter::new(connection.link(), extensions.get()),
+        None => Meter::default(),
+    }
 }
 
 fn refuse(health: &Health, request: &HttpRequest) -> HttpResponse {

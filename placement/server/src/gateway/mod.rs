@@ -1,10 +1,11 @@
 //! The JSON API over HTTP (docs/reference/http.md): `POST /v1/OPERATION` for any key, through a client of the
 //! cluster inside this process. It keeps no state, so that any server answers any request.
 //!
-//! 1. The network thread admits a request and reads its body.
+//! 1. The network thread reads the body, and charges it to the memory budget.
 //! 2. The rest runs on a thread of the gateway's own, since the network thread may also run the Raft
 //!    groups: `request` reads the JSON, `execute` calls the client, `watch` streams changes.
-//! 3. `response` chooses the status. A request counts against the limits until its answer is sent.
+//!    Before it runs, a request reserves memory for its answer, and takes one of the `slots`.
+//! 3. `response` chooses the status. The answer stays charged until it is sent.
 //!
 //! The thread is made for the first request, and a client for the first request of each user (`access`).
 
@@ -12,13 +13,15 @@ mod access;
 mod execute;
 mod request;
 mod response;
+mod slots;
 mod watch;
 
 use super::access::Caller;
+use super::budget::{Charge, Meter, Prepaid};
 use super::health::{Health, Phase};
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
@@ -26,10 +29,11 @@ use flotilla_client::{Address, Client};
 use futures::StreamExt;
 use request::Operation;
 pub(super) use response::Answer;
+use slots::Slots;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -50,8 +54,8 @@ struct Gateway {
     addresses: Vec<String>,
     runtime: OnceCell<Runtime>,
     clients: access::Clients,
-    calls: Arc<Semaphore>,
-    waiting: Arc<Semaphore>,
+    calls: Arc<Slots>,
+    waiting: Arc<Slots>,
 }
 
 /// The routes below `/v1/`, for the cluster of this id, whose routes one of `addresses` knows.
@@ -66,8 +70,8 @@ pub fn routes<'a>(
         addresses: addresses.map(Address::to_string).collect(),
         runtime: OnceCell::new(),
         clients: access::Clients::default(),
-        calls: Arc::new(Semaphore::new(CALLS_MAX)),
-        waiting: Arc::new(Semaphore::new(WAITING_MAX)),
+        calls: Slots::new(CALLS_MAX),
+        waiting: Slots::new(WAITING_MAX),
     };
     let router = Router::new().route(PREFIX, any(handle));
     router.route("/v1/{*operation}", any(handle)).with_state(Arc::new(gateway))
@@ -77,12 +81,13 @@ async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Result
     let reader = request::reader(&request.uri().path()[PREFIX.len()..])?;
     gateway.check(&request)?;
     let caller = Caller::of(request.extensions());
-    let permit = timeout(ADMISSION_TIMEOUT, Arc::clone(&gateway.calls).acquire_owned()).await;
-    let Ok(Ok(permit)) = permit else { return Err(busy(CALLS_MAX, "requests")) };
-    let body = timeout(BODY_TIMEOUT, read(request.into_body())).await.map_err(|_| {
-        let message = format!("the body was not complete within {BODY_TIMEOUT:?}");
-        Answer::error("invalid", &message).with_status(StatusCode::REQUEST_TIMEOUT)
-    })??;
+    let mut charge =
+        request.extensions().get::<Meter>().cloned().unwrap_or_default().account().empty();
+    let body =
+        timeout(BODY_TIMEOUT, read(request.into_body(), &mut charge)).await.map_err(|_| {
+            let message = format!("the body was not complete within {BODY_TIMEOUT:?}");
+            Answer::error("invalid", &message).with_status(StatusCode::REQUEST_TIMEOUT)
+        })??;
     let start = async || {
         Builder::new_multi_thread().worker_threads(1).thread_name("http").enable_all().build()
     };
@@ -90,7 +95,7 @@ async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Result
     let runtime = runtime.map_err(|error| Answer::error("unavailable", &error.to_string()))?;
     // Ends the task when the caller has gone away.
     let mut task = JoinSet::new();
-    task.spawn_on(Arc::clone(&gateway).serve(caller, reader, body, permit), runtime.handle());
+    task.spawn_on(Arc::clone(&gateway).serve(caller, reader, body, charge), runtime.handle());
     let served = task.join_next().await.and_then(Result::ok);
     served.ok_or_else(|| Answer::error("unknown", "the server has given the request up"))?
 }
@@ -118,21 +123,27 @@ impl Gateway {
         caller: Caller,
         reader: request::Reader,
         body: Vec<u8>,
-        mut permit: OwnedSemaphorePermit,
+        charge: Charge,
     ) -> Result<Response, Answer> {
         let request =
             request::parse(reader, &body).map_err(|why| Answer::error("invalid", &why))?;
         drop(body);
         caller.check(|grants| access::needs(grants, &request.operation))?;
-        if request.operation.waits() {
-            let waiting = Arc::clone(&self.waiting).try_acquire_owned();
-            permit = waiting.map_err(|_| busy(WAITING_MAX, "watches and waits for locks"))?;
-        }
+        let account = charge.account();
+        let _answer = account.wait_for(request.operation.answer_bytes_max()).await?;
+        let slot = if request.operation.waits() {
+            let slot = self.waiting.take(account.client(), Duration::ZERO).await;
+            slot.ok_or_else(|| busy(WAITING_MAX, "watches and waits for locks"))?
+        } else {
+            let slot = self.calls.take(account.client(), ADMISSION_TIMEOUT).await;
+            slot.ok_or_else(|| busy(CALLS_MAX, "requests"))?
+        };
         let client = self.client(&caller, request.timeout).await?;
         let client = client.with_consistency(request.consistency);
         let answer = match request.operation {
             Operation::Watch(start) => {
-                return watch::stream(&client, caller, start, self.health.clone(), permit).await;
+                let (health, account) = (self.health.clone(), account.clone());
+                return watch::stream(&client, caller, start, health, account, slot).await;
             }
             Operation::Call(call) => call.run(&client).await?.into(),
             Operation::GetMany(keys) => execute::get_many(&client, keys, request.timeout).await?,
@@ -145,7 +156,10 @@ impl Gateway {
             Operation::Renew(held) => execute::renew(&client, held).await?,
             Operation::Release(held) => execute::release(&client, held).await?,
         };
-        Ok(answer.holding(permit).into_response())
+        // The layer of the budget takes over when it sends the body.
+        let mut line = account.empty();
+        line.set(answer.line.len());
+        Ok((Extension(Prepaid::new(line)), answer).into_response())
     }
 
     async fn client(&self, caller: &Caller, limit: Duration) -> Result<Client, Answer> {
@@ -171,7 +185,7 @@ impl Drop for Gateway {
     }
 }
 
-async fn read(body: Body) -> Result<Vec<u8>, Answer> {
+async fn read(body: Body, charge: &mut Charge) -> Result<Vec<u8>, Answer> {
     let (mut chunks, mut bytes) = (body.into_data_stream(), Vec::new());
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|error| Answer::error("invalid", &format!("body: {error}")))?;
@@ -181,6 +195,8 @@ async fn read(body: Body) -> Result<Vec<u8>, Answer> {
                 Answer::error("invalid", &message).with_status(StatusCode::PAYLOAD_TOO_LARGE)
             );
         }
+        // Once parsed, the request exists twice: as an operation, and encoded for a store.
+        charge.grow(2 * chunk.len())?;
         bytes.extend_from_slice(&chunk);
     }
     Ok(bytes)

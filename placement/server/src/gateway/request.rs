@@ -4,8 +4,8 @@ use super::response::Answer;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use flotilla_client::json::{Call, FeedStart, Fields, Parsed, Write, txn_from_json};
-use flotilla_client::limits::check_key;
-use flotilla_client::pb::op::Kind;
+use flotilla_client::limits::{VALUE_BYTES_MAX, check_key};
+use flotilla_client::pb::{self, op::Kind};
 use flotilla_client::watch::Keys;
 use flotilla_client::{Consistency, Error, Expected, KeyRange};
 use serde_json::Value;
@@ -17,6 +17,8 @@ const WAIT_MS_MAX: u64 = 60_000;
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
 /// Entries of `keys` and `records`.
 const LIST_MAX: usize = 1_024;
+/// One answer of a store is smaller than so many of the largest values.
+const ANSWER_RECORDS: usize = 4;
 const SCAN_RECORDS_DEFAULT: u64 = 1_000;
 const SCAN_RECORDS_MAX: u64 = 10_000;
 
@@ -65,6 +67,25 @@ impl Operation {
             Operation::Acquire(lock) => !lock.wait.is_zero(),
             _ => false,
         }
+    }
+
+    /// The most bytes of records that it holds at a time.
+    pub(super) fn answer_bytes_max(&self) -> usize {
+        let records = match self {
+            Operation::Call(Call::Get(..) | Call::LockHolder(_)) | Operation::Renew(_) => 1,
+            Operation::Call(Call::Write(write)) => {
+                usize::from(write.op.previous || write.expected.is_some())
+            }
+            Operation::Call(Call::Txn(txn)) => {
+                let answers = |op: &pb::Op| op.kind() == Kind::Get || op.previous;
+                if txn.ops().any(answers) { ANSWER_RECORDS } else { 0 }
+            }
+            Operation::Scan(_) => ANSWER_RECORDS,
+            // The records so far, and the next answer of a store.
+            Operation::GetMany(keys) => keys.len().min(2 * ANSWER_RECORDS - 1),
+            _ => 0,
+        };
+        records * VALUE_BYTES_MAX
     }
 }
 

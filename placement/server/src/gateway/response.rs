@@ -1,6 +1,7 @@
 //! Replies and errors as HTTP responses.
 
 use crate::access::Denial;
+use crate::budget::Busy;
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -8,19 +9,12 @@ use bytes::Bytes;
 use flotilla_client::json::{Reply, error_object};
 use flotilla_client::watch::WatchError;
 use flotilla_client::{Error, KvError};
-use futures::stream;
 use serde_json::Value;
-use std::convert::Infallible;
-use tokio::sync::OwnedSemaphorePermit;
-
-/// A body is handed over in pieces, so that the permit is held until the caller has read most of it.
-const CHUNK_BYTES: usize = 64 << 10;
 
 /// One line of JSON with its status.
 pub(crate) struct Answer {
     status: StatusCode,
     pub(super) line: Bytes,
-    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Answer {
@@ -34,10 +28,6 @@ impl Answer {
 
     pub(crate) fn with_status(self, status: StatusCode) -> Answer {
         Answer { status, ..self }
-    }
-
-    pub(super) fn holding(self, permit: OwnedSemaphorePermit) -> Answer {
-        Answer { permit: Some(permit), ..self }
     }
 }
 
@@ -62,7 +52,7 @@ fn status(error_kind: &str) -> StatusCode {
 impl From<Value> for Answer {
     fn from(object: Value) -> Answer {
         let status = object["error"]["kind"].as_str().map_or(StatusCode::OK, status);
-        Answer { status, line: format!("{object}\n").into(), permit: None }
+        Answer { status, line: format!("{object}\n").into() }
     }
 }
 
@@ -84,6 +74,12 @@ impl From<Reply> for Answer {
 impl From<Denial> for Answer {
     fn from(denial: Denial) -> Answer {
         Answer::from(denial.json()).with_status(denial.http_status())
+    }
+}
+
+impl From<Busy> for Answer {
+    fn from(busy: Busy) -> Answer {
+        Answer::error("busy", &busy.to_string())
     }
 }
 
@@ -112,14 +108,9 @@ impl From<WatchError> for Answer {
 
 impl IntoResponse for Answer {
     fn into_response(self) -> Response {
-        let Answer { status, mut line, permit } = self;
+        let Answer { status, line } = self;
         let length = line.len();
-        let chunks = std::iter::from_fn(move || {
-            let _held = &permit;
-            let chunk = line.split_to(line.len().min(CHUNK_BYTES));
-            (!chunk.is_empty()).then_some(Ok::<_, Infallible>(chunk))
-        });
-        let mut response = (status, Body::from_stream(stream::iter(chunks))).into_response();
+        let mut response = (status, Body::from(line)).into_response();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         headers.insert(header::CONTENT_LENGTH, length.into());

@@ -1,0 +1,152 @@
+//! The frames of `Kv.Stream` on the wire.
+//!
+//! The generated codec would keep buffers as large as the largest frame for as long as a stream is open.
+//! Here each frame has a buffer of its own, which is charged to the memory budget while it exists.
+
+use bytes::Bytes;
+use flotilla_client::{UnaryBody, pb};
+use flotilla_server::budget::{Charge, Intake, Meter, Paused, Received, off_thread};
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
+use http_body::Frame;
+use prost::Message;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use tokio::task::JoinSet;
+use tonic::Status;
+use tonic::codegen::http::HeaderMap;
+
+/// The buffer of a smaller frame is covered by the charges of its requests.
+const SMALL_FRAME_BYTES: usize = 2 << 10;
+/// A frame whose items take more is decoded off the network thread.
+const HEAVY_ITEM_BYTES: usize = 1 << 20;
+/// The requests of such a frame are passed on in parts of this size.
+const PART_REQUESTS: usize = 1_024;
+
+/// Decodes a complete message with its prefix. The intake has checked its length.
+#[inline]
+pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+    let mut body = UnaryBody::new(usize::MAX);
+    body.push(message)?;
+    body.decode()
+}
+
+/// The frames that a client sends.
+pub(super) struct RequestFrames {
+    intake: Intake,
+    heavy: Option<Box<HeavyFrame>>,
+}
+
+struct HeavyFrame {
+    decoding: JoinSet<Result<Result<pb::RequestFrame, Status>, Status>>,
+    requests: std::vec::IntoIter<pb::Request>,
+    /// Other tasks run between two parts.
+    must_yield: bool,
+    _held: (Charge, Paused),
+}
+
+impl RequestFrames {
+    pub(super) fn new(intake: Intake) -> RequestFrames {
+        RequestFrames { intake, heavy: None }
+    }
+}
+
+impl HeavyFrame {
+    fn poll_part(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<pb::Request>, Status>> {
+        if let Some(decoded) = ready!(self.decoding.poll_join_next(context)) {
+            let frame = decoded.map_err(|_| Status::unavailable("the store is stopping"))???;
+            self.requests = frame.requests.into_iter();
+        }
+        if std::mem::take(&mut self.must_yield) {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        self.must_yield = true;
+        Poll::Ready(Ok(self.requests.by_ref().take(PART_REQUESTS).collect()))
+    }
+}
+
+impl Stream for RequestFrames {
+    type Item = Result<pb::RequestFrame, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(heavy) = &mut self.heavy {
+                let requests = ready!(heavy.poll_part(context))?;
+                if !requests.is_empty() {
+                    return Poll::Ready(Some(Ok(pb::RequestFrame { requests })));
+                }
+                self.heavy = None;
+            }
+            let received = match ready!(self.intake.poll_message(context)) {
+                Ok(Some(received)) => received,
+                // As in the generated server, a cancelled request is one that has ended.
+                Err(status) if status.code() != tonic::Code::Cancelled => {
+                    return Poll::Ready(Some(Err(status)));
+                }
+                _ => return Poll::Ready(None),
+            };
+            let (Received { mut bytes, item_bytes, charge }, meter) =
+                (received, self.intake.meter());
+            if bytes.len() > SMALL_FRAME_BYTES {
+                // The keys of a request are slices of the frame, and keep all of it in memory.
+                let mut buffer = meter.account().empty();
+                buffer.set(bytes.len());
+                bytes = buffer.attach(bytes);
+            }
+            let Some(mut items) = charge.filter(|_| item_bytes > HEAVY_ITEM_BYTES) else {
+                return Poll::Ready(Some(decode(bytes)));
+            };
+            items.set(item_bytes);
+            let mut decoding = JoinSet::new();
+            decoding.spawn(off_thread(|| decode(bytes)));
+            let (requests, _held) = (Vec::new().into_iter(), (items, meter.pause()));
+            self.heavy =
+                Some(Box::new(HeavyFrame { decoding, requests, must_yield: false, _held }));
+        }
+    }
+}
+
+type Frames = BoxStream<'static, Result<pb::ResponseFrame, Status>>;
+
+/// The frames for a client, and then the status.
+pub(super) struct ResponseFrames {
+    /// `None` after the status.
+    frames: Option<Frames>,
+    meter: Meter,
+    _call: Charge,
+}
+
+impl ResponseFrames {
+    pub(super) fn new(frames: Frames, meter: Meter, call: Charge) -> Self {
+        ResponseFrames { frames: Some(frames), meter, _call: call }
+    }
+}
+
+impl http_body::Body for ResponseFrames {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some(frames) = &mut self.frames else { return Poll::Ready(None) };
+        let status = match ready!(frames.poll_next_unpin(context)) {
+            Some(Ok(frame)) => {
+                return Poll::Ready(Some(Ok(Frame::data(
+                    self.meter.send(UnaryBody::encode(&frame)),
+                ))));
+            }
+            Some(Err(status)) => status,
+            None => Status::ok(""),
+        };
+        self.frames = None;
+        let mut trailers = HeaderMap::new();
+        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.frames.is_none()
+    }
+}

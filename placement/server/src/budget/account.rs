@@ -1,0 +1,378 @@
+//! Accounts, charges, and the rule that grants a charge.
+//!
+//! An account belongs to a connection or to a verified user. A client is a user, or all connections
+//! of a host. A charge is granted if the total stays within a ceiling that depends on the account:
+//!
+//! | the account, with the new charge | ceiling for clients | for calls between servers |
+//! |---|---|---|
+//! | holds more than its fair share | 10/16 of the budget | 10/16 |
+//! | holds at most its fair share | 12/16 | 15/16 |
+//! | its whole client holds at most that | 14/16 | 16/16 |
+//!
+//! So a client with many connections cannot take the last reserve. An account's first
+//! [`GUARANTEED_BYTES`] are always granted, so that small requests pass even from the host of such a
+//! client. The limit of connections bounds their sum.
+//!
+//! A charge takes no lock. Threads that charge at the same moment can each exceed a ceiling once.
+
+use bytes::Bytes;
+use flotilla_client::settled_status;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+/// What an account may always hold.
+pub(super) const GUARANTEED_BYTES: usize = 128 << 10;
+/// The fair share of a client is the budget divided by this.
+const CLIENT_SHARES: usize = 32;
+/// The fair share of a server is twice that, and at least two of the largest Raft messages.
+const SERVER_SHARE_MIN: usize = 17 << 20;
+/// How long [`Account::wait_for`] waits.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_MIN: Duration = Duration::from_millis(1);
+const RETRY_MAX: Duration = Duration::from_millis(100);
+
+/// Why a charge was rejected. The caller may try again later.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Busy {
+    #[error("the memory budget of this server is in use: try later, or send less at a time")]
+    Budget,
+    #[error("this user's quota of bytes is in use: try later, or send less at a time")]
+    Quota,
+}
+
+impl From<Busy> for Status {
+    fn from(busy: Busy) -> Status {
+        settled_status(busy.to_string())
+    }
+}
+
+/// A limit of memory, shared by all accounts.
+#[derive(Debug)]
+pub struct Budget {
+    limit: AtomicUsize,
+    used: AtomicUsize,
+    /// Rejected charges.
+    pub(super) rejections: AtomicU64,
+    /// Callers that were cut off.
+    pub(super) stalled: AtomicU64,
+    next_id: AtomicU64,
+    clients: Mutex<BTreeMap<ClientName, Weak<Client>>>,
+    users: Mutex<BTreeMap<String, Account>>,
+}
+
+/// A host, and whether its calls are those between servers.
+type ClientName = (IpAddr, bool);
+
+#[derive(Debug)]
+struct Client {
+    budget: &'static Budget,
+    id: u64,
+    /// `None` for a user.
+    name: Option<ClientName>,
+    held: AtomicUsize,
+    /// 0 = none.
+    quota: AtomicUsize,
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        let Some(name) = &self.name else { return };
+        let mut clients = self.budget.clients.lock();
+        // A new connection of the host may have replaced the entry.
+        if clients.get(name).is_some_and(|client| client.strong_count() == 0) {
+            clients.remove(name);
+        }
+    }
+}
+
+impl Budget {
+    #[must_use]
+    pub const fn new(limit: usize) -> Budget {
+        Budget {
+            limit: AtomicUsize::new(limit),
+            used: AtomicUsize::new(0),
+            rejections: AtomicU64::new(0),
+            stalled: AtomicU64::new(0),
+            next_id: AtomicU64::new(1),
+            clients: Mutex::new(BTreeMap::new()),
+            users: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    pub(super) fn set_limit(&self, limit: usize) {
+        self.limit.store(limit, Relaxed);
+    }
+
+    #[must_use]
+    pub fn limit(&self) -> usize {
+        self.limit.load(Relaxed)
+    }
+
+    /// The sum of all charges.
+    #[must_use]
+    pub fn used(&self) -> usize {
+        self.used.load(Relaxed)
+    }
+
+    /// Whether more than half of the budget is in use, so that little but the reserves is left.
+    #[must_use]
+    pub fn is_tight(&self) -> bool {
+        self.used() > self.limit() / 2
+    }
+
+    /// A new account for a connection from `host`.
+    #[must_use]
+    pub fn connection(&'static self, host: IpAddr) -> Account {
+        self.account_of_host(host, false)
+    }
+
+    /// A new account for the calls between servers on a connection from `host`.
+    #[must_use]
+    pub fn server(&'static self, host: IpAddr) -> Account {
+        self.account_of_host(host, true)
+    }
+
+    /// The account that all connections of a verified user share.
+    #[must_use]
+    pub fn user(&'static self, name: &str) -> Account {
+        let mut users = self.users.lock();
+        if let Some(account) = users.get(name) {
+            return account.clone();
+        }
+        let account = self.account(self.client(None));
+        users.insert(name.to_owned(), account.clone());
+        account
+    }
+
+    fn account_of_host(&'static self, host: IpAddr, is_server: bool) -> Account {
+        let host = match host.to_canonical() {
+            // One machine can use any address of its /64 network.
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            address => address,
+        };
+        let name = (host, is_server);
+        let mut clients = self.clients.lock();
+        let entry = clients.entry(name).or_default();
+        let client = entry.upgrade().unwrap_or_else(|| self.client(Some(name)));
+        *entry = Arc::downgrade(&client);
+        self.account(client)
+    }
+
+    fn client(&'static self, name: Option<ClientName>) -> Arc<Client> {
+        let id = self.next_id.fetch_add(1, Relaxed);
+        Arc::new(Client { budget: self, id, name, held: 0.into(), quota: 0.into() })
+    }
+
+    fn account(&self, client: Arc<Client>) -> Account {
+        let id = self.next_id.fetch_add(1, Relaxed);
+        Account(Arc::new(AccountState { id, client, held: 0.into() }))
+    }
+}
+
+/// What a connection or a user holds of the budget. Clones are the same account.
+#[derive(Clone, Debug)]
+pub struct Account(Arc<AccountState>);
+
+#[derive(Debug)]
+struct AccountState {
+    id: u64,
+    client: Arc<Client>,
+    held: AtomicUsize,
+}
+
+impl Account {
+    /// Charges `bytes` if the budget has space for them.
+    #[inline]
+    pub fn charge(&self, bytes: usize) -> Result<Charge, Busy> {
+        let mut charge = self.empty();
+        charge.grow(bytes).map(|()| charge)
+    }
+
+    /// Like [`Account::charge`], but waits up to 10 s for other charges to end.
+    pub async fn wait_for(&self, bytes: usize) -> Result<Charge, Busy> {
+        let mut retries = None;
+        while self.check(bytes).is_err() {
+            let retries = retries.get_or_insert_with(Retries::default);
+            if retries.elapsed() >= WAIT_TIMEOUT {
+                break;
+            }
+            sleep(retries.next_pause()).await;
+        }
+        self.charge(bytes)
+    }
+
+    /// A charge of no bytes, which can grow.
+    #[must_use]
+    #[inline]
+    pub fn empty(&self) -> Charge {
+        Charge { account: self.clone(), bytes: 0 }
+    }
+
+    /// The sum of its charges.
+    #[must_use]
+    #[inline]
+    pub fn held(&self) -> usize {
+        self.0.held.load(Relaxed)
+    }
+
+    /// A number that no other account has.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.0.id
+    }
+
+    /// A number that only the accounts of the same host or user have.
+    #[must_use]
+    pub fn client(&self) -> u64 {
+        self.0.client.id
+    }
+
+    #[must_use]
+    pub fn budget(&self) -> &'static Budget {
+        self.0.client.budget
+    }
+
+    /// Rejects charges while the client holds `bytes` or more. 0 removes the quota.
+    pub fn set_quota(&self, bytes: usize) {
+        self.0.client.quota.store(bytes, Relaxed);
+    }
+
+    /// Whether a charge of `bytes` would be granted now.
+    #[inline]
+    pub fn check(&self, bytes: usize) -> Result<(), Busy> {
+        let client = &*self.0.client;
+        let quota = client.quota.load(Relaxed);
+        // The last charge may exceed the quota. Otherwise a small quota would never allow a large value.
+        if quota != 0 && client.held.load(Relaxed) >= quota {
+            return Err(Busy::Quota);
+        }
+        if self.held().saturating_add(bytes) <= GUARANTEED_BYTES {
+            return Ok(());
+        }
+        self.check_ceiling(bytes)
+    }
+
+    fn check_ceiling(&self, bytes: usize) -> Result<(), Busy> {
+        let (client, limit) = (&*self.0.client, self.budget().limit());
+        let (share, ceilings) = match client.name {
+            Some((_, true)) => ((limit / CLIENT_SHARES * 2).max(SERVER_SHARE_MIN), [10, 15, 16]),
+            _ => (limit / CLIENT_SHARES, [10, 12, 14]),
+        };
+        let is_fair = |held: &AtomicUsize| held.load(Relaxed).saturating_add(bytes) <= share;
+        let sixteenths = match (is_fair(&self.0.held), is_fair(&client.held)) {
+            (false, _) => ceilings[0],
+            (true, false) => ceilings[1],
+            (true, true) => ceilings[2],
+        };
+        let fits = self.budget().used().saturating_add(bytes) <= limit / 16 * sixteenths;
+        if fits { Ok(()) } else { Err(Busy::Budget) }
+    }
+
+    #[inline]
+    fn counters(&self) -> [&AtomicUsize; 3] {
+        [&self.0.held, &self.0.client.held, &self.0.client.budget.used]
+    }
+}
+
+/// Bytes of the budget. They are released when the charge is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct Charge {
+    account: Account,
+    bytes: usize,
+}
+
+impl Charge {
+    #[must_use]
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    #[must_use]
+    #[inline]
+    pub fn account(&self) -> &Account {
+        &self.account
+    }
+
+    /// Adds `bytes` if the budget has space for them.
+    #[inline]
+    pub fn grow(&mut self, bytes: usize) -> Result<(), Busy> {
+        let checked = self.account.check(bytes);
+        match checked {
+            Ok(()) => self.set(self.bytes + bytes),
+            Err(_) => _ = self.account.budget().rejections.fetch_add(1, Relaxed),
+        }
+        checked
+    }
+
+    /// Changes the size without a check: to release memory, or to count memory that exists already.
+    #[inline]
+    pub fn set(&mut self, bytes: usize) {
+        let change = bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes));
+        if change != 0 {
+            // The addition wraps, so that it also subtracts.
+            for counter in self.account.counters() {
+                counter.fetch_add(change, Relaxed);
+            }
+        }
+    }
+
+    /// `data`, with the charge lasting until its last slice is dropped.
+    #[must_use]
+    pub fn attach(self, data: Bytes) -> Bytes {
+        Bytes::from_owner(Attached(data, self))
+    }
+}
+
+impl Drop for Charge {
+    #[inline]
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// Bytes, and a value that is dropped with them.
+pub(super) struct Attached<T>(pub(super) Bytes, pub(super) T);
+
+impl<T> AsRef<[u8]> for Attached<T> {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// The pauses of a task that waits for memory. Such a task polls, so that the release of a charge
+/// needs no lock and wakes nobody.
+#[derive(Debug)]
+pub struct Retries(Instant);
+
+impl Default for Retries {
+    fn default() -> Retries {
+        Retries(Instant::now())
+    }
+}
+
+impl Retries {
+    /// How long the task has waited.
+    #[must_use]
+    pub fn elapsed(&self) -> Duration {
+        self.0.elapsed()
+    }
+
+    /// The pauses grow with the time that has passed.
+    #[must_use]
+    pub fn next_pause(&self) -> Duration {
+        (self.elapsed() / 2).clamp(RETRY_MIN, RETRY_MAX)
+    }
+}
+
+#[cfg(test)]
+#[path = "account_test.rs"]
+mod tests;

@@ -1,0 +1,201 @@
+//! Applies the budget to a call of any route: its fixed cost, its request messages, and its answer.
+//!
+//! A service that builds large answers should charge them itself before that, and wait for memory.
+//! This layer can only drop an answer for which the budget has no space.
+
+use super::account::Charge;
+use super::intake::Intake;
+use super::items::Method;
+use super::link::{Blocked, Meter, Paused, SMALL_ANSWER_BYTES};
+use bytes::Bytes;
+use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use tokio::sync::Semaphore;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+
+/// The task of a call, its headers, and the buffers of its codec.
+const CALL_BYTES: usize = 16 << 10;
+/// Work on more bytes than this belongs into [`off_thread`].
+pub const HEAVY_BYTES: usize = 256 << 10;
+
+/// Bounds the memory of work that is charged only when its result is known.
+static HEAVY_JOBS: Semaphore = Semaphore::const_new(4);
+
+/// In the extensions of a response: the service's charge for its body. Such a body is never dropped.
+#[derive(Clone, Debug)]
+pub struct Prepaid {
+    _charge: Arc<Charge>,
+}
+
+impl Prepaid {
+    #[must_use]
+    pub fn new(charge: Charge) -> Prepaid {
+        Prepaid { _charge: Arc::new(charge) }
+    }
+}
+
+/// Runs `work` on a thread that may block, since a network thread may also run the Raft groups.
+pub async fn off_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    let permit = HEAVY_JOBS.acquire().await;
+    let result = tokio::task::spawn_blocking(move || (work(), permit).0).await;
+    result.map_err(|error| Status::internal(format!("the work ended early: {error}")))
+}
+
+/// Passes `request` to `route`, unless the budget has no space for another call. A request that is
+/// not gRPC gets the [`Meter`] as an extension: a route that reads its body must charge it.
+pub(crate) fn serve<F: Future<Output = Response<Body>>, R: FnOnce(Request<Body>) -> F>(
+    mut request: Request<Body>,
+    meter: Meter,
+    route: R,
+) -> Result<impl Future<Output = Response<Body>> + use<F, R>, super::Busy> {
+    // The services do not look at the content type, so the path decides.
+    let path = request.uri().path();
+    let is_grpc = path.starts_with("/flotilla.") || path.starts_with("/grpc.");
+    let method = is_grpc.then(|| Method::of(path));
+    let meter =
+        if method.is_some_and(|it| it.is_between_servers) { meter.of_server() } else { meter };
+    let call = meter.account().charge(CALL_BYTES)?;
+    let messages = Arc::new(Mutex::new(meter.account().empty()));
+    let response = route(match method {
+        None => {
+            request.extensions_mut().insert(meter.clone());
+            request
+        }
+        Some(method) => request.map(|body| {
+            let intake = Some(Intake::new(body, meter.clone(), method));
+            let charge = Arc::clone(&messages);
+            Body::new(Requests {
+                intake,
+                charge,
+                is_streaming: method.is_streaming,
+                buffer_bytes: 0,
+            })
+        }),
+    });
+    Ok(async move {
+        let mut response = response.await;
+        // A unary request is served by now. The body of a stream has a handle of its own.
+        drop(messages);
+        let is_prepaid = response.extensions_mut().remove::<Prepaid>().is_some();
+        response.map(|body| {
+            Body::new(Answers {
+                body,
+                meter,
+                method,
+                is_prepaid,
+                blocked: None,
+                paused: None,
+                _call: call,
+            })
+        })
+    })
+}
+
+/// A request body that has one whole message in each frame.
+struct Requests {
+    /// `None` after the end or an error.
+    intake: Option<Intake>,
+    charge: Arc<Mutex<Charge>>,
+    is_streaming: bool,
+    /// The decoder of a stream keeps a buffer as large as its largest message.
+    buffer_bytes: usize,
+}
+
+impl http_body::Body for Requests {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Requests { intake, charge, is_streaming, buffer_bytes } = self.get_mut();
+        if *is_streaming && *buffer_bytes > 0 {
+            // The service has taken the previous message.
+            charge.lock().set(*buffer_bytes);
+        }
+        let Some(open) = intake else { return Poll::Ready(None) };
+        Poll::Ready(match ready!(open.poll_message(context)) {
+            Ok(Some(message)) => {
+                if message.charge.is_some() {
+                    *buffer_bytes = message.bytes.len().max(*buffer_bytes);
+                    charge.lock().set(*buffer_bytes + message.item_bytes);
+                }
+                Some(Ok(Frame::data(message.bytes)))
+            }
+            end => {
+                *intake = None;
+                end.err().map(Err)
+            }
+        })
+    }
+}
+
+/// A response body whose frames are charged until the socket has taken them.
+struct Answers {
+    body: Body,
+    meter: Meter,
+    /// `None` if the call is not gRPC.
+    method: Option<Method>,
+    is_prepaid: bool,
+    /// Set from a frame until the HTTP server asks for the next.
+    blocked: Option<Blocked>,
+    /// A service usually reads a stream of requests only while its response is polled.
+    paused: Option<Paused>,
+    _call: Charge,
+}
+
+impl Answers {
+    /// Ends the response in place of an answer for which there is no memory.
+    fn abort(&mut self) -> Result<Frame<Bytes>, Status> {
+        self.body = Body::empty();
+        let status =
+            Status::unavailable("the memory budget has no space for the answer: try later");
+        if self.method.is_none() {
+            return Err(status);
+        }
+        let mut trailers = HeaderMap::new();
+        status.add_header(&mut trailers)?;
+        Ok(Frame::trailers(trailers))
+    }
+}
+
+impl http_body::Body for Answers {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        (self.blocked, self.paused) = (None, None);
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let Some(Ok(frame)) = frame else { return Poll::Ready(frame) };
+        let bytes = frame.data_ref().map_or(0, Bytes::len);
+        let account = self.meter.account();
+        if bytes > SMALL_ANSWER_BYTES && !self.is_prepaid && account.check(bytes).is_err() {
+            account.budget().rejections.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            return Poll::Ready(Some(self.abort()));
+        }
+        self.blocked = Some(self.meter.block(CALL_BYTES));
+        if self.method.is_some_and(|method| method.is_streaming) {
+            self.paused = Some(self.meter.pause());
+        }
+        Poll::Ready(Some(Ok(frame.map_data(|data| self.meter.send(data)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,80 @@
+//! Limits the requests that run at a time, and keeps a reserve for clients that have few.
+
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+/// The reserve has one slot for so many others.
+const RESERVE_DIVISOR: usize = 4;
+/// A client that has fewer slots than this may use the reserve.
+const FAIR_SHARE: usize = 4;
+
+pub(super) struct Slots {
+    open: Arc<Semaphore>,
+    reserve: Arc<Semaphore>,
+    /// The slots of each client.
+    held: Mutex<HashMap<u64, usize>>,
+}
+
+/// Released on drop.
+pub(super) struct Slot {
+    slots: Arc<Slots>,
+    client: u64,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Slots {
+    pub(super) fn new(count: usize) -> Arc<Slots> {
+        Arc::new(Slots {
+            open: Arc::new(Semaphore::new(count)),
+            reserve: Arc::new(Semaphore::new(count / RESERVE_DIVISOR)),
+            held: Mutex::default(),
+        })
+    }
+
+    /// A slot for `client`, if one is free within `wait`.
+    pub(super) async fn take(self: &Arc<Self>, client: u64, wait: Duration) -> Option<Slot> {
+        let has_few = self.held.lock().get(&client).is_none_or(|held| *held < FAIR_SHARE);
+        let free = |slots: &Arc<Semaphore>| Arc::clone(slots).try_acquire_owned().ok();
+        let permit = match free(&self.open).or_else(|| free(has_few.then_some(&self.reserve)?)) {
+            Some(permit) => permit,
+            None => timeout(wait, Arc::clone(&self.open).acquire_owned()).await.ok()?.ok()?,
+        };
+        *self.held.lock().entry(client).or_default() += 1;
+        Some(Slot { slots: Arc::clone(self), client, _permit: permit })
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut held = self.slots.held.lock();
+        if let Some(count) = held.remove(&self.client).filter(|count| *count > 1) {
+            held.insert(self.client, count - 1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn take_all(slots: &Arc<Slots>, client: u64) -> Vec<Slot> {
+        let mut taken = Vec::new();
+        while let Some(slot) = slots.take(client, Duration::ZERO).await {
+            taken.push(slot);
+        }
+        taken
+    }
+
+    #[tokio::test]
+    async fn one_client_cannot_take_the_reserve() {
+        let slots = Slots::new(32);
+        let (first, second) = (take_all(&slots, 1).await, take_all(&slots, 2).await);
+        assert_eq!((first.len(), second.len()), (32, FAIR_SHARE));
+        drop((first, second));
+        assert!(slots.held.lock().is_empty());
+    }
+}
