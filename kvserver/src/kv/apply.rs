@@ -87,8 +87,8 @@ pub fn apply(
             }
             Ok(())
         });
-        match applied {
-            Ok(()) => context.close_sessions(),
+        match applied.and_then(|()| context.close_sessions()) {
+            Ok(()) => {}
             Err(Fatal { damage: true, what, reason }) => {
                 context.roll_back(begun);
                 damage = Some((index, format!("{what}: {reason}")));
@@ -297,10 +297,15 @@ impl ApplyContext<'_> {
         Ok(ApplyResult::Written(self.state.revision))
     }
 
-    fn close_sessions(&mut self) {
-        if let Some(sessions) = self.sessions.take() {
+    fn close_sessions(&mut self) -> Result<(), Fatal> {
+        if let Some(mut sessions) = self.sessions.take() {
+            if sessions.has_changed_shares() {
+                let view = self.engine.view(self.meta.group);
+                sessions.store_shares(&mut Current { view: &*view, overlay: &mut self.overlay })?;
+            }
             sessions.close(&mut self.overlay, &mut self.uses);
         }
+        Ok(())
     }
 
     /// Divides or joins the sessions, as the region has become `meta`. `false`, and nothing is changed,
@@ -311,7 +316,7 @@ impl ApplyContext<'_> {
         reshaped: &Reshaped,
         may_refuse: bool,
     ) -> Result<bool, Fatal> {
-        self.close_sessions();
+        self.close_sessions()?;
         // One view at a time: both may need the same lock.
         let right = match reshaped {
             Reshaped::Absorbed(right) => {

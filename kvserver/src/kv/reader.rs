@@ -278,7 +278,8 @@ impl<'a> RegionView<'a> {
                 Some(ticket) => state.gaps(&range, *ticket).is_empty(),
                 None => state.holds_in(&range),
             };
-            match session::table::read(view, group, *id)?.filter(holds) {
+            let state = session::table::read(view, group, *id)?;
+            match state.filter(|state| renewing.actor.may_use(&state.holder)).filter(holds) {
                 Some(state) if renew.describe => {
                     let info = session::describe::info(leases, group, *id, &state);
                     described.get_or_insert_default().sessions.push(info);

@@ -1,5 +1,6 @@
 //! Reads of the stored sessions: a page for `kv session list`, and the figures for placement.
 
+use super::shares::SHARES_ID;
 use super::table::{self, PREFIX_BYTES, SESSION_KEY_BYTES};
 use super::{Leases, REGION_SPLIT_BYTES, SessionState};
 use crate::engine::{Column, KeyRange, View};
@@ -32,7 +33,8 @@ pub(crate) fn page(
     range: &KeyRange,
     list: &pb::ListSessions,
 ) -> Result<pb::SessionPage, Fatal> {
-    let (start, end) = (table::key(group, list.first, b""), keys::sessions(group).1);
+    let (start, end) =
+        (table::key(group, list.first.max(SHARES_ID + 1), b""), keys::sessions(group).1);
     let (mut page, mut bytes) = (pb::SessionPage::default(), 0);
     for (count, pair) in overlay::range(view, Column::System, &start, &end).enumerate() {
         let (key, value) = pair?;
@@ -59,7 +61,7 @@ pub(crate) fn size(view: &dyn View, group: GroupId) -> Result<(u64, Bytes), Fata
     let mut sample = Vec::new();
     if totals.record_bytes >= REGION_SPLIT_BYTES {
         // Session ids are random, so the first sessions are a random sample.
-        let (start, end) = keys::sessions(group);
+        let (start, end) = (table::key(group, SHARES_ID + 1, b""), keys::sessions(group).1);
         for pair in overlay::range(view, Column::System, &start, &end).take(SAMPLE_RECORDS) {
             let (key, _) = pair?;
             sample.extend((key.len() > SESSION_KEY_BYTES).then(|| key.slice(SESSION_KEY_BYTES..)));

@@ -9,6 +9,7 @@
 //!
 //! Apply reports leaders and uses; the service renews and ticks.
 
+use super::Actor;
 use super::clock::{Expiry, LEVEL, TICK_MS, Timing};
 use super::schedule::Schedule;
 use super::table::AllSessions;
@@ -49,6 +50,8 @@ pub struct Renewing {
     term: Option<u64>,
     /// The sessions that were not renewed.
     skipped: Vec<u64>,
+    /// Who has asked for it.
+    pub(crate) actor: Actor,
 }
 
 impl Leases {
@@ -78,23 +81,22 @@ impl Leases {
         group: GroupId,
         version: u64,
         sessions: &[u64],
+        actor: Actor,
     ) -> (Renewing, Option<Timing>) {
         let State { now, led, .. } = &mut *self.state.lock();
         let schedule = led.get_mut(&group).filter(|schedule| schedule.version == version);
         let may_log = self.is_timed(schedule.as_deref()) && !sessions.is_empty();
         let logged =
-            |timing| (Renewing::default(), Some(Timing { renewed: sessions.to_vec(), ..timing }));
-        match schedule {
+            |timing| (None, Vec::new(), Some(Timing { renewed: sessions.to_vec(), ..timing }));
+        let (term, skipped, timing) = match schedule {
             Some(schedule) if may_log && schedule.must_log(sessions) => {
                 logged(schedule.timing(*now))
             }
-            Some(schedule) => (
-                Renewing { term: Some(schedule.term), skipped: schedule.renew(sessions, *now) },
-                None,
-            ),
+            Some(schedule) => (Some(schedule.term), schedule.renew(sessions, &actor, *now), None),
             None if may_log => logged(Timing::default()),
-            None => (Renewing { term: None, skipped: sessions.to_vec() }, None),
-        }
+            None => (None, sessions.to_vec(), None),
+        };
+        (Renewing { term, skipped, actor }, timing)
     }
 
     /// After the barrier: those of `sessions` whose renewal must not be acknowledged.

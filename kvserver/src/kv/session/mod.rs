@@ -4,23 +4,27 @@
 //! (`state.rs`). They are stored beside the region (`table.rs`), and divided and joined with it
 //! (`reshape.rs`). Only the leader counts time and proposes expiries (`leases.rs`, `schedule.rs`). It
 //! replicates the time that it has counted (`clock.rs`). `describe.rs` answers questions about sessions.
+//! `actor.rs` says who may use a session, and `shares.rs` divides the space of a region among clients.
 //!
 //! A session holds for key ranges, not for regions: it may expire in one half of a split region, and
 //! must not come back to life there when the halves merge.
 
+mod actor;
 mod clock;
 pub(super) mod describe;
 mod leases;
 pub(super) mod reshape;
 mod schedule;
+pub(super) mod shares;
 mod state;
 pub(super) mod table;
 mod uses;
 
+pub use actor::{Actor, NODE_OWNER};
 pub use clock::{Expired, Expiry, LEVEL, TICK, Timing};
 pub(super) use leases::Proposal;
 pub use leases::{Leases, Renewing};
-pub(super) use state::{Recall, SessionState};
+pub(super) use state::{OVERHEAD, Recall, SessionState};
 pub(super) use table::SessionTable;
 pub(super) use uses::{Event, Use, Uses};
 

@@ -3,6 +3,7 @@
 //! The leases are ordered by their deadlines, so a tick looks only at those that are due. A renewal
 //! does not reorder them: a lease that was renewed is moved when its old deadline comes.
 
+use super::Actor;
 use super::clock::{Deadline, Expired, Expiry, Mode, SLACK_TICKS, Timing};
 use super::table::AllSessions;
 use super::uses::{Event, Use};
@@ -116,12 +117,12 @@ impl Schedule {
         sessions.iter().any(|id| self.leases.get(id).is_some_and(is_logged))
     }
 
-    /// Renews sessions in memory. Returns those that are expiring or unknown instead.
-    pub(super) fn renew(&mut self, sessions: &[u64], now: u64) -> Vec<u64> {
+    /// Renews sessions in memory. Returns those that are expiring, unknown or foreign instead.
+    pub(super) fn renew(&mut self, sessions: &[u64], actor: &Actor, now: u64) -> Vec<u64> {
         let (clock, mut skipped) = (self.clock(now), Vec::new());
         for id in sessions {
             match self.leases.get_mut(id) {
-                Some(lease) if !lease.expiring => {
+                Some(lease) if !lease.expiring && actor.may_renew(lease.used.owner) => {
                     lease.deadline = lease.deadline.max(clock + lease.used.ttl_ticks);
                     lease.unlogged = true;
                 }

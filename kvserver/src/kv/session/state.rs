@@ -1,7 +1,7 @@
 //! What a region knows of one session. It is stored as this protobuf message.
 
 use super::clock::ttl_ticks;
-use super::{RESULT_BYTES_MAX, RESULTS_MAX};
+use super::{RESULT_BYTES_MAX, RESULTS_MAX, actor};
 use crate::engine::KeyRange;
 use crate::engine::moves::{difference, intersection, is_before};
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use flotilla_client::pb;
 use flotilla_raftstore::planted;
 
 /// What a session, and each of its parts, counts beside its own bytes.
-const OVERHEAD: u64 = 32;
+pub(crate) const OVERHEAD: u64 = 32;
 /// Most separate ranges in [`SessionState::joined`]. Further ones are not remembered.
 const JOINED_MAX: usize = 64;
 
@@ -49,6 +49,9 @@ pub(crate) struct SessionState {
     /// compares them with the keys for which it still holds. Only in a region with a clock.
     #[prost(message, repeated, tag = "12")]
     joined: Vec<Span>,
+    /// Its owner, or the connection for which it counts (`actor.rs`). Only in a region with a clock.
+    #[prost(bytes = "bytes", tag = "13")]
+    pub(crate) holder: Bytes,
 }
 
 /// Keys for which the session has held since the join that gave `ticket`.
@@ -116,6 +119,11 @@ impl SessionState {
     /// Whether it holds for a key of `range`.
     pub(crate) fn holds_in(&self, range: &KeyRange) -> bool {
         self.spans.iter().any(|span| intersection(&span.range(), range).is_some())
+    }
+
+    /// Whether [`Self::note_joined`] would learn nothing from `range`.
+    pub(crate) fn has_joined(&self, range: &KeyRange) -> bool {
+        self.joined.iter().any(|span| difference(range, &span.range()).next().is_none())
     }
 
     /// Remembers that it has joined `range`.
@@ -274,6 +282,7 @@ impl SessionState {
             transient: self.transient,
             deadline: self.deadline,
             joined: self.joined.clone(),
+            holder: self.holder.clone(),
             spans,
             keys: 0,
             key_bytes: 0,
@@ -295,6 +304,7 @@ impl SessionState {
             transient,
             deadline,
             joined,
+            holder,
             used_at: _,
             keys: _,
             key_bytes: _,
@@ -306,6 +316,7 @@ impl SessionState {
         joined.iter().for_each(|span| self.note_joined(span.range()));
         self.ttl_ms = self.ttl_ms.max(ttl_ms);
         self.transient |= transient;
+        self.holder = actor::unite(std::mem::take(&mut self.holder), holder);
         self.spans.extend(spans);
         self.sort_spans();
         planted!("merge_drops_results", let results = Vec::new());

@@ -4,17 +4,20 @@
 //! group | 'x'                    Totals
 //! group | 'x' | session          SessionState
 //! group | 'x' | session | key    nothing: the record of `key` was written as an ephemeral one
+//! group | 'x' | 0 | holder       the bytes of the holder's sessions (`shares.rs`), as a protobuf `UInt64Value`
 //! ```
 //!
 //! The record says which session it belongs to. In a region without a clock (below feature level 4), a
 //! write that replaces the record leaves the noted key, so a noted key is only the place to look. In a
 //! region with a clock, every such write releases the noted key.
 
+mod holders;
 mod time;
 
+use super::shares::{SHARES_ID, Shares};
 use super::{
-    Event, KEYS_MAX, REGION_BYTES_MAX, REGION_KEY_BYTES_MAX, RESULT_BYTES_MAX, SessionState, Use,
-    Uses,
+    Actor, Event, KEYS_MAX, REGION_BYTES_MAX, REGION_KEY_BYTES_MAX, RESULT_BYTES_MAX, SessionState,
+    Use, Uses,
 };
 use crate::engine::{Change, Column, GROUP_BYTES, KeyRange, Pair, View};
 use crate::kv::keys;
@@ -104,6 +107,9 @@ pub(crate) struct SessionTable {
     now: Option<u64>,
     /// The serial number, if the entry has cleared the flag `handed_over`.
     handover_ended: Option<u64>,
+    /// The sender of the current command.
+    actor: Actor,
+    shares: Shares,
     open: BTreeMap<u64, (Option<SessionState>, Access)>,
 }
 
@@ -122,6 +128,8 @@ impl SessionTable {
             totals_before: totals,
             now: None,
             handover_ended: None,
+            actor: Actor::default(),
+            shares: Shares::default(),
             open: BTreeMap::new(),
         })
     }
@@ -169,11 +177,13 @@ impl SessionTable {
     pub(crate) fn edit<T>(&mut self, id: u64, edit: impl FnOnce(&mut SessionState) -> T) -> T {
         let (state, changed) = self.open.get_mut(&id).expect("it was looked up");
         self.totals.remove(state.as_ref());
+        self.shares.remove(state.as_ref());
         let state = state.get_or_insert_default();
         (state.used_at, *changed) = (self.index, Access::Used);
         let result = edit(state);
         state.extend(self.now);
         self.totals.add(state);
+        self.shares.add(state);
         result
     }
 
@@ -181,8 +191,10 @@ impl SessionTable {
     fn change(&mut self, id: u64, change: impl FnOnce(&mut SessionState)) {
         if let Some((Some(state), access)) = self.open.get_mut(&id) {
             self.totals.remove(Some(state));
+            self.shares.remove(Some(state));
             change(state);
             self.totals.add(state);
+            self.shares.add(state);
             *access = Access::Changed.max(*access);
         }
     }
@@ -324,8 +336,9 @@ impl SessionTable {
             current.overlay.set_system(key(self.group, id, record), None);
             current.overlay.delete(record.clone(), *revision);
         }
-        let ended = self.open.insert(id, (None, Access::Used));
-        self.totals.remove(ended.and_then(|(state, _)| state).as_ref());
+        let ended = self.open.insert(id, (None, Access::Used)).and_then(|(state, _)| state);
+        self.totals.remove(ended.as_ref());
+        self.shares.remove(ended.as_ref());
         Ok(own.len())
     }
 
@@ -365,7 +378,11 @@ impl AllSessions {
                 all.totals = decode(value.clone())?;
                 continue;
             };
-            let (state, noted) = all.sessions.entry(u64::from_be_bytes(*id)).or_default();
+            let id = u64::from_be_bytes(*id);
+            if id == SHARES_ID {
+                continue;
+            }
+            let (state, noted) = all.sessions.entry(id).or_default();
             match record {
                 [] => *state = decode(value.clone())?,
                 _ => noted.push(key.slice(SESSION_KEY_BYTES..)),
@@ -374,16 +391,19 @@ impl AllSessions {
         Ok(all)
     }
 
-    /// Counts keys and bytes anew.
-    pub(super) fn encode(self, group: GroupId) -> Vec<Pair> {
+    /// Counts keys, bytes and shares again.
+    pub(crate) fn encode(self, group: GroupId) -> Vec<Pair> {
         let (mut stored, mut totals) =
             (Vec::new(), Totals { bytes: 0, result_bytes: 0, record_bytes: 0, ..self.totals });
+        let mut shares = Shares::default();
         for (id, (mut state, noted)) in self.sessions {
             state.recount_keys(&noted);
             totals.add(&state);
+            shares.add(&state);
             stored.push((key(group, id, b""), encode(&state)));
             stored.extend(noted.iter().map(|record| (key(group, id, record), Bytes::new())));
         }
+        stored.extend(shares.into_records(group));
         stored.extend((totals.ticket > 0).then(|| (keys::sessions(group).0, encode(&totals))));
         stored
     }
@@ -445,7 +465,7 @@ pub(crate) fn deletes(view: &dyn View, group: GroupId) -> Result<Vec<Change>, Fa
     Ok(writes(stored(view, group)?).map(|change| Change { value: None, ..change }).collect())
 }
 
-pub(super) fn key(group: GroupId, id: u64, record: &[u8]) -> Bytes {
+pub(crate) fn key(group: GroupId, id: u64, record: &[u8]) -> Bytes {
     [&group.0.to_be_bytes()[..], &[keys::SESSIONS], &id.to_be_bytes(), record].concat().into()
 }
 

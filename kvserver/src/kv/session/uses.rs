@@ -1,6 +1,7 @@
 //! What apply reports to the leader's leases.
 
 use super::SessionState;
+use super::actor::fingerprint;
 use super::clock::ttl_ticks;
 
 /// What applied entries have done to the sessions of a region.
@@ -22,6 +23,8 @@ pub(crate) struct Use {
     pub(super) transient: bool,
     /// The stored deadline covers this use.
     pub(super) has_deadline: bool,
+    /// The [`fingerprint`] of its holder.
+    pub(super) owner: u32,
 }
 
 impl Use {
@@ -31,6 +34,7 @@ impl Use {
             index: state.used_at,
             transient: state.transient,
             has_deadline: state.deadline != 0,
+            owner: fingerprint(&state.holder),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::KvStateMachine;
 use crate::kv::session::table::{self, AllSessions};
-use crate::kv::session::{Leases, Proposal, Renewing};
+use crate::kv::session::{Actor, Leases, Proposal, Renewing};
 use crate::kv::txn::TxnCommand;
 use bytes::Bytes;
 use flotilla_client::pb;
@@ -42,10 +42,24 @@ impl KvStateMachine {
         version: u64,
         sessions: &[u64],
     ) -> (Renewing, Option<Bytes>) {
-        let (renewing, timing) = self.leases.renew(group, version, sessions);
-        let logged =
-            |timing| command(Proposal { group, version, expiry: None, timing: Some(timing) });
-        (renewing, timing.map(logged))
+        self.renew_as(Actor::default(), group, version, sessions)
+    }
+
+    /// [`Self::renew`] for a sender who may be restricted to its own sessions.
+    #[must_use]
+    pub fn renew_as(
+        &self,
+        actor: Actor,
+        group: GroupId,
+        version: u64,
+        sessions: &[u64],
+    ) -> (Renewing, Option<Bytes>) {
+        let (renewing, timing) = self.leases.renew(group, version, sessions, actor);
+        let logged = timing.map(|timing| {
+            let command = TxnCommand::new(version, Vec::new()).timed(Some(timing));
+            command.sent_by(renewing.actor.clone()).to_bytes()
+        });
+        (renewing, logged)
     }
 
     /// Loads the leases of `group` from its stored sessions. Nothing is applied to the group meanwhile.

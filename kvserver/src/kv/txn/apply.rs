@@ -8,7 +8,8 @@ use crate::engine::moves::{contains, intersection};
 use crate::kv::overlay::Current;
 use crate::kv::region::RegionMeta;
 use crate::kv::session::{
-    Expiry, LOCK_KEYS_MAX, REGION_BYTES_MAX, REGION_LOCK_BYTES_MAX, Recall, SPANS_MAX, SessionTable,
+    Expiry, LOCK_KEYS_MAX, OVERHEAD, REGION_BYTES_MAX, REGION_LOCK_BYTES_MAX, Recall, SPANS_MAX,
+    SessionTable, shares,
 };
 use bytes::{Bytes, BytesMut};
 use flotilla_client::pb::error::{Kind, Reason};
@@ -35,7 +36,12 @@ impl Applier<'_> {
         term: u64,
         answer: &mut BytesMut,
     ) -> Result<(), Fatal> {
-        self.sessions.begin_command(&mut self.current, command.timing.as_ref(), term)?;
+        self.sessions.begin_command(
+            &mut self.current,
+            command.timing.as_ref(),
+            command.actor.as_ref(),
+            term,
+        )?;
         self.sessions.make_room(&mut self.current)?;
         let mut cost = Cost::default();
         for txn in &command.txns {
@@ -80,6 +86,9 @@ impl Applier<'_> {
         let Some(once) = txn.once else {
             return Ok(self.run(txn, &first, cost)?.encode_to_vec().into());
         };
+        if self.sessions.is_foreign(&mut self.current, once.session)? {
+            return Err(Stop::foreign(Kind::Unknown, Vec::new()));
+        }
         if !self.holds(once.session, &first, once.ticket)? {
             return Err(Stop::new(Kind::Unknown, Reason::SessionExpired, Vec::new()));
         }
@@ -124,6 +133,9 @@ impl Applier<'_> {
         cost: &mut Cost,
     ) -> Result<pb::TxnResult, Stop> {
         if let Some(session) = &txn.session {
+            if self.sessions.is_foreign(&mut self.current, session.id)? {
+                return Err(Stop::foreign(Kind::Refused, vec![first.clone()]));
+            }
             if txn.once.is_none() && txn.then.iter().any(|op| op.kind() == op::Kind::EndSession) {
                 return Ok(self.end_session(session.id, cost)?);
             }
@@ -185,7 +197,12 @@ impl Applier<'_> {
                 return Err(Stop::at(Reason::SessionExpired, key));
             }
         }
-        self.check_room(session, joins.as_ref(), gained.len(), cost)?;
+        let added = self.added_bytes(session, joins.as_ref(), &gained)?;
+        let is_small = added > 0 && self.check_share(id, added)?;
+        self.check_room(session, joins.as_ref(), (gained.len(), is_small), cost)?;
+        if added > 0 {
+            self.sessions.assign_holder(id);
+        }
         let joined = joins.map(|range| {
             let ticket = self.sessions.join(session, &range);
             pb::Joined { start: range.start, end: range.end, ticket }
@@ -197,11 +214,46 @@ impl Applier<'_> {
         Ok(joined)
     }
 
+    /// About how many bytes the session gains by a join and by new records.
+    fn added_bytes(
+        &mut self,
+        session: &pb::Session,
+        joins: Option<&KeyRange>,
+        gained: &[&Bytes],
+    ) -> Result<u64, Fatal> {
+        let bytes = |range: &KeyRange| OVERHEAD + (range.start.len() + range.end.len()) as u64;
+        let state = self.sessions.get(&mut self.current, session.id)?;
+        let spans = joins.map_or(0, |range| match state {
+            Some(state) => state.gaps(range, 0).iter().map(bytes).sum(),
+            None => OVERHEAD + bytes(range),
+        });
+        let joining = session.joining.as_ref().filter(|_| joins.is_some());
+        let joining = joining
+            .map(|span| KeyRange::new(span.start.clone(), span.end.clone()))
+            .filter(|range| state.is_none_or(|state| !state.has_joined(range)));
+        let keys: u64 = gained.iter().map(|key| OVERHEAD + key.len() as u64).sum();
+        Ok(spans + joining.as_ref().map_or(0, bytes) + keys)
+    }
+
+    /// Checks that the session's share may grow. Returns whether it may use the region's reserve.
+    fn check_share(&mut self, id: u64, added: u64) -> Result<bool, Stop> {
+        let Some(share) = self.sessions.share(&mut self.current, id)? else { return Ok(false) };
+        if share.bytes_max.is_some_and(|max| share.bytes + added > max) {
+            return Err(Limit::Quota.into());
+        }
+        let region_bytes = self.sessions.totals().key_bytes();
+        let is_small = shares::is_small(share.bytes + added, region_bytes);
+        if !is_small && region_bytes + added > shares::RESERVE_START {
+            return Err(Limit::Share.into());
+        }
+        Ok(is_small)
+    }
+
     fn check_room(
         &mut self,
         session: &pb::Session,
         joins: Option<&KeyRange>,
-        keys: usize,
+        (keys, is_small): (usize, bool),
         cost: &mut Cost,
     ) -> Result<(), Stop> {
         let (id, bytes) = (session.id, self.sessions.bytes());
@@ -223,9 +275,11 @@ impl Applier<'_> {
         cost.records += read;
         if !self.sessions.takes_keys() {
             let is_lock = !transient && held + keys as u64 <= LOCK_KEYS_MAX;
-            let has_reserve = self.sessions.totals().key_bytes() < REGION_LOCK_BYTES_MAX;
+            let region_bytes = self.sessions.totals().key_bytes();
+            let has_reserve = region_bytes < REGION_LOCK_BYTES_MAX;
             match (self.sessions.has_clock(), is_lock) {
                 (false, _) => return Err(Limit::RegionKeys.into()),
+                (true, false) if is_small && region_bytes < shares::RESERVE_RECORDS_END => {}
                 (true, false) => return Err(Limit::AwaitsSplit.into()),
                 (true, true) if !has_reserve => return Err(Limit::RegionLocks.into()),
                 (true, true) => {}

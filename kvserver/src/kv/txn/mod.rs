@@ -18,7 +18,7 @@ pub use refusal::{explain, reason};
 
 use super::overlay::Current;
 use super::region::RegionMeta;
-use super::session::{self, Expiry, Timing};
+use super::session::{self, Actor, Expiry, Timing};
 use buffer::Cost;
 use bytes::Bytes;
 use flotilla_client::pb;
@@ -56,13 +56,16 @@ pub struct TxnCommand {
     /// From feature level 4 on.
     #[prost(message, optional, tag = "5")]
     pub timing: Option<Timing>,
+    /// From feature level 4 on.
+    #[prost(message, optional, tag = "6")]
+    pub actor: Option<Actor>,
 }
 
 impl TxnCommand {
     /// Transactions for this version of a region.
     #[must_use]
     pub fn new(version: u64, txns: Vec<pb::Txn>) -> TxnCommand {
-        TxnCommand { level: LEVEL, version, txns, expiry: None, timing: None }
+        TxnCommand { level: LEVEL, version, txns, expiry: None, timing: None, actor: None }
     }
 
     /// Adds the time, if there is one, and raises the level for it.
@@ -70,6 +73,19 @@ impl TxnCommand {
     pub(super) fn timed(self, timing: Option<Timing>) -> TxnCommand {
         let level = if timing.is_some() { self.level.max(session::LEVEL) } else { self.level };
         TxnCommand { level, timing, ..self }
+    }
+
+    /// Names the sender. A connection is named only if the command has feature level 4 anyway. A user is
+    /// always named, because a cluster with users has that level.
+    #[must_use]
+    pub fn sent_by(mut self, actor: Actor) -> TxnCommand {
+        if actor.restricted || !actor.user.is_empty() {
+            self.level = self.level.max(session::LEVEL);
+            self.timing.get_or_insert_default();
+        } else if self.timing.is_none() || self.txns.iter().all(|txn| txn.session.is_none()) {
+            return self;
+        }
+        TxnCommand { actor: Some(actor), ..self }
     }
 
     /// The bytes for the log.

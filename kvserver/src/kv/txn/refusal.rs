@@ -4,6 +4,7 @@
 //! word, which [`explain`] makes a sentence on its way to the client.
 
 use super::{ANSWER_BYTES_MAX, READ_BYTES_MAX, RECORDS_MAX};
+use crate::kv::session::shares::RESERVE_START;
 use crate::kv::session::{
     KEYS_MAX, REGION_BYTES_MAX, REGION_KEY_BYTES_MAX, REGION_LOCK_BYTES_MAX, RESULT_BYTES_MAX,
     RESULTS_MAX, SPANS_MAX,
@@ -34,6 +35,10 @@ pub(super) enum Limit {
     Region,
     Results,
     Request,
+    /// The region is nearly full, and the client has more than a small share of it.
+    Share,
+    /// The user's quota.
+    Quota,
 }
 
 impl Stop {
@@ -44,6 +49,12 @@ impl Stop {
 
     pub(super) fn at(reason: Reason, key: &Bytes) -> Stop {
         Stop::new(Kind::Refused, reason, vec![key.clone()])
+    }
+
+    /// For a session of another user. Clients treat it as an expired one.
+    pub(super) fn foreign(kind: Kind, keys: Vec<Bytes>) -> Stop {
+        let (kind, reason, message) = (kind.into(), Reason::SessionExpired.into(), "Owner".into());
+        Stop::Refused(Box::new(pb::Error { kind, reason, message, keys, ..pb::Error::default() }))
     }
 
     /// For what the service lets nobody propose, and for a first key of another region.
@@ -74,7 +85,9 @@ impl From<Limit> for Stop {
             | Limit::AwaitsSplit
             | Limit::RegionLocks
             | Limit::Results
-            | Limit::Request => (Kind::Busy, Reason::None),
+            | Limit::Request
+            | Limit::Share
+            | Limit::Quota => (Kind::Busy, Reason::None),
             _ => (Kind::Refused, Reason::TooLarge),
         };
         let (kind, reason, message) = (kind.into(), reason.into(), format!("{limit:?}"));
@@ -116,6 +129,9 @@ pub fn explain(error: &pb::Error, region: u64) -> String {
                  region; give its keys a common prefix, and declare that a key group"
             )
         }
+        (Reason::SessionExpired, "Owner") => format!(
+            "the session belongs to another user in region {region}: open a session of your own"
+        ),
         (Reason::SessionExpired, _) if error.kind() == Kind::Unknown => {
             format!("once.session has expired in region {region}: {earlier}")
         }
@@ -150,6 +166,14 @@ pub fn explain(error: &pb::Error, region: u64) -> String {
         }
         (_, "RegionLocks") => full(REGION_LOCK_BYTES_MAX, " for records and locks"),
         (_, "Region") => full(REGION_BYTES_MAX, ""),
+        (_, "Share") => format!(
+            "the sessions of region {region} have used up their {RESERVE_START} bytes, and this client has \
+             too many of them to use the reserve: end some, or split it"
+        ),
+        (_, "Quota") => format!(
+            "the user's sessions in region {region} have reached the quota session_bytes: end some, or \
+             raise the quota"
+        ),
         (_, "Results") => format!(
             "the session has {RESULTS_MAX} results or {RESULT_BYTES_MAX} bytes remembered in region {region}: \
              raise once.lowest"

@@ -5,14 +5,14 @@ use crate::kv::session::{self, describe};
 use crate::kv::txn::explain;
 use flotilla_raftstore::LeaderStop;
 
-fn leader() -> Store {
+pub(super) fn leader() -> Store {
     let store = Store::new(None);
     store.machine.leases().set_level(session::LEVEL);
     store.machine.on_leader_start(FIRST, 1);
     store
 }
 
-fn joined(id: u64, seconds: u64, key: impl Into<Bytes>, transient: bool) -> Txn {
+pub(super) fn joined(id: u64, seconds: u64, key: impl Into<Bytes>, transient: bool) -> Txn {
     let start: Bytes = key.into();
     let (end, then) = ([&start[..], &[0]].concat().into(), vec![ephemeral(start.clone())]);
     let session =
@@ -22,13 +22,13 @@ fn joined(id: u64, seconds: u64, key: impl Into<Bytes>, transient: bool) -> Txn 
 
 impl Store {
     /// Ticks, and applies what the leaders propose. Returns the number of commands.
-    fn tick(&self, ticks: u32) -> usize {
+    pub(super) fn tick(&self, ticks: u32) -> usize {
         let commands = (0..ticks).flat_map(|_| self.machine.tick_leases());
         commands.map(|(group, command)| self.apply(group, &[command]).unwrap().len()).sum()
     }
 
     /// The ticks until `key` is deleted.
-    fn ticks_left(&self, key: &str) -> u32 {
+    pub(super) fn ticks_left(&self, key: &str) -> u32 {
         let is_gone = |_: &u32| {
             self.tick(1);
             self.records().iter().all(|record| record.key != key)
@@ -36,17 +36,17 @@ impl Store {
         (1..1_000).find(is_gone).expect("the record expires")
     }
 
-    fn hand_over(&self, group: GroupId) {
+    pub(super) fn hand_over(&self, group: GroupId) {
         self.apply(group, &[self.machine.before_handover(group).unwrap()]).unwrap();
     }
 
     /// Forgets all that the leader has in memory.
-    fn change_leader(&self) {
+    pub(super) fn change_leader(&self) {
         self.machine.on_leader_stop(FIRST, LeaderStop::SteppedDown { term: 1 });
         self.machine.on_leader_start(FIRST, 1);
     }
 
-    fn session_bytes(&self) -> u64 {
+    pub(super) fn session_bytes(&self) -> u64 {
         describe::size(&*self.machine.engine().view(FIRST), FIRST).unwrap().0
     }
 }

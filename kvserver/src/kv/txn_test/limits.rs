@@ -9,7 +9,7 @@ fn everything(kind: Kind, limit: u32) -> Txn {
     txn([Op { end: Some(Bytes::new()), limit, ..op(kind, "") }])
 }
 
-fn says(result: &TxnResult) -> String {
+pub(super) fn says(result: &TxnResult) -> String {
     result.error.as_ref().map(|error| explain(error, 1)).unwrap_or_default()
 }
 

@@ -4,8 +4,10 @@ mod decoders;
 mod lifetimes;
 mod limits;
 mod model;
+mod owners;
 mod restore;
 mod sessions;
+mod shares;
 mod tombstones;
 mod watch;
 
@@ -13,6 +15,7 @@ use super::answer::{self, ApplyResult};
 use super::command::Command;
 use super::reader::{Reader, ScanRange};
 use super::reshape::{Child, ReshapeCommand, Step};
+use super::session::Actor;
 use super::txn::TxnCommand;
 use super::{Epoch, KvStateMachine, RegionMeta};
 use crate::engine::{open_memory, open_rocks};
@@ -88,8 +91,17 @@ impl Store {
     }
 
     fn run_all(&self, txns: Vec<Txn>) -> Vec<TxnResult> {
+        self.run_all_as(&Actor::default(), txns)
+    }
+
+    fn run_as(&self, actor: &Actor, txn: Txn) -> TxnResult {
+        self.run_all_as(actor, vec![txn]).remove(0)
+    }
+
+    fn run_all_as(&self, actor: &Actor, txns: Vec<Txn>) -> Vec<TxnResult> {
         let meta = self.region(&txns[0].first_key());
-        let command = self.machine.txn_command(meta.group, meta.epoch.version, txns).to_bytes();
+        let command = self.machine.txn_command(meta.group, meta.epoch.version, txns);
+        let command = command.sent_by(actor.clone()).to_bytes();
         answer::response(self.apply(meta.group, &[command]).unwrap().remove(0)).unwrap().results
     }
 
@@ -115,8 +127,13 @@ impl Store {
 
     /// Renews a session in the region of `key`, as the service does.
     fn renew(&self, id: u64, key: &[u8]) -> pb::Renewed {
+        self.renew_as(&Actor::default(), id, key)
+    }
+
+    fn renew_as(&self, actor: &Actor, id: u64, key: &[u8]) -> pb::Renewed {
         let meta = self.region(key);
-        let (renewing, command) = self.machine.renew(meta.group, meta.epoch.version, &[id]);
+        let (renewing, command) =
+            self.machine.renew_as(actor.clone(), meta.group, meta.epoch.version, &[id]);
         command
             .inspect(|command| _ = self.apply(meta.group, std::slice::from_ref(command)).unwrap());
         let renew = pb::Renew { sessions: vec![id], describe: true, ..Default::default() };

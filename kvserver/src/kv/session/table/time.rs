@@ -2,6 +2,7 @@
 
 use super::{AllSessions, SessionTable, stored_now};
 use crate::kv::overlay::Current;
+use crate::kv::session::Actor;
 use crate::kv::session::clock::{Deadline, Mode, Timing};
 use flotilla_raftstore::Fatal;
 
@@ -11,9 +12,11 @@ impl SessionTable {
         &mut self,
         current: &mut Current<'_>,
         timing: Option<&Timing>,
+        actor: Option<&Actor>,
         term: u64,
     ) -> Result<(), Fatal> {
         self.now = None;
+        self.actor = actor.cloned().unwrap_or_default();
         let Some(timing) = timing else { return Ok(()) };
         if !self.has_clock() {
             self.start_clock(current)?;
@@ -28,7 +31,7 @@ impl SessionTable {
             timing.mode.inspect(|mode| self.set_mode(mode));
         }
         for id in &timing.renewed {
-            if self.get(current, *id)?.is_some() {
+            if self.get(current, *id)?.is_some() && !self.is_foreign(current, *id)? {
                 self.edit(*id, |_| ());
             }
         }
