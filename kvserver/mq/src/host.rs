@@ -5,13 +5,14 @@
 
 use crate::context::Context;
 use crate::services::bind_rocketmq;
-use crate::{Services, Settings};
+use crate::{Services, Settings, memory};
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use flotilla_client::Client;
 use flotilla_client::mq::{MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCodec};
 use flotilla_server::access::Caller;
+use flotilla_server::router::account;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -21,15 +22,13 @@ use std::net::TcpListener;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
+use tokio::sync::{SetOnce, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::server::{Grpc, ServerStreamingService};
 
-/// Of the requests that are being served, open streams among them. More are answered *busy*.
-const REQUEST_BYTES_MAX: usize = 128 << 20;
-/// What a request counts beside its own bytes.
-const CALL_BYTES: usize = 4 << 10;
+/// What an open stream counts beside its request.
+const STREAM_BYTES: usize = 4 << 10;
 /// How long a call waits for the services to start.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT_PAUSE: Duration = Duration::from_millis(200);
@@ -45,7 +44,6 @@ pub struct Host {
     metrics: Registry,
     runtime: OnceLock<MqResult<Handle>>,
     services: SetOnce<MqResult<Services>>,
-    request_bytes: Arc<Semaphore>,
 }
 
 impl Host {
@@ -60,7 +58,6 @@ impl Host {
             metrics: Registry::new(),
             runtime: OnceLock::new(),
             services: SetOnce::new(),
-            request_bytes: Arc::new(Semaphore::new(REQUEST_BYTES_MAX)),
         }))
     }
 
@@ -154,27 +151,34 @@ impl Host {
             return Err(MqError::unavailable(format!("this server is of cluster {cluster}")).into());
         }
         let handler = services.methods.get(path).ok_or_else(|| Status::unimplemented(path))?;
-        let bytes = (CALL_BYTES + request.get_ref().len()) as u32;
-        let permit = Arc::clone(&self.request_bytes).try_acquire_many_owned(bytes);
-        let permit =
-            permit.map_err(|_| MqError::busy("this server has too many calls: try later"))?;
+        // The router charges a request only until its response begins.
+        let (account, only_reads) =
+            (account(request.extensions()), services.methods.only_reads(path));
+        let bytes = if handler.streams { STREAM_BYTES + request.get_ref().len() } else { 0 };
+        let memory = account.charge(bytes).map_err(memory::busy)?;
         let (streams, who) = (handler.streams, Caller::of(request.extensions()));
         let (access, methods) = (services.access.clone(), services.methods.clone());
         let served = access.serve(methods, who, path.to_owned(), request.into_inner());
         let (mut caller, responses) = oneshot::channel();
         self.runtime()?.spawn(async move {
-            let _permit = permit;
+            let _memory = memory;
             let served = tokio::select! {
                 served = served => served,
                 () = caller.closed() => return,
             };
+            let charged = move |response| memory::charged(&account, response, only_reads);
+            let served = served.map(|responses| responses.map(move |r| charged(r?)).boxed());
             match served {
                 Ok(responses) if streams => {
                     let (sender, receiver) = mpsc::channel(1);
                     drop(caller.send(Ok(ReceiverStream::new(receiver).boxed())));
                     pass_on(responses, sender).await;
                 }
-                served => drop(caller.send(served)),
+                Ok(responses) => {
+                    let responses: Vec<_> = responses.collect().await;
+                    drop(caller.send(Ok(futures::stream::iter(responses).boxed())));
+                }
+                failed => drop(caller.send(failed)),
             }
         });
         Ok(responses.await.map_err(|_| MqError::unknown("the server has given the call up"))??)

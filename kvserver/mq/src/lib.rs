@@ -24,6 +24,7 @@ pub mod host;
 mod jobs;
 pub mod keys;
 pub mod log;
+mod memory;
 pub mod metering;
 mod networks;
 pub mod offsets;

@@ -21,7 +21,7 @@ pub struct Handler {
 
 /// A function is dropped at any `await` when its caller goes away.
 #[derive(Default)]
-pub struct Methods(HashMap<&'static str, Handler>);
+pub struct Methods(HashMap<&'static str, (Handler, Effect)>);
 
 impl Methods {
     /// Adds a method, as in `methods.unary(&topics, Topics::put)` for
@@ -40,7 +40,7 @@ impl Methods {
                 Ok(stream::iter([Ok(response)]).boxed())
             })
         });
-        self.0.insert(M::PATH, Handler { streams: false, serve });
+        self.0.insert(M::PATH, (Handler { streams: false, serve }, M::EFFECT));
     }
 
     /// Adds a method that streams. Its stream is polled at the pace of its caller.
@@ -55,12 +55,17 @@ impl Methods {
             let service = Arc::clone(&service);
             Box::pin(async move { Ok(serve(service, decode(request)?).await?.map(encode).boxed()) })
         });
-        self.0.insert(M::PATH, Handler { streams: true, serve });
+        self.0.insert(M::PATH, (Handler { streams: true, serve }, M::EFFECT));
     }
 
     /// The method of this gRPC path.
     pub fn get(&self, path: &str) -> Option<&Handler> {
-        self.0.get(path)
+        self.0.get(path).map(|(handler, _)| handler)
+    }
+
+    /// Whether the method of this gRPC path changes nothing.
+    pub(crate) fn only_reads(&self, path: &str) -> bool {
+        self.0.get(path).is_some_and(|(_, effect)| *effect == Effect::Read)
     }
 }
 

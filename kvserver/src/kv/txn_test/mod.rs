@@ -10,6 +10,7 @@ mod sessions;
 mod shares;
 mod tombstones;
 mod watch;
+mod watch_shares;
 
 use super::answer::{self, ApplyResult};
 use super::command::Command;

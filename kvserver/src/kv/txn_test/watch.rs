@@ -19,7 +19,7 @@ impl Store {
         self.machine.watches().open(Waker::noop().clone())
     }
 
-    fn subscribe(
+    pub(super) fn subscribe(
         &self,
         stream: StreamId,
         id: u64,

@@ -8,23 +8,24 @@ use flotilla_client::limits::check_subscribe;
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::{self, WatchUpdate};
 use flotilla_raftstore::GroupId;
+use flotilla_server::budget::Charge;
 use std::task::Waker;
 
 /// A poll ends when it has read or taken so much: apply waits for it.
 const POLL_BYTES_MAX: usize = 256 << 10;
 
 impl Hub {
-    pub(super) fn open(&mut self, waker: Waker) -> u64 {
+    pub(super) fn open(&mut self, waker: Waker, memory: Option<Charge>) -> u64 {
         self.last_stream += 1;
-        self.streams.insert(self.last_stream, Stream::new(waker));
+        self.streams.insert(self.last_stream, Stream::new(waker, memory));
         self.last_stream
     }
 
     pub(super) fn close(&mut self, stream: u64) {
-        for (id, subscription) in
-            self.streams.remove(&stream).into_iter().flat_map(|s| s.subscriptions)
-        {
-            self.forget((stream, id), &subscription);
+        let Some(closed) = self.streams.remove(&stream) else { return };
+        let client = closed.client();
+        for (id, subscription) in closed.subscriptions {
+            self.forget(client, (stream, id), &subscription);
         }
     }
 
@@ -32,11 +33,14 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(&stream) else { return };
         let Some(subscription) = stream.subscriptions.remove(&id) else { return };
         stream.bytes -= bytes_of(&subscription.events);
-        self.forget(subscriber, &subscription);
+        stream.weight -= subscription.filter.weight();
+        stream.release();
+        let client = stream.client();
+        self.forget(client, subscriber, &subscription);
     }
 
-    fn forget(&mut self, subscriber: Subscriber, subscription: &Subscription) {
-        self.subscriptions -= 1;
+    fn forget(&mut self, client: u64, subscriber: Subscriber, subscription: &Subscription) {
+        self.shares.remove(client, subscription.filter.weight());
         self.buffered_bytes -= bytes_of(&subscription.events);
         if let Some(feed) = self.feeds.get_mut(&subscription.group) {
             feed.subscribers.remove(&subscriber);
@@ -78,11 +82,9 @@ impl Hub {
             );
             return refused(Kind::Invalid, message);
         }
-        if self.subscriptions >= self.limits.watchers_max {
-            let message = format!(
-                "the store has {} subscriptions: see watch.watchers_max",
-                self.subscriptions
-            );
+        let (client, weight) = (own.client(), filter.weight());
+        let limit = self.limits.for_subscriptions(self.memory_bytes_max);
+        if let Err(message) = self.shares.check(client, weight, limit, own.quota) {
             return refused(Kind::Busy, message);
         }
         let asked = request.after.iter().map(|span| span.revision);
@@ -104,6 +106,9 @@ impl Hub {
                 "region {region} has the changes after revision {compacted}, not all after {position}"
             ));
         }
+        if let Err(busy) = own.reserve(weight) {
+            return refused(Kind::Busy, busy.to_string());
+        }
         feed.subscribers.insert((stream, id));
         if position == revision {
             feed.index.insert(&filter.range, (stream, id));
@@ -119,7 +124,8 @@ impl Hub {
             is_ready: false,
         };
         own.subscriptions.insert(id, subscription);
-        self.subscriptions += 1;
+        own.weight += weight;
+        self.shares.add(client, weight);
         if position < revision {
             own.set_ready(id);
         }
@@ -140,6 +146,7 @@ impl Hub {
             }
             updates.push(WatchUpdate { id, ..update });
         }
+        self.streams.get_mut(&stream)?.release();
         (bytes > 0).then_some(updates)
     }
 

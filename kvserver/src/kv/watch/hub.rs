@@ -3,6 +3,7 @@
 use super::history::History;
 use super::index::{RangeIndex, Subscriber};
 use super::metrics::Metrics;
+use super::shares::{Shares, Usage};
 use super::subscription::{Source, Stream, Subscription, event_bytes};
 use crate::kv::journal::{self, Journal};
 use crate::kv::region::RegionMeta;
@@ -16,6 +17,10 @@ use std::sync::Arc;
 
 /// All streams together buffer as much as so many full ones.
 const FULL_STREAMS_MAX: usize = 32;
+/// While they do, a stream may still buffer one part in so many of its own limit.
+const SMALL_STREAM_DIVISOR: usize = 32;
+/// The most memory of all subscriptions, unless `watchers_max` is raised.
+const SUBSCRIPTIONS_BYTES_MAX: usize = 256 << 20;
 /// A compaction frees one part in so many, since it has to look at every region.
 const COMPACTED_SHARE: usize = 32;
 
@@ -31,7 +36,8 @@ pub struct WatchLimits {
     /// `"2 MiB"`.
     pub stream_bytes_max: usize,
     /// The number of subscriptions on the store. A watcher has one for each region that it covers.
-    /// Further subscriptions get `Busy`. Default: `262144`.
+    /// The last sixteenth is reserved for clients that have few. Further subscriptions get `Busy`.
+    /// Default: `262144`.
     pub watchers_max: usize,
 }
 
@@ -45,13 +51,23 @@ impl Default for WatchLimits {
     }
 }
 
+impl WatchLimits {
+    /// The limits of all subscriptions together, if the budget gives them at most `memory_bytes_max`.
+    pub(super) fn for_subscriptions(&self, memory_bytes_max: Option<usize>) -> Usage {
+        let bytes = SUBSCRIPTIONS_BYTES_MAX.max(self.watchers_max << 10);
+        Usage { count: self.watchers_max, bytes: memory_bytes_max.unwrap_or(bytes).min(bytes) }
+    }
+}
+
 #[derive(Default)]
 pub(in crate::kv) struct Hub {
     pub(super) limits: WatchLimits,
     pub(super) feeds: FxHashMap<GroupId, Feed>,
     pub(super) streams: FxHashMap<u64, Stream>,
     pub(super) last_stream: u64,
-    pub(super) subscriptions: usize,
+    pub(super) shares: Shares,
+    /// The part of the memory budget that subscriptions may take.
+    pub(super) memory_bytes_max: Option<usize>,
     /// Of the events of all streams.
     pub(super) buffered_bytes: usize,
     pub(super) history_bytes: usize,
@@ -137,12 +153,19 @@ impl Hub {
             let mut records = [None, None];
             for subscriber @ (stream, id) in index.candidates(event.key) {
                 let stream = self.streams.get_mut(&stream).expect("it has a subscription");
-                let is_full = stream.bytes >= bytes_max
-                    || self.buffered_bytes / FULL_STREAMS_MAX >= bytes_max;
-                let to = stream.subscription(id);
-                if !to.filter.wants(&event) {
+                let filter = &stream.subscription(id).filter;
+                if !filter.wants(&event) {
                     continue;
                 }
+                let keys_only = filter.keys_only;
+                let record =
+                    records[usize::from(keys_only)].get_or_insert_with(|| event.to_pb(keys_only));
+                let is_small =
+                    stream.has_budget() && stream.bytes < bytes_max / SMALL_STREAM_DIVISOR;
+                let is_full = stream.bytes >= bytes_max
+                    || (self.buffered_bytes / FULL_STREAMS_MAX >= bytes_max && !is_small)
+                    || stream.reserve(event_bytes(record)).is_err();
+                let to = stream.subscription(id);
                 if is_full {
                     behind.push((to.filter.range.clone(), subscriber));
                     let freed = to.fall_behind(event.revision);
@@ -150,9 +173,6 @@ impl Hub {
                     self.buffered_bytes -= freed;
                     self.metrics.slow.inc();
                 } else {
-                    let keys_only = to.filter.keys_only;
-                    let record = records[usize::from(keys_only)]
-                        .get_or_insert_with(|| event.to_pb(keys_only));
                     to.events.push(record.clone());
                     stream.bytes += event_bytes(record);
                     self.buffered_bytes += event_bytes(record);
@@ -177,7 +197,8 @@ impl Hub {
     }
 
     pub(super) fn tick(&mut self) -> Vec<GroupId> {
-        self.metrics.subscriptions.set(self.subscriptions as i64);
+        self.metrics.subscriptions.set(self.shares.total.count as i64);
+        self.metrics.subscription_bytes.set(self.shares.total.bytes as i64);
         self.metrics.history_bytes.set(self.history_bytes as i64);
         let mut watched = Vec::new();
         for (group, feed) in self.feeds.iter_mut().filter(|(_, feed)| !feed.subscribers.is_empty())

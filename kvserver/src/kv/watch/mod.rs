@@ -9,6 +9,9 @@
 //!    past, or found the buffer full, reads the history then, until it is up to date or *compacted*.
 //! 4. A subscription ends with the version of its region. The client knows where it was, and asks anew.
 //! 5. An orderly stop saves the histories for the next start (`saved.rs`).
+//!
+//! Subscriptions and their buffered events are charged to the process's memory budget. `shares.rs` keeps one
+//! client from taking all subscriptions.
 
 mod deliver;
 mod history;
@@ -16,6 +19,7 @@ mod hub;
 mod index;
 mod metrics;
 mod saved;
+mod shares;
 mod subscription;
 
 pub use hub::WatchLimits;
@@ -23,6 +27,7 @@ pub use hub::WatchLimits;
 use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;
 use flotilla_raftstore::GroupId;
+use flotilla_server::budget::Account;
 use hub::Hub;
 use parking_lot::{Mutex, MutexGuard};
 use std::task::Waker;
@@ -43,7 +48,24 @@ impl Watches {
 
     /// Begins a stream. After a [`Self::poll`] that gave `None`, `waker` tells when there is more.
     pub fn open(&self, waker: Waker) -> StreamId {
-        StreamId(self.lock().open(waker))
+        StreamId(self.lock().open(waker, None))
+    }
+
+    /// [`Self::open`] for a stream whose memory is charged to `account`.
+    pub fn open_for(&self, waker: Waker, account: &Account) -> StreamId {
+        StreamId(self.lock().open(waker, Some(account.empty())))
+    }
+
+    /// Limits the memory of all subscriptions, without their events.
+    pub fn set_memory(&self, bytes_max: usize) {
+        self.lock().memory_bytes_max = Some(bytes_max);
+    }
+
+    /// Further subscriptions of `stream` are refused if those of its client take `bytes`. 0 = no limit.
+    pub fn set_quota(&self, stream: StreamId, bytes: usize) {
+        if let Some(stream) = self.lock().streams.get_mut(&stream.0) {
+            stream.quota = bytes;
+        }
     }
 
     /// Ends a stream with all its subscriptions.

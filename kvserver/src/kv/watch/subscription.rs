@@ -6,9 +6,15 @@ use crate::kv::journal::Event;
 use bytes::Bytes;
 use flotilla_client::pb;
 use flotilla_raftstore::{GroupId, planted};
+use flotilla_server::budget::{Busy, Charge};
 use rustc_hash::FxHashMap;
 use std::collections::VecDeque;
 use std::task::Waker;
+
+/// What a subscription takes beside its keys: its entries in the stream, the region and the index.
+const SUBSCRIPTION_BYTES: usize = 512;
+/// A stream charges the memory budget for events in steps of this size.
+const CHARGE_STEP_BYTES: usize = 16 << 10;
 
 /// The changes that a subscription asks for.
 pub(super) struct Filter {
@@ -34,6 +40,12 @@ impl Filter {
             spans = vec![(range.clone(), spans.iter().map(|span| span.1).fold(first, u64::min))];
         });
         Filter { range, spans, keys_only: request.keys_only }
+    }
+
+    /// The memory of a subscription with this filter, without its events.
+    pub(super) fn weight(&self) -> usize {
+        let span = |(span, _): &(KeyRange, u64)| size_of::<(KeyRange, u64)>() + span.start.len();
+        SUBSCRIPTION_BYTES + self.range.end.len() + self.spans.iter().map(span).sum::<usize>()
     }
 
     /// The lowest revision of its keys in `range`, if it has any there.
@@ -89,12 +101,47 @@ pub(super) struct Stream {
     pub(super) ready: VecDeque<u64>,
     /// Of all their events.
     pub(super) bytes: usize,
+    /// The sum of the subscriptions' weights.
+    pub(super) weight: usize,
+    /// The user's quota for the weight of all its streams. 0 = no limit.
+    pub(super) quota: usize,
+    /// Covers `weight` and `bytes`. `None` in the simulator, which has no memory budget.
+    memory: Option<Charge>,
     waker: Waker,
 }
 
 impl Stream {
-    pub(super) fn new(waker: Waker) -> Stream {
-        Stream { subscriptions: FxHashMap::default(), ready: VecDeque::new(), bytes: 0, waker }
+    pub(super) fn new(waker: Waker, memory: Option<Charge>) -> Stream {
+        let (subscriptions, ready) = Default::default();
+        Stream { subscriptions, ready, bytes: 0, weight: 0, quota: 0, memory, waker }
+    }
+
+    /// The client whose share it uses.
+    pub(super) fn client(&self) -> u64 {
+        self.memory.as_ref().map_or(0, |memory| memory.account().id())
+    }
+
+    pub(super) fn has_budget(&self) -> bool {
+        self.memory.is_some()
+    }
+
+    /// Gets `more` bytes from the memory budget, in addition to what it holds.
+    pub(super) fn reserve(&mut self, more: usize) -> Result<(), Busy> {
+        let Some(memory) = &mut self.memory else { return Ok(()) };
+        match (self.weight + self.bytes + more).saturating_sub(memory.bytes()) {
+            0 => Ok(()),
+            missing => memory.grow(missing.max(CHARGE_STEP_BYTES)),
+        }
+    }
+
+    /// Returns the memory that it no longer uses.
+    pub(super) fn release(&mut self) {
+        if self.subscriptions.len() < self.subscriptions.capacity() / 8 {
+            self.subscriptions.shrink_to_fit();
+        }
+        if let Some(memory) = &mut self.memory {
+            memory.set(self.weight + self.bytes);
+        }
     }
 
     pub(super) fn subscription(&mut self, id: u64) -> &mut Subscription {

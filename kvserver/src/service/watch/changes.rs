@@ -4,11 +4,14 @@
 use super::TICK;
 use crate::kv::watch::StreamId;
 use crate::service::core::Core;
+use crate::service::refuse::error;
 use flotilla_client::limits::SUBSCRIBES_MAX;
 use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;
 use flotilla_raftstore::{GroupId, ReadMode};
 use flotilla_server::access::{Access, Caller};
+use flotilla_server::budget::{Account, Charge};
+use flotilla_server::quota::quotas;
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt};
@@ -33,10 +36,11 @@ type Passed = (pb::Subscribe, Result<GroupId, Box<pb::Error>>, Instant);
 pub(super) fn serve(
     core: Arc<Core>,
     caller: Caller,
+    account: Account,
     requests: Streaming<pb::WatchRequest>,
 ) -> impl Stream<Item = Result<pb::WatchResponse, Status>> {
     let ready = Arc::<Ready>::default();
-    let id = core.machine.watches().open(ready.clone().into());
+    let id = core.machine.watches().open_for(ready.clone().into(), &account);
     let (barriers, waiting, stuck) = Default::default();
     let changes = Changes {
         core,
@@ -46,7 +50,7 @@ pub(super) fn serve(
         requests: requests.fuse(),
         barriers,
         waiting,
-        waiting_bytes: 0,
+        waiting_memory: account.empty(),
         stuck,
     };
     stream::unfold(changes, |mut changes| async move {
@@ -72,7 +76,8 @@ struct Changes {
     barriers: FuturesUnordered<BoxFuture<'static, Passed>>,
     /// The ids of those that were not cancelled meanwhile.
     waiting: FxHashSet<u64>,
-    waiting_bytes: usize,
+    /// The memory of the subscriptions in `barriers`.
+    waiting_memory: Charge,
     /// Regions whose barriers have filled that room and failed. Each gets the same error at once until the
     /// given time, so that the requests behind its own are reached.
     stuck: FxHashMap<u64, (Instant, Box<pb::Error>)>,
@@ -84,7 +89,7 @@ impl Changes {
         let (mut updates, heartbeat) = (Vec::new(), Instant::now() + TICK);
         while updates.is_empty() {
             tokio::select! {
-                Some(request) = self.requests.next(), if self.waiting_bytes < WAITING_BYTES_MAX => {
+                Some(request) = self.requests.next(), if self.waiting_memory.bytes() < WAITING_BYTES_MAX => {
                     self.take(request?)?;
                 }
                 Some(passed) = self.barriers.next() => updates = self.subscribe_all(passed),
@@ -108,15 +113,22 @@ impl Changes {
             let message = format!("subscribe: {count} in a message, at most {SUBSCRIBES_MAX}");
             return Err(Status::invalid_argument(message));
         }
+        let quota = quotas(&self.caller).subscription_bytes;
+        self.core.machine.watches().set_quota(self.id, quota as usize);
         let now = Instant::now();
         self.stuck.retain(|_, (until, _)| now < *until);
-        for subscribe in request.subscribe {
+        for mut subscribe in request.subscribe {
             self.waiting.insert(subscribe.id);
-            self.waiting_bytes += BARRIER_BYTES + subscribe.encoded_len();
-            let (core, stuck) = (self.core.clone(), self.stuck.get(&subscribe.region).cloned());
             let allowed = self
                 .caller
                 .check(|grants| grants.range(Access::Read, &subscribe.start, &subscribe.end));
+            let (core, mut stuck) = (self.core.clone(), self.stuck.get(&subscribe.region).cloned());
+            if let Err(busy) = self.waiting_memory.grow(waiting_bytes(&subscribe)) {
+                // Only its id waits, until the refusal is sent.
+                subscribe = pb::Subscribe { id: subscribe.id, ..Default::default() };
+                self.waiting_memory.set(self.waiting_memory.bytes() + waiting_bytes(&subscribe));
+                stuck = Some((now, error(Kind::Busy, busy.to_string()).into()));
+            }
             self.barriers.push(Box::pin(async move {
                 if let Err(denial) = allowed {
                     return (subscribe, Err(Box::new(denial.into())), now);
@@ -154,12 +166,12 @@ impl Changes {
     fn subscribe(&mut self, (request, passed, begun): Passed) -> Option<pb::WatchUpdate> {
         if let Err(error) = &passed
             && error.reason() != pb::error::Reason::Denied
-            && self.waiting_bytes >= WAITING_BYTES_MAX
+            && self.waiting_memory.bytes() >= WAITING_BYTES_MAX
             && begun.elapsed() >= TICK
         {
             self.stuck.insert(request.region, (Instant::now() + TICK, error.clone()));
         }
-        self.waiting_bytes -= BARRIER_BYTES + request.encoded_len();
+        self.waiting_memory.set(self.waiting_memory.bytes() - waiting_bytes(&request));
         let id = self.waiting.take(&request.id)?;
         let mut update = match passed {
             Ok(group) => self.core.machine.watches().subscribe(self.id, group, &request),
@@ -172,6 +184,10 @@ impl Changes {
         }
         Some(update)
     }
+}
+
+fn waiting_bytes(subscribe: &pb::Subscribe) -> usize {
+    BARRIER_BYTES + subscribe.encoded_len() + size_of_val(&subscribe.after[..])
 }
 
 impl Drop for Changes {

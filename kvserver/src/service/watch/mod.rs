@@ -16,6 +16,8 @@ use flotilla_client::{pb, settled_status};
 use flotilla_placement::reply::oneshot_reply;
 use flotilla_raftstore::{GroupId, ReadMode, Store};
 use flotilla_server::access::{Access, Caller, Grants, until_denied};
+use flotilla_server::budget::budget;
+use flotilla_server::router::account;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{Stream, StreamExt};
 use std::convert::Infallible;
@@ -30,6 +32,9 @@ const TICK: Duration = Duration::from_secs(1);
 /// A replica that takes longer to catch up with its leader serves no watch.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Subscriptions live long, so they may take only one part in so many of the memory budget.
+const BUDGET_DIVISOR: usize = 4;
+
 /// Implements `flotilla.kv.v1.Watch`. Cheap to clone.
 #[derive(Clone)]
 pub struct WatchService {
@@ -42,6 +47,7 @@ impl WatchService {
     /// The service over a running store.
     #[must_use]
     pub fn new(store: Store, machine: Arc<KvStateMachine>, directory: Arc<Directory>) -> Self {
+        machine.watches().set_memory(budget().limit() / BUDGET_DIVISOR);
         WatchService {
             core: Core::new(store, machine, directory),
             slots: Arc::default(),
@@ -120,7 +126,8 @@ impl Watch for WatchService {
             let changes = hop.watch().changes(hop.request(&caller, requests)).await?;
             return Ok(self.until_closed(until_denied(changes.into_inner(), revoked)));
         }
-        let changes = changes::serve(self.core.clone(), caller, request.into_inner());
+        let account = account(request.extensions());
+        let changes = changes::serve(self.core.clone(), caller, account, request.into_inner());
         Ok(self.until_closed(until_denied(changes, revoked)))
     }
 
@@ -137,7 +144,9 @@ impl Watch for WatchService {
             let pages = hop.watch().snapshot(hop.request(&caller, request.into_inner())).await?;
             return Ok(self.until_closed(until_denied(pages.into_inner(), revoked)));
         }
-        let pages = snapshot::serve(self.core.clone(), self.slots.clone(), request.into_inner());
+        let account = account(request.extensions());
+        let pages =
+            snapshot::serve(self.core.clone(), self.slots.clone(), account, request.into_inner());
         Ok(self.until_closed(until_denied(pages.map(Ok), revoked)))
     }
 }

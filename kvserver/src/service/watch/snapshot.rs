@@ -9,7 +9,10 @@ use flotilla_client::limits::check_range;
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::{self, RangeSnapshotPage};
 use flotilla_raftstore::ReadMode;
-use futures::Stream;
+use flotilla_server::budget::{Account, Charge};
+use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
+use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -22,18 +25,44 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const FIRST_PAGES_MAX: usize = 8;
 /// Snapshots of more than one page at a time: each holds a thread and an old state of the engine.
 const PINS_MAX: usize = 4;
+/// Further ones, each for a host or user that has no other.
+const RESERVED_PINS: usize = 2;
 
 /// What the snapshots of a store share.
 pub(super) struct Slots {
     first_pages: Arc<Semaphore>,
-    pins: Semaphore,
+    /// The client of each pin.
+    pins: Mutex<Vec<u64>>,
 }
 
 impl Default for Slots {
     fn default() -> Slots {
-        Slots {
-            first_pages: Semaphore::new(FIRST_PAGES_MAX).into(),
-            pins: Semaphore::new(PINS_MAX),
+        Slots { first_pages: Semaphore::new(FIRST_PAGES_MAX).into(), pins: Mutex::default() }
+    }
+}
+
+impl Slots {
+    fn pin(&self, client: u64) -> Option<Pin<'_>> {
+        let mut pins = self.pins.lock();
+        let limit = if pins.contains(&client) { PINS_MAX } else { PINS_MAX + RESERVED_PINS };
+        (pins.len() < limit).then(|| {
+            pins.push(client);
+            Pin { slots: self, client }
+        })
+    }
+}
+
+/// The slot of a large snapshot, until it is dropped.
+struct Pin<'a> {
+    slots: &'a Slots,
+    client: u64,
+}
+
+impl Drop for Pin<'_> {
+    fn drop(&mut self) {
+        let mut pins = self.slots.pins.lock();
+        if let Some(at) = pins.iter().position(|client| *client == self.client) {
+            pins.swap_remove(at);
         }
     }
 }
@@ -41,6 +70,7 @@ impl Default for Slots {
 pub(super) fn serve(
     core: Arc<Core>,
     slots: Arc<Slots>,
+    account: Account,
     request: pb::RangeSnapshotRequest,
 ) -> impl Stream<Item = RangeSnapshotPage> {
     let (pages, receiver) = mpsc::channel(1);
@@ -49,6 +79,7 @@ pub(super) fn serve(
     let snapshot = Snapshot {
         core,
         slots,
+        account: account.clone(),
         region,
         epoch: epoch.unwrap_or_default(),
         range,
@@ -57,21 +88,22 @@ pub(super) fn serve(
     tokio::spawn(async move {
         if let Err(error) = snapshot.run().await {
             // Fails only when the client has gone.
-            let _ =
-                pages.send(RangeSnapshotPage { error: Some(*error), ..Default::default() }).await;
+            let page = RangeSnapshotPage { error: Some(*error), ..Default::default() };
+            let _ = pages.send((page, account.empty())).await;
         }
     });
-    ReceiverStream::new(receiver)
+    ReceiverStream::new(receiver).map(|(page, _memory)| page)
 }
 
 struct Snapshot {
     core: Arc<Core>,
     slots: Arc<Slots>,
+    account: Account,
     region: u64,
     epoch: Epoch,
     /// What is left to send.
     range: ScanRange,
-    pages: mpsc::Sender<RangeSnapshotPage>,
+    pages: mpsc::Sender<(RangeSnapshotPage, Charge)>,
 }
 
 impl Snapshot {
@@ -92,32 +124,56 @@ impl Snapshot {
         let failed = |cause| self.core.read_error(region, epoch, cause);
         let page = reader.scan(region, epoch, &self.range).map_err(failed)?;
         if !page.more || self.pages.is_closed() {
-            return self.send(page);
+            return self.send(page, false);
         }
         drop((page, slot));
-        let busy = |_| error(Kind::Busy, "the store sends as many large snapshots as it may");
-        let _pin = self.slots.pins.try_acquire().map_err(busy)?;
+        let busy = || error(Kind::Busy, "the store sends as many large snapshots as it may");
+        let _pin = self.slots.pin(self.account.client()).ok_or_else(busy)?;
         let view = reader.pin(region).map_err(failed)?;
         loop {
             let page = view.scan(epoch, &self.range).map_err(failed)?;
             match page.records.last().filter(|_| page.more) {
                 Some((last, _)) => self.range.start = [&last[..], &[0]].concat().into(),
-                None => return self.send(page),
+                None => return self.send(page, true),
             }
-            self.send(page)?;
+            self.send(page, true)?;
         }
     }
 
-    fn send(&self, ScanPage { revision, records, more }: ScanPage) -> Result<(), Box<pb::Error>> {
+    /// The budget does not refuse the page of a pinned snapshot: there are few, and it would start again.
+    fn send(&self, page: ScanPage, pinned: bool) -> Result<(), Box<pb::Error>> {
+        let ScanPage { revision, records, more } = page;
         let records = records.into_iter().map(|(key, record)| record.into_pb(key)).collect();
         let (page, pages) =
             (RangeSnapshotPage { error: None, revision, records, more }, self.pages.clone());
+        let mut memory = self.account.empty();
+        let bytes = page.encoded_len() + size_of_val(&page.records[..]);
+        match pinned {
+            true => memory.set(bytes),
+            false => memory.grow(bytes).map_err(|busy| error(Kind::Busy, busy.to_string()))?,
+        }
         // As a task, which a stop cancels: a timer that is polled from here would panic then.
         let sent = Handle::current()
-            .spawn(async move { pages.send_timeout(page, STALL_TIMEOUT).await.is_ok() });
+            .spawn(async move { pages.send_timeout((page, memory), STALL_TIMEOUT).await.is_ok() });
         if futures::executor::block_on(sent).unwrap_or(false) {
             return Ok(());
         }
         Err(error(Kind::Busy, format!("the reader took no page for {STALL_TIMEOUT:?}")).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_that_holds_all_ordinary_slots_leaves_some_for_others() {
+        let slots = Slots::default();
+        let greedy: Vec<_> = std::iter::from_fn(|| slots.pin(1)).take(9).collect();
+        let others = [2, 2, 3, 4].map(|client| slots.pin(client));
+        assert_eq!(greedy.len(), PINS_MAX);
+        assert_eq!(others.each_ref().map(Option::is_some), [true, false, true, false]);
+        drop(greedy);
+        assert!(slots.pin(2).is_some());
     }
 }

@@ -8,6 +8,7 @@ use crate::registry::view::View;
 use crate::registry::{AGE_MAX, Change, off_thread};
 use crate::rocketmq::remoting::{self, Command, Peer, code};
 use flotilla_client::mq::{MqResult, pb};
+use flotilla_server::budget::budget;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -32,7 +33,9 @@ impl NameServer {
             true => self.large_registrations.acquire().await.ok(),
             false => None,
         };
-        let mut registration = off_thread(move || registration::decode(&request)).await?;
+        let mut memory = budget().connection(peer.address.ip()).empty();
+        let decode = move || Ok((registration::decode(&request, &mut memory)?, memory));
+        let (mut registration, memory) = off_thread(decode).await?;
         let settings = self.registry.read(|view| {
             let order_topics =
                 table(view, ORDER_TOPICS).filter(|_| RETURN_ORDER_TOPICS.is_on(view));
@@ -42,7 +45,7 @@ impl NameServer {
         registration.prune = prune && registration.mappings.is_empty();
         let broker = registration.broker.clone();
         let master = self.registry.register(registration).await?;
-        drop(turn);
+        drop((turn, memory));
         self.note_connection(peer, &broker);
         let master = self.elected_master(&broker).await.unwrap_or(master);
         let response = Command::success().with_body(order_topics.unwrap_or_default());

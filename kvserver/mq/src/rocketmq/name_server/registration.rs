@@ -7,11 +7,13 @@
 //! ```
 
 use super::bodies::{DataVersion, MappingInfo, QueueData};
+use crate::memory::busy;
 use crate::registry::set::{FILTER_SERVERS_MAX, Registration};
 use crate::rocketmq::remoting::{BODY_BYTES_MAX, Command, json};
 use bytes::Buf;
 use flate2::read::ZlibDecoder;
 use flotilla_client::mq::{MqError, MqResult, pb};
+use flotilla_server::budget::Charge;
 use serde::de::{self, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use std::io::{self, Read};
@@ -19,6 +21,9 @@ use std::io::{self, Read};
 pub const ZONE_FIELD: &str = "__ZONE_NAME";
 const TOPICS_MAX: usize = 500_000;
 const LARGE_BYTES: usize = 1 << 20;
+/// The shortest entry of a table, and what a decoded entry takes beside its text.
+const ENTRY_TEXT_BYTES_MIN: usize = 8;
+const ENTRY_BYTES: usize = 128;
 /// What a zlib stream begins with, and no JSON. Brokers of 5.5.0 say `compressed=false` either way.
 const ZLIB_MARK: &[u8] = &[0x78];
 
@@ -97,15 +102,23 @@ pub fn is_large(body: &[u8]) -> bool {
             && inflated().is_ok_and(|bytes| bytes == LARGE_BYTES as u64))
 }
 
-pub fn decode(request: &Command) -> MqResult<Registration> {
+/// `memory` grows by what the decompressed body and the registration take.
+pub fn decode(request: &Command, memory: &mut Charge) -> MqResult<Registration> {
     let checksum = request.optional::<i32>("bodyCrc32")?.unwrap_or(0);
     if checksum != 0 && checksum != crc32fast::hash(&request.body) as i32 & i32::MAX {
         return Err(MqError::invalid("crc32 not match"));
     }
     let mut registration = match &request.body[..] {
         [] => from_json(Body::default()),
-        body if body.starts_with(ZLIB_MARK) => from_parts(&inflate(body)?)?,
-        body => from_json(json::read(body)?),
+        body if body.starts_with(ZLIB_MARK) => {
+            let parts = inflate(body, memory)?;
+            memory.grow(decoded_bytes(&parts)).map_err(busy)?;
+            from_parts(&parts)?
+        }
+        body => {
+            memory.grow(decoded_bytes(body)).map_err(busy)?;
+            from_json(json::read(body)?)
+        }
     };
     let acting_master = request.optional("enableActingMaster")?;
     registration.only_as_master = acting_master.is_none();
@@ -145,15 +158,23 @@ fn mapping(info: MappingInfo) -> (String, String) {
     (info.topic, text)
 }
 
-fn inflate(body: &[u8]) -> MqResult<Vec<u8>> {
-    let mut inflated = Vec::new();
-    match ZlibDecoder::new(body).take(BODY_BYTES_MAX as u64).read_to_end(&mut inflated) {
-        Ok(..BODY_BYTES_MAX) => Ok(inflated),
-        Ok(_) => Err(MqError::invalid(format!(
-            "the body inflates to {BODY_BYTES_MAX} bytes or more: set enableSplitRegistration=true"
-        ))),
-        Err(error) => Err(damaged(&error.to_string())),
+/// An estimate of the memory that a body takes when it is decoded.
+fn decoded_bytes(body: &[u8]) -> usize {
+    body.len() + (body.len() / ENTRY_TEXT_BYTES_MIN).min(TOPICS_MAX) * ENTRY_BYTES
+}
+
+fn inflate(body: &[u8], memory: &mut Charge) -> MqResult<Vec<u8>> {
+    let (mut decoder, mut inflated) = (ZlibDecoder::new(body), Vec::new());
+    while inflated.len() < BODY_BYTES_MAX {
+        match decoder.by_ref().take(LARGE_BYTES as u64).read_to_end(&mut inflated) {
+            Ok(0) => return Ok(inflated),
+            Ok(bytes) => memory.grow(bytes).map_err(busy)?,
+            Err(error) => return Err(damaged(&error.to_string())),
+        }
     }
+    Err(MqError::invalid(format!(
+        "the body inflates to {BODY_BYTES_MAX} bytes or more: set enableSplitRegistration=true"
+    )))
 }
 
 fn from_parts(mut parts: &[u8]) -> MqResult<Registration> {
@@ -205,13 +226,24 @@ mod tests {
     use flate2::Compression;
     use flate2::read::ZlibEncoder;
     use flotilla_base::fuzz;
+    use flotilla_client::mq::ErrorKind;
+    use flotilla_server::budget::Budget;
 
     const VERSION: &str = r#"{"counter":3,"stateVersion":2,"timestamp":1}"#;
     const MAPPING: &str = r#"{"bname":"a","currIdMap":{0:1},"topic":"t","totalQueues":2}"#;
 
     fn decode_body(body: &[u8]) -> MqResult<Registration> {
+        static AMPLE: Budget = Budget::new(1 << 30);
+        decode_within(body, &AMPLE)
+    }
+
+    fn decode_within(body: &[u8], budget: &'static Budget) -> MqResult<Registration> {
+        let memory = &mut budget.connection([127, 0, 0, 1].into()).empty();
         let request = Command::new(103).with("clusterName", "c").with("brokerName", "a");
-        decode(&request.with("brokerId", 0).with("brokerAddr", "a:1").with_body(body.to_vec()))
+        decode(
+            &request.with("brokerId", 0).with("brokerAddr", "a:1").with_body(body.to_vec()),
+            memory,
+        )
     }
 
     fn deflate(bytes: impl Read) -> Vec<u8> {
@@ -248,5 +280,14 @@ mod tests {
         assert!(decode_body(&bomb).unwrap_err().message.contains("inflates"));
         let many = serde_json::json!({"filterServerList": vec![""; 17]}).to_string();
         assert!(decode_body(many.as_bytes()).unwrap_err().message.contains("more than 16"));
+    }
+
+    #[test]
+    fn decompressed_and_decoded_bodies_are_charged_to_the_budget() {
+        static SMALL: Budget = Budget::new(16 << 20);
+        for body in [deflate(io::repeat(0).take(12 << 20)), vec![b' '; 2 << 20]] {
+            assert_eq!(decode_within(&body, &SMALL).unwrap_err().kind, ErrorKind::Busy);
+        }
+        assert!(decode_within(b"{}", &SMALL).is_ok());
     }
 }

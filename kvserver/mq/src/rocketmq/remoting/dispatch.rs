@@ -1,12 +1,13 @@
 //! From a request to its handlers, and from what they return to a frame.
 
-use super::budget::{Budget, Reservation};
 use super::code;
 use super::command::{Command, ONEWAY_FLAG, RESPONSE_FLAG};
 use super::incoming::Request;
 use crate::context::Context;
+use crate::memory;
 use flotilla_client::mq::{ErrorKind, MqError, MqResult};
 use flotilla_server::peer::Peer as Identity;
+use flotilla_server::budget::{Account, Charge};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
@@ -57,7 +58,6 @@ pub trait Guard: Send + Sync {
 pub struct Dispatcher {
     pub handlers: Vec<Arc<dyn Handler>>,
     pub guard: Option<Box<dyn Guard>>,
-    pub budget: Budget,
     requests: IntCounter,
     refusals: IntCounter,
     /// Since when how many lines were logged.
@@ -66,7 +66,7 @@ pub struct Dispatcher {
 
 pub struct Response {
     pub frame: Vec<u8>,
-    _memory: Reservation,
+    _memory: Charge,
 }
 
 impl Dispatcher {
@@ -74,7 +74,6 @@ impl Dispatcher {
         Dispatcher {
             handlers,
             guard: None,
-            budget: Budget::default(),
             requests: context
                 .counter("flotilla_mq_remoting_requests_total", "RocketMQ's requests."),
             refusals: context
@@ -88,6 +87,7 @@ impl Dispatcher {
         self: Arc<Self>,
         peer: Peer,
         identity: Identity,
+        account: Account,
         request: Request,
     ) -> Option<Response> {
         let Command { code, opaque, flag, .. } = request.command;
@@ -97,7 +97,7 @@ impl Dispatcher {
         self.requests.inc();
         let handled = self.handle(peer, &identity, request).await;
         let response = handled.unwrap_or_else(|error| self.refuse(peer, Some(code), error));
-        (flag & ONEWAY_FLAG == 0).then(|| self.respond(peer, opaque, response))
+        (flag & ONEWAY_FLAG == 0).then(|| self.respond(peer, &account, opaque, response))
     }
 
     async fn handle(
@@ -138,12 +138,19 @@ impl Dispatcher {
         Command::error(code, error.message)
     }
 
-    pub fn respond(&self, peer: Peer, opaque: i32, response: Command) -> Response {
+    pub fn respond(
+        &self,
+        peer: Peer,
+        account: &Account,
+        opaque: i32,
+        response: Command,
+    ) -> Response {
         let encode = |response| Command { opaque, flag: RESPONSE_FLAG, ..response }.encode();
         let mut frame = encode(response);
-        let mut memory = self.budget.open(frame.len());
+        let mut memory = account.empty();
         if let Err(busy) = memory.grow(frame.len()) {
-            frame = encode(self.refuse(peer, None, busy));
+            frame = encode(self.refuse(peer, None, memory::busy(busy)));
+            memory.set(frame.len());
         }
         Response { frame, _memory: memory }
     }

@@ -1,11 +1,12 @@
 //! Reads the requests of one connection. Memory is taken as bytes arrive, never for what a frame only
 //! announces.
 
-use super::budget::{Budget, Reservation};
 use super::code;
 use super::command::Command;
 use super::frame::{BODY_BYTES_MAX, PREFIX_BYTES, Prefix};
+use crate::memory;
 use flotilla_client::mq::{MqError, MqResult};
+use flotilla_server::budget::{Account, Charge};
 use std::time::Duration;
 use tokio::io::{self, AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::tcp::OwnedReadHalf;
@@ -27,7 +28,7 @@ pub struct Incoming(BufReader<OwnedReadHalf>);
 pub struct Request {
     pub command: Command,
     /// Or why its body was skipped.
-    pub memory: MqResult<Reservation>,
+    pub memory: MqResult<Charge>,
 }
 
 impl Incoming {
@@ -36,12 +37,12 @@ impl Incoming {
     }
 
     /// `None` when the connection is closed or idle. After an error no further frame can be found.
-    pub async fn next(&mut self, budget: &Budget) -> MqResult<Option<Request>> {
+    pub async fn next(&mut self, account: &Account) -> MqResult<Option<Request>> {
         let Ok(Ok([_, ..])) = timeout(IDLE_TIMEOUT, self.0.fill_buf()).await else {
             return Ok(None);
         };
         let slow = |_| MqError::invalid(format!("the frame is not whole after {FRAME_TIMEOUT:?}"));
-        timeout(FRAME_TIMEOUT, self.request(budget)).await.map_err(slow)?.map(Some)
+        timeout(FRAME_TIMEOUT, self.request(account)).await.map_err(slow)?.map(Some)
     }
 
     /// A socket that is closed with unread bytes is reset, and the peer may miss the last response.
@@ -49,12 +50,12 @@ impl Incoming {
         let _ = timeout(LINGER_TIMEOUT, io::copy_buf(&mut self.0, &mut io::sink())).await;
     }
 
-    async fn request(&mut self, budget: &Budget) -> MqResult<Request> {
+    async fn request(&mut self, account: &Account) -> MqResult<Request> {
         let mut prefix = [0; PREFIX_BYTES];
         self.0.read_exact(&mut prefix).await.map_err(truncated)?;
         let prefix = Prefix::decode(prefix)?;
         let Prefix { header_bytes, body_bytes, .. } = prefix;
-        let mut memory = Ok(budget.open(header_bytes + body_bytes));
+        let mut memory = Ok(account.empty());
         let header = self.read(header_bytes, &mut memory).await?;
         let command = match &memory {
             Err(busy) if header.len() < header_bytes => return Err(busy.clone()),
@@ -74,11 +75,7 @@ impl Incoming {
     }
 
     /// Without memory it keeps only the last chunk, which is all of an ordinary header.
-    async fn read(
-        &mut self,
-        length: usize,
-        memory: &mut MqResult<Reservation>,
-    ) -> MqResult<Vec<u8>> {
+    async fn read(&mut self, length: usize, memory: &mut MqResult<Charge>) -> MqResult<Vec<u8>> {
         let mut bytes = Vec::new();
         for done in (0..length).step_by(CHUNK_BYTES) {
             if memory.is_err() {
@@ -93,9 +90,9 @@ impl Incoming {
     }
 }
 
-fn charge(memory: &mut MqResult<Reservation>, bytes: usize) {
+fn charge(memory: &mut MqResult<Charge>, bytes: usize) {
     if let Ok(Err(busy)) = memory.as_mut().map(|held| held.grow(bytes)) {
-        *memory = Err(busy);
+        *memory = Err(memory::busy(busy));
     }
 }
 

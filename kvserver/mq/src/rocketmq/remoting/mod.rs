@@ -1,12 +1,11 @@
 //! RocketMQ's protocol over TCP, without what its requests mean.
 //!
-//! 1. `server` accepts a connection, and `incoming` reads its frames within a `budget` of memory.
+//! 1. `server` accepts a connection, and `incoming` reads its frames within the process's memory budget.
 //! 2. `frame` makes a [`Command`] of each; `json` reads and writes their bodies.
 //! 3. `dispatch` gives it to the [`Handler`]s of its code. Responses leave as they become ready.
 //!
 //! `connection` is the other side: it calls brokers and name servers.
 
-mod budget;
 pub mod code;
 mod command;
 mod connection;

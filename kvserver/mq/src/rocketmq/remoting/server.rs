@@ -4,6 +4,7 @@ use super::dispatch::{Dispatcher, Guard, Handler, Peer, Response};
 use super::incoming::{FRAME_TIMEOUT, Incoming};
 use crate::context::Context;
 use flotilla_client::mq::{MqError, MqResult};
+use flotilla_server::budget::budget;
 use flotilla_server::process::descriptors;
 use futures::{FutureExt, TryStreamExt, stream};
 use prometheus::IntGauge;
@@ -72,7 +73,9 @@ async fn accept(listener: TcpListener, dispatcher: Arc<Dispatcher>, open: IntGau
             Ok((socket, peer)) => {
                 let busy =
                     MqError::busy(format!("this server has {limit} connections: use another"));
-                let response = dispatcher.respond(peer, 0, dispatcher.refuse(peer, None, busy));
+                let account = budget().connection(peer.address.ip());
+                let response =
+                    dispatcher.respond(peer, &account, 0, dispatcher.refuse(peer, None, busy));
                 let _ = socket.into_std().and_then(|mut socket| socket.write_all(&response.frame));
             }
             Err(error) => {
@@ -105,9 +108,10 @@ async fn exchange(
     writer: OwnedWriteHalf,
     running: &mut JoinSet<Option<Response>>,
 ) -> io::Result<()> {
+    let account = &budget().connection(peer.address.ip());
     // The stream keeps a half-read frame while responses are sent.
     let mut requests = pin!(stream::try_unfold(incoming, |incoming| async move {
-        MqResult::Ok(incoming.next(&dispatcher.budget).await?.map(|request| (request, incoming)))
+        MqResult::Ok(incoming.next(account).await?.map(|request| (request, incoming)))
     }));
     let (mut writer, mut reading) = (BufWriter::new(writer), true);
     loop {
@@ -121,7 +125,7 @@ async fn exchange(
                 Ok(Some(request)) => {
                     // Most requests are answered from memory, and need no task.
                     let identity = flotilla_server::peer::Peer { address: peer.address, tls: false, certified: None };
-                    let mut answer = Arc::clone(dispatcher).answer(peer, identity, request).boxed();
+                    let mut answer = Arc::clone(dispatcher).answer(peer, identity, account.clone(), request).boxed();
                     (&mut answer).now_or_never().unwrap_or_else(|| {
                         running.spawn(answer);
                         None
@@ -130,7 +134,7 @@ async fn exchange(
                 ended => {
                     reading = false;
                     let refusal = ended.err().map(|error| dispatcher.refuse(peer, None, error));
-                    refusal.map(|refusal| dispatcher.respond(peer, 0, refusal))
+                    refusal.map(|refusal| dispatcher.respond(peer, account, 0, refusal))
                 }
             },
             () = async {}, if unsent => {

@@ -1,0 +1,39 @@
+//! Charges the memory of the services to the process's budget.
+
+use bytes::Bytes;
+use flotilla_client::mq::{MqError, MqResult};
+use flotilla_server::budget::{Account, Busy};
+
+pub(crate) fn busy(busy: Busy) -> MqError {
+    MqError::busy(busy.to_string())
+}
+
+/// The same response, which `account` pays for until it is dropped. Only the response of a method that
+/// changes nothing may be refused: for any other, *busy* would tell the caller that nothing was applied.
+pub(crate) fn charged(account: &Account, response: Bytes, may_refuse: bool) -> MqResult<Bytes> {
+    let mut memory = account.empty();
+    match may_refuse {
+        true => memory.grow(response.len()).map_err(busy)?,
+        false => memory.set(response.len()),
+    }
+    Ok(memory.attach(response))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use flotilla_client::mq::ErrorKind;
+    use flotilla_server::budget::Budget;
+
+    #[test]
+    fn waiting_responses_are_charged_and_only_those_of_reads_are_refused() {
+        static BUDGET: Budget = Budget::new(16 << 20);
+        let (account, large) =
+            (BUDGET.connection([127, 0, 0, 1].into()), Bytes::from(vec![7; 8 << 20]));
+        let waiting = charged(&account, large.clone(), true).unwrap();
+        assert_eq!(charged(&account, large.clone(), true).unwrap_err().kind, ErrorKind::Busy);
+        assert_eq!(charged(&account, large.clone(), false).unwrap().len(), large.len());
+        drop(waiting);
+        assert_eq!(account.held(), 0);
+    }
+}
