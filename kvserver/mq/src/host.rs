@@ -27,8 +27,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::server::{Grpc, ServerStreamingService};
 
-/// What an open stream counts beside its request.
-const STREAM_BYTES: usize = 4 << 10;
 /// How long a call waits for the services to start.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT_PAUSE: Duration = Duration::from_millis(200);
@@ -151,10 +149,10 @@ impl Host {
             return Err(MqError::unavailable(format!("this server is of cluster {cluster}")).into());
         }
         let handler = services.methods.get(path).ok_or_else(|| Status::unimplemented(path))?;
-        // The router charges a request only until its response begins.
+        // The router charges a request only until its response begins, and a response only when it is sent.
         let (account, only_reads) =
             (account(request.extensions()), services.methods.only_reads(path));
-        let bytes = if handler.streams { STREAM_BYTES + request.get_ref().len() } else { 0 };
+        let bytes = if handler.streams { request.get_ref().len() } else { 0 };
         let memory = account.charge(bytes).map_err(memory::busy)?;
         let (streams, who) = (handler.streams, Caller::of(request.extensions()));
         let (access, methods) = (services.access.clone(), services.methods.clone());
@@ -166,19 +164,16 @@ impl Host {
                 served = served => served,
                 () = caller.closed() => return,
             };
-            let charged = move |response| memory::charged(&account, response, only_reads);
-            let served = served.map(|responses| responses.map(move |r| charged(r?)).boxed());
             match served {
                 Ok(responses) if streams => {
                     let (sender, receiver) = mpsc::channel(1);
                     drop(caller.send(Ok(ReceiverStream::new(receiver).boxed())));
-                    pass_on(responses, sender).await;
+                    let charged = move |response: MqResult<Bytes>| {
+                        memory::charged(&account, response?, only_reads)
+                    };
+                    pass_on(responses.map(charged).boxed(), sender).await;
                 }
-                Ok(responses) => {
-                    let responses: Vec<_> = responses.collect().await;
-                    drop(caller.send(Ok(futures::stream::iter(responses).boxed())));
-                }
-                failed => drop(caller.send(failed)),
+                served => drop(caller.send(served)),
             }
         });
         Ok(responses.await.map_err(|_| MqError::unknown("the server has given the call up"))??)

@@ -16,6 +16,7 @@ pub(super) fn check(caller: &Caller, request: &pb::Request) -> Result<(), Box<pb
     if users().state() == State::Off {
         return Ok(());
     }
+    flotilla_server::quota::count_request(caller)?;
     check_with_roles(caller, request).map_err(|denial| Box::new(denial.into()))
 }
 

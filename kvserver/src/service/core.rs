@@ -21,6 +21,8 @@ use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::request::Consistency;
 use flotilla_client::{pb, wrong_cluster_status};
 use flotilla_raftstore::{Answer, GroupId, Nanos, Outcome, ReadMode, Reply, Request, Store};
+use flotilla_server::access::Caller;
+use flotilla_server::budget::Meter;
 use std::sync::Arc;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -200,7 +202,12 @@ impl Core {
     }
 
     /// Checks limits, region and epoch.
-    pub(super) fn prepare(&self, request: pb::Request) -> Result<PreparedRequest, Box<pb::Error>> {
+    pub(super) fn prepare(
+        &self,
+        request: pb::Request,
+        caller: &Caller,
+        meter: &Meter,
+    ) -> Result<PreparedRequest, Box<pb::Error>> {
         let id = request.id;
         let region = request.region;
         // A missing epoch matches no region.
@@ -224,11 +231,11 @@ impl Core {
         }
         let mut answer_bytes = 0;
         let (operation, raft_request, bytes) = match (gets, scan, renew) {
-            _ if !txns.is_empty() => self.prepare_txns(txns, &meta, mode)?,
+            _ if !txns.is_empty() => self.prepare_txns(txns, &meta, mode, caller, meter)?,
             (None, None, _) if mode != ReadMode::Linearizable => {
                 return Err(invalid("consistency is set, and neither gets nor scan".to_owned()));
             }
-            (_, _, Some(renew)) => self.prepare_renew(renew, &meta)?,
+            (_, _, Some(renew)) => self.prepare_renew(renew, &meta, caller, meter)?,
             (None, None, _) => {
                 let BatchNeeds { count, puts, level } = check_batch(&writes).map_err(invalid)?;
                 self.check_level(level)?;

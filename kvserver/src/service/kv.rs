@@ -124,7 +124,7 @@ impl Core {
             return Ok(Box::pin(hop.call(request, caller)).await);
         }
         let (reply, outcome) = Reply::pending();
-        let (submit, inflight) = match self.prepare(request) {
+        let (submit, inflight) = match self.prepare(request, caller, meter) {
             Ok(prepared) => prepared.split(reply),
             Err(error) => return Ok(refused(id, *error)),
         };

@@ -12,6 +12,7 @@
 //! All of it runs on network threads, except long reads and the decoding of large messages.
 
 mod access;
+mod actor;
 mod admin;
 mod answers;
 mod core;

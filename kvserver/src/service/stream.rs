@@ -278,7 +278,7 @@ where
                 continue;
             }
             let id = request.id;
-            match self.core.prepare(request) {
+            match self.core.prepare(request, &self.caller, &self.meter) {
                 Ok(prepared) if prepared.inflight.answer_bytes > 0 => {
                     let answer_bytes = prepared.inflight.answer_bytes;
                     self.start_large(Work::Prepared(prepared), answer_bytes, &mut submits);
@@ -310,7 +310,9 @@ where
     fn resume(&mut self, work: Work, answer_bytes: usize, submits: &mut Vec<Request>) {
         let (id, prepared) = match work {
             Work::Request(request, Some(hop)) => return self.forward(hop, request, answer_bytes),
-            Work::Request(request, None) => (request.id, self.core.prepare(request)),
+            Work::Request(request, None) => {
+                (request.id, self.core.prepare(request, &self.caller, &self.meter))
+            }
             Work::Prepared(prepared) => (prepared.inflight.id, Ok(prepared)),
         };
         match prepared {

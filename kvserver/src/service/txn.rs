@@ -12,6 +12,8 @@ use flotilla_client::pb::error::{Kind, Reason};
 use flotilla_client::pb::{self, op};
 use flotilla_placement::reply::oneshot_reply;
 use flotilla_raftstore::{ReadMode, Request, Store};
+use flotilla_server::access::Caller;
+use flotilla_server::budget::Meter;
 use prost::Message;
 use std::convert::Infallible;
 use tokio::time::MissedTickBehavior;
@@ -25,6 +27,8 @@ impl Core {
         txns: Vec<pb::Txn>,
         meta: &RegionMeta,
         mode: ReadMode,
+        caller: &Caller,
+        meter: &Meter,
     ) -> Prepared {
         check_txns(&txns).map_err(|message| error(Kind::Invalid, message))?;
         let keys = txns.iter().map(pb::Txn::first_key);
@@ -47,7 +51,8 @@ impl Core {
             matches!(op.kind(), op::Kind::Get | op::Kind::Delete | op::Kind::EndSession)
         };
         let frees_space = txns.iter().flat_map(pb::Txn::ops).all(takes_no_space);
-        let mut command = self.machine.txn_command(meta.group, meta.epoch.version, txns);
+        let command = self.machine.txn_command(meta.group, meta.epoch.version, txns);
+        let mut command = command.sent_by(self.actor(caller, meter)?);
         if command.txns.iter().any(sequential::generates_key)
             && self.directory.features().allows(sequential::LEVEL)
         {
@@ -59,10 +64,17 @@ impl Core {
     }
 
     /// Usually the leases are renewed in memory. The barrier shows that no other leader could have ended them.
-    pub(super) fn prepare_renew(&self, renew: Box<pb::Renew>, meta: &RegionMeta) -> Prepared {
+    pub(super) fn prepare_renew(
+        &self,
+        renew: Box<pb::Renew>,
+        meta: &RegionMeta,
+        caller: &Caller,
+        meter: &Meter,
+    ) -> Prepared {
         check_renew(&renew).map_err(|message| error(Kind::Invalid, message))?;
+        let actor = self.actor(caller, meter)?;
         let (renewing, command) =
-            self.machine.renew(meta.group, meta.epoch.version, &renew.sessions);
+            self.machine.renew_as(actor, meta.group, meta.epoch.version, &renew.sessions);
         let request = match command {
             // A full disk must not end the sessions of live clients.
             Some(command) => RaftRequest::Propose { command, frees_space: true },

@@ -79,7 +79,10 @@ async fn every_limit_holds_at_its_edge() {
                 "{field}: {response:?}"
             );
         }
-        let error = fixture.core().prepare(sized(limit + 1)).unwrap_err();
+        let error = fixture
+            .core()
+            .prepare(sized(limit + 1), &Default::default(), &Default::default())
+            .unwrap_err();
         assert!(
             error.kind() == Kind::Invalid
                 && error.message.contains(&format!("{field}: {}", limit + 1)),
@@ -104,13 +107,14 @@ fn wrong_transactions_are_refused_with_their_field() {
         (read(renew(1), 1, 0), "consistency"),
         (pb::Request { renew: renew(1).renew, ..join(1_000) }, "more than one"),
     ] {
-        let error = fixture.core().prepare(request).unwrap_err();
+        let error =
+            fixture.core().prepare(request, &Default::default(), &Default::default()).unwrap_err();
         assert!(error.kind() == Kind::Invalid && error.message.contains(message), "{error:?}");
     }
     assert!(
         Fixture::start()
             .core()
-            .prepare(join(1_000))
+            .prepare(join(1_000), &Default::default(), &Default::default())
             .unwrap_err()
             .message
             .contains("feature level 3")

@@ -336,6 +336,11 @@ impl ConnectionHandle {
         self.0.link.get_or_init(|| Link::new(budget(), self.peer().address.ip()))
     }
 
+    /// A reference that can be upgraded until the connection and all its requests have ended.
+    pub(super) fn downgrade(&self) -> std::sync::Weak<dyn std::any::Any + Send + Sync> {
+        Arc::<ConnectionState>::downgrade(&self.0)
+    }
+
     /// A call begins; it lasts until the value is dropped.
     pub(super) fn call(&self) -> ActiveCall {
         self.0.calls.fetch_add(1, Ordering::Relaxed);

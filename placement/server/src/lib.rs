@@ -6,7 +6,7 @@
 //!   answers from the start of the process on: with health pages and refusals until the server takes requests.
 //!   `health` has the phase of a server, and reports it to probes. `gateway` is the JSON API.
 //! - `access` identifies the caller of each request, and checks its grants.
-//! - `budget` bounds the memory that requests, answers and subscriptions take.
+//! - `budget` bounds the memory that requests, answers and subscriptions take. `quota` limits each user.
 
 pub mod access;
 pub mod audit;
@@ -19,6 +19,7 @@ pub mod gateway;
 pub mod health;
 pub mod peer;
 pub mod process;
+pub mod quota;
 pub mod router;
 pub mod units;
 pub mod users;

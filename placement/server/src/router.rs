@@ -8,6 +8,7 @@ use super::budget::{self, Account, Meter};
 use super::connections::{ActiveCall, Connection, ConnectionHandle};
 use super::gateway::{self, Answer};
 use super::health::Health;
+use super::quota;
 use axum::extract::Request as HttpRequest;
 use axum::http::{StatusCode, Version, header};
 use axum::response::{IntoResponse, Response as HttpResponse};
@@ -120,18 +121,33 @@ impl ServerRouter {
         self.0.suspended.store(true, Ordering::Relaxed);
     }
 
-    fn route(&self, request: Request<Body>) -> Served {
+    fn route(&self, mut request: Request<Body>) -> Served {
         let serves = !self.0.suspended.load(Ordering::Relaxed);
         let mut shortcuts = self.0.shortcuts.iter().map_while(OnceLock::get);
         if let Some((_, serve)) = shortcuts.find(|(path, _)| request.uri().path() == *path)
             && serves
             && is_grpc(request.headers())
         {
-            return serve(request);
+            // The services of shortcuts count each of their requests themselves.
+            return match quota::admit(request.extensions_mut(), false) {
+                Ok(()) => serve(request),
+                Err(exceeded) => over_quota(&request, exceeded),
+            };
         }
         let routes = self.0.all.get().filter(|_| serves).unwrap_or(&self.0.startup);
-        route_within_budget(routes.clone(), request)
+        match quota::admit(request.extensions_mut(), true) {
+            Ok(()) => route_within_budget(routes.clone(), request),
+            Err(exceeded) => over_quota(&request, exceeded),
+        }
     }
+}
+
+#[cold]
+fn over_quota(request: &Request<Body>, exceeded: quota::Exceeded) -> Served {
+    Box::pin(std::future::ready(match is_grpc(request.headers()) {
+        true => Status::from(exceeded).into_http(),
+        false => Answer::error("busy", &exceeded.to_string()).into_response().map(Body::new),
+    }))
 }
 
 fn route_within_budget(mut routes: Routes, request: Request<Body>) -> Served {

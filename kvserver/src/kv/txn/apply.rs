@@ -87,7 +87,8 @@ impl Applier<'_> {
             return Ok(self.run(txn, &first, cost)?.encode_to_vec().into());
         };
         if self.sessions.is_foreign(&mut self.current, once.session)? {
-            return Err(Stop::foreign(Kind::Unknown, Vec::new()));
+            // A denial would tell the client that no earlier attempt was applied.
+            return Err(Stop::foreign(Kind::Unknown, Reason::SessionExpired));
         }
         if !self.holds(once.session, &first, once.ticket)? {
             return Err(Stop::new(Kind::Unknown, Reason::SessionExpired, Vec::new()));
@@ -134,7 +135,7 @@ impl Applier<'_> {
     ) -> Result<pb::TxnResult, Stop> {
         if let Some(session) = &txn.session {
             if self.sessions.is_foreign(&mut self.current, session.id)? {
-                return Err(Stop::foreign(Kind::Refused, vec![first.clone()]));
+                return Err(Stop::foreign(Kind::Refused, Reason::Denied));
             }
             if txn.once.is_none() && txn.then.iter().any(|op| op.kind() == op::Kind::EndSession) {
                 return Ok(self.end_session(session.id, cost)?);

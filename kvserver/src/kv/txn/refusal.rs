@@ -51,10 +51,10 @@ impl Stop {
         Stop::new(Kind::Refused, reason, vec![key.clone()])
     }
 
-    /// For a session of another user. Clients treat it as an expired one.
-    pub(super) fn foreign(kind: Kind, keys: Vec<Bytes>) -> Stop {
-        let (kind, reason, message) = (kind.into(), Reason::SessionExpired.into(), "Owner".into());
-        Stop::Refused(Box::new(pb::Error { kind, reason, message, keys, ..pb::Error::default() }))
+    /// For a session of another user.
+    pub(super) fn foreign(kind: Kind, reason: Reason) -> Stop {
+        let (kind, reason, message) = (kind.into(), reason.into(), "Owner".into());
+        Stop::Refused(Box::new(pb::Error { kind, reason, message, ..pb::Error::default() }))
     }
 
     /// For what the service lets nobody propose, and for a first key of another region.
@@ -129,7 +129,7 @@ pub fn explain(error: &pb::Error, region: u64) -> String {
                  region; give its keys a common prefix, and declare that a key group"
             )
         }
-        (Reason::SessionExpired, "Owner") => format!(
+        (_, "Owner") => format!(
             "the session belongs to another user in region {region}: open a session of your own"
         ),
         (Reason::SessionExpired, _) if error.kind() == Kind::Unknown => {

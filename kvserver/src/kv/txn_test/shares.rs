@@ -25,7 +25,8 @@ fn leak(id: u64) -> Txn {
 
 /// Sends `txn` with new ids until it is refused. Returns the refusal.
 fn fill(store: &Store, actor: &Actor, first: u64, txn: impl Fn(u64) -> Txn) -> TxnResult {
-    let batch = |at: u64| store.run_all_as(actor, (0..32).map(|id| txn(first + at * 32 + id)).collect());
+    let batch =
+        |at: u64| store.run_all_as(actor, (0..32).map(|id| txn(first + at * 32 + id)).collect());
     (0..300).flat_map(batch).find(|result| result.error.is_some()).expect("the region fills")
 }
 

@@ -25,6 +25,8 @@ struct Identity {
     /// The user that the credential named when the call began.
     user: Option<Arc<str>>,
     address: SocketAddr,
+    /// The connection is that of a node.
+    from_node: bool,
     /// For the audit log.
     method: String,
     target: OnceLock<String>,
@@ -76,7 +78,16 @@ impl Caller {
         };
         let cached = Mutex::new(Cached { generation, rights, has_shrunk: false });
         let (address, target) = (peer.address, OnceLock::new());
-        Caller(Some(Arc::new(Identity { credential, user, address, method, target, cached })))
+        let from_node = peer.certified == Some(Certified::Node);
+        Caller(Some(Arc::new(Identity {
+            credential,
+            user,
+            address,
+            from_node,
+            method,
+            target,
+            cached,
+        })))
     }
 
     /// The name for logs: that of the user, `(node)` or `(anonymous)`.
@@ -95,6 +106,12 @@ impl Caller {
     #[must_use]
     pub fn is_node(&self) -> bool {
         self.0.as_ref().is_some_and(|identity| matches!(identity.credential, Credential::Node))
+    }
+
+    /// Whether another server has passed the request on.
+    #[must_use]
+    pub fn is_relayed(&self) -> bool {
+        self.0.as_ref().is_some_and(|identity| identity.from_node) && !self.is_node()
     }
 
     /// The other end of the connection. `None` on a server without TLS.

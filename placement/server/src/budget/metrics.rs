@@ -5,7 +5,13 @@ use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{IntCounter, IntGauge, Registry};
+use std::sync::LazyLock;
 use std::sync::atomic::Ordering::Relaxed;
+
+pub(crate) static QUOTA_REJECTIONS: LazyLock<IntCounter> = LazyLock::new(|| {
+    let help = "Requests above a user's quota of connections or of requests per second";
+    IntCounter::new("flotilla_server_quota_rejections_total", help).expect("the name is valid")
+});
 
 struct Metrics {
     limit: IntGauge,
@@ -18,6 +24,7 @@ struct Metrics {
 
 /// Adds the metrics of this process's budget to `registry`.
 pub fn register_metrics(registry: &Registry) -> prometheus::Result<()> {
+    registry.register(Box::new(QUOTA_REJECTIONS.clone()))?;
     registry.register(Box::new(Metrics {
         limit: IntGauge::new("flotilla_server_memory_budget_bytes", "The memory budget")?,
         used: IntGauge::new("flotilla_server_memory_used_bytes", "The used part of the budget")?,

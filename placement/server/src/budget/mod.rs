@@ -23,6 +23,7 @@ pub use items::{Method, add_descriptors};
 pub(crate) use layer::serve;
 pub use layer::{HEAVY_BYTES, Prepaid, off_thread};
 pub use link::{Blocked, Link, Meter, Paused};
+pub(crate) use metrics::QUOTA_REJECTIONS;
 pub use metrics::register_metrics;
 pub use size::{MIB, check_mib, configure};
 pub(crate) use socket::guard;

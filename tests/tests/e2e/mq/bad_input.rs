@@ -12,7 +12,8 @@ use tokio::time::{sleep, timeout};
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_input_is_answered_and_harms_nobody_else() {
     let (cluster, _) = cluster().await;
-    let (gate, other) = (Gate::start(&cluster, &[]).await, Gate::start(&cluster, &[]).await);
+    let gate = Gate::start(&cluster, &["--memory-budget-mib", "320"]).await;
+    let other = Gate::start(&cluster, &[]).await;
     let bystander = Broker::new("good", 0);
     ok(&gate, bystander.registration(["t", "u"])).await;
     let known = route(&gate, "t").await;
