@@ -102,17 +102,19 @@ pub fn is_large(body: &[u8]) -> bool {
             && inflated().is_ok_and(|bytes| bytes == LARGE_BYTES as u64))
 }
 
-/// `memory` grows by what the decompressed body and the registration take.
+/// `memory` pays for the decompressed body, and then for the registration.
 pub fn decode(request: &Command, memory: &mut Charge) -> MqResult<Registration> {
     let checksum = request.optional::<i32>("bodyCrc32")?.unwrap_or(0);
     if checksum != 0 && checksum != crc32fast::hash(&request.body) as i32 & i32::MAX {
         return Err(MqError::invalid("crc32 not match"));
     }
+    let mut text_bytes = request.body.len();
     let mut registration = match &request.body[..] {
         [] => from_json(Body::default()),
         body if body.starts_with(ZLIB_MARK) => {
             let parts = inflate(body, memory)?;
             memory.grow(decoded_bytes(&parts)).map_err(busy)?;
+            text_bytes = parts.len();
             from_parts(&parts)?
         }
         body => {
@@ -120,6 +122,8 @@ pub fn decode(request: &Command, memory: &mut Charge) -> MqResult<Registration> 
             from_json(json::read(body)?)
         }
     };
+    memory
+        .set(text_bytes + (registration.topics.len() + registration.mappings.len()) * ENTRY_BYTES);
     let acting_master = request.optional("enableActingMaster")?;
     registration.only_as_master = acting_master.is_none();
     registration.broker = pb::RegisteredBroker {
