@@ -83,7 +83,7 @@ pub fn apply(
             if task.answer {
                 answer.put(&mut answers);
                 answers.extend_from_slice(&context.found);
-                task.answers.push(answers.split().freeze());
+                task.answers.push(super::answer_memory::bounded(answers.split().freeze()));
             }
             Ok(())
         });

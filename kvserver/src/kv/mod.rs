@@ -18,6 +18,7 @@
 //! `stats` measures regions for placement; `load.rs` samples the requests for it.
 
 pub mod answer;
+mod answer_memory;
 mod apply;
 mod catalog;
 pub mod command;

@@ -35,6 +35,7 @@ mod release;
 mod repair;
 mod reshape;
 mod rollbacks;
+mod security;
 mod slow_disk;
 mod snapshots;
 mod stale_replicas;

@@ -1,0 +1,3 @@
+//! Security: TLS, users and roles, limits, and the handling of files and text.
+
+mod budget;
