@@ -41,6 +41,11 @@ fn wrong(text: &str, at: usize, what: &str) -> String {
 /// Escapes bytes so that [`unescape`] restores them. Printable characters stay as they are.
 pub fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
+    escape_into(bytes, &mut out);
+    out
+}
+
+fn escape_into(bytes: &[u8], out: &mut String) {
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             match character {
@@ -50,19 +55,52 @@ pub fn escape(bytes: &[u8]) -> String {
                 character if is_printable(character) => out.push(character),
                 character => {
                     let mut buffer = [0; 4];
-                    escape_bytes(character.encode_utf8(&mut buffer).as_bytes(), &mut out);
+                    escape_bytes(character.encode_utf8(&mut buffer).as_bytes(), out);
                 }
             }
         }
-        escape_bytes(chunk.invalid(), &mut out);
+        escape_bytes(chunk.invalid(), out);
     }
-    out
 }
 
 /// Makes a text safe to show. Unlike [`escape`] it keeps backslashes, so that a key in the text is
 /// not escaped twice.
 pub fn printable(text: &str) -> String {
-    text.split('\\').map(|part| escape(part.as_bytes())).collect::<Vec<_>>().join("\\")
+    printable_except(text.as_bytes(), b"")
+}
+
+/// Like [`printable`], for any bytes. It also keeps the ASCII characters in `kept`.
+pub fn printable_except(bytes: &[u8], kept: &[u8]) -> String {
+    let is_kept = |byte: &u8| *byte == b'\\' || kept.contains(byte);
+    let mut out = String::with_capacity(bytes.len());
+    for part in bytes.split_inclusive(is_kept) {
+        let last = part.last().filter(|last| is_kept(last));
+        escape_into(&part[..part.len() - usize::from(last.is_some())], &mut out);
+        out.extend(last.copied().map(char::from));
+    }
+    out
+}
+
+/// Makes a text of several lines safe to show. All lines but the first are indented, so that none
+/// of them looks like a message of its own.
+pub fn printable_lines(text: &str) -> String {
+    text.lines().map(printable).collect::<Vec<_>>().join("\n  ")
+}
+
+/// Makes one line of compact JSON safe to show, and keeps its meaning. JSON itself allows some
+/// control characters in a string, and those that change the direction of text.
+pub fn printable_json(json: &str) -> String {
+    let mut out = String::with_capacity(json.len());
+    for character in json.chars() {
+        if is_printable(character) {
+            out.push(character);
+            continue;
+        }
+        for unit in character.encode_utf16(&mut [0; 2]) {
+            write!(out, "\\u{unit:04x}").expect("a String takes everything");
+        }
+    }
+    out
 }
 
 /// Excludes control characters and those that change how others are displayed.
@@ -132,6 +170,19 @@ mod tests {
             assert_eq!(from_hex(&to_hex(sample)).unwrap(), sample);
         }
         assert_eq!(escape(b"a\r\x7f\xff\\"), "a\\x0d\\x7f\\xff\\\\");
+    }
+
+    #[test]
+    fn text_cannot_control_a_terminal_or_begin_a_line() {
+        let text = "文\\n\x1b[2J\u{9b}\u{202e}\u{e0041}\nnext";
+        let first = r"文\n\x1b[2J\xc2\x9b\xe2\x80\xae\xf3\xa0\x81\x81";
+        assert_eq!(printable(text), format!("{first}\\nnext"));
+        assert_eq!(printable(&printable(text)), printable(text));
+        assert_eq!(printable_lines(text), format!("{first}\n  next"));
+        assert_eq!(printable_except(b"a\t\xff\n\r", b"\t"), "a\t\\xff\\n\\x0d");
+        let json = printable_json(&serde_json::to_string(text).unwrap());
+        assert!(json.chars().all(is_printable), "{json}");
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
     }
 
     #[test]
