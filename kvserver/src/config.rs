@@ -15,6 +15,7 @@ use flotilla_client::settings::{given, unless_empty};
 use flotilla_placement::state::{Labels, check_labels, parse_labels};
 use flotilla_raftstore::log::LogEngine;
 use flotilla_raftstore::transport::grpc::GrpcConfig;
+use flotilla_server::hosts::HostPattern;
 use flotilla_server::units;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -117,6 +118,11 @@ pub struct RunArgs {
     /// stores, including this one. Each also runs a placement member on its port + 1
     #[arg(long, env = "FLOTILLA_PEERS", value_name = "HOST:PORT[,…]")]
     pub peers: Vec<Addresses>,
+    /// More host names by which this server's HTTP pages and JSON API may be requested without TLS,
+    /// such as kv.example.com or `*.example.com`. IP addresses, localhost and the hosts in this
+    /// server's address settings are always allowed
+    #[arg(long, env = "FLOTILLA_ALLOWED_HOSTS", value_name = "NAME,…", value_delimiter = ',')]
+    pub allowed_hosts: Vec<HostPattern>,
     /// The store's location, such as zone=a,rack=3. Placement uses the labels to keep the replicas
     /// of a region apart
     #[arg(long, env = "FLOTILLA_LABELS", value_name = "NAME=VALUE[,…]")]
@@ -171,6 +177,8 @@ pub struct File {
     pub placement: Addresses,
     /// As `--peers`, or as a list.
     pub peers: Addresses,
+    /// As `--allowed-hosts`, as a list.
+    pub allowed_hosts: Vec<HostPattern>,
     /// As `--labels`.
     #[serde(deserialize_with = "unless_empty")]
     pub labels: Option<String>,
@@ -306,6 +314,8 @@ pub struct Settings {
     pub placement: Vec<Address>,
     /// The one of them that runs in this process, with `--peers`.
     pub placement_member: Option<flotilla_placement::config::Settings>,
+    /// More names by which its pages may be requested.
+    pub allowed_hosts: Vec<HostPattern>,
     /// Where the store stands.
     pub labels: Labels,
     /// As asked for; `None` = what the folder holds, RocksDB for a new one.
@@ -367,6 +377,8 @@ impl Settings {
                  give --advertise-addr HOST:PORT as well"
             )));
         }
+        let allowed_hosts =
+            if args.allowed_hosts.is_empty() { file.allowed_hosts } else { args.allowed_hosts };
         let peers = addresses(args.peers, file.peers);
         let mut placement = args.placement;
         if !peers.is_empty() && peers::is_exported(&placement) {
@@ -377,8 +389,9 @@ impl Settings {
             (None, None) => return Err(missing("placement", "PLACEMENT", "placement")),
             (Some(_), None) => (placement, None),
             (None, Some(_)) => {
-                let member = peers::member(&dir, &addr, &advertise, &peers)
+                let mut member = peers::member(&dir, &addr, &advertise, &peers)
                     .map_err(|e| SettingsError::OutOfRange(format!("peers: {e}")))?;
+                member.allowed_hosts.clone_from(&allowed_hosts);
                 (member.members.clone(), Some(member))
             }
             (Some(first), Some(_)) => {
@@ -401,6 +414,7 @@ impl Settings {
             advertise,
             placement,
             placement_member,
+            allowed_hosts,
             labels,
             storage: args.storage.or(file.storage),
             memory_budget_mib: args.memory_budget_mib.or(file.memory_budget_mib),

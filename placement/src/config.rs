@@ -9,6 +9,7 @@ use crate::regions::{Layout, REGIONS_MAX};
 use clap::Args;
 use flotilla_client::settings::{given, unless_empty};
 use flotilla_raftstore::Config as RaftConfig;
+use flotilla_server::hosts::HostPattern;
 use flotilla_server::{process, units};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -46,6 +47,12 @@ pub struct RunArgs {
     /// they use --addr
     #[arg(long, env = "FLOTILLA_ADVERTISE_ADDR", value_name = "HOST:PORT")]
     pub advertise_addr: Option<Address>,
+
+    /// More host names by which this server's HTTP pages and JSON API may be requested without TLS,
+    /// such as kv.example.com or `*.example.com`. IP addresses, localhost and the hosts in this
+    /// server's address settings are always allowed
+    #[arg(long, env = "FLOTILLA_ALLOWED_HOSTS", value_name = "NAME,…", value_delimiter = ',')]
+    pub allowed_hosts: Vec<HostPattern>,
 
     /// A TOML file with any of these settings (write _ for -), and with the table `raft` for the
     /// Raft engine. Unknown fields are rejected
@@ -130,6 +137,8 @@ pub struct File {
     /// See [`RunArgs::advertise_addr`].
     #[serde(deserialize_with = "unless_empty")]
     pub advertise_addr: Option<Address>,
+    /// See [`RunArgs::allowed_hosts`].
+    pub allowed_hosts: Vec<HostPattern>,
     /// See [`RunArgs::members`].
     pub members: Vec<Address>,
     /// See [`RunArgs::stores`].
@@ -177,6 +186,8 @@ pub struct Settings {
     pub addr: Address,
     /// Where others reach it.
     pub advertise_addr: Address,
+    /// More names by which its pages may be requested.
+    pub allowed_hosts: Vec<HostPattern>,
     /// Where to look for other members.
     pub members: Vec<Address>,
     /// Stores that must have joined before the first regions are created.
@@ -222,6 +233,10 @@ impl Settings {
             dir: args.dir.or(file.dir).ok_or_else(|| missing("dir", "dir"))?,
             advertise_addr: args.advertise_addr.or(file.advertise_addr).unwrap_or(addr.clone()),
             addr,
+            allowed_hosts: match args.allowed_hosts.is_empty() {
+                true => file.allowed_hosts,
+                false => args.allowed_hosts,
+            },
             members: if args.members.is_empty() { file.members } else { args.members },
             stores: args.stores.or(file.stores).unwrap_or(3),
             in_stores: false,

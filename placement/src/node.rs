@@ -41,7 +41,9 @@ use flotilla_server::describe;
 use flotilla_server::folder::FolderError;
 use flotilla_server::gateway;
 use flotilla_server::health::{Health, Phase};
+use flotilla_server::hosts::AllowedHosts;
 use flotilla_server::http_pages;
+use flotilla_server::reflection;
 use flotilla_server::router::ServerRouter;
 use parking_lot::Mutex;
 use std::io;
@@ -155,6 +157,8 @@ impl Node {
         }
         flotilla_server::budget::add_descriptors(crate::pb::DESCRIPTORS);
         let router = ServerRouter::new(&health, early);
+        let own = settings.members.iter().chain([&settings.addr, &settings.advertise_addr]);
+        router.allow_hosts(AllowedHosts::new(own, &settings.allowed_hosts));
         let connections = Connections::new(None);
         let (stop, server) = router.serve(connections.accept(listener), None);
         let (mut folder, recovered) =
@@ -201,7 +205,7 @@ impl Node {
             let status = status::json(&*own.upgrade()?);
             Some(flotilla_raftstore::durable::replace(&file, UNFINISHED, status.as_bytes()))
         });
-        router.set_routes(routes(settings, &health, &shared));
+        router.set_routes(with_reflection(routes(settings, &health, &shared)));
         let own = Arc::clone(&shared);
         health.serve_while(move || own.check_serving().map_err(|reason| reason.to_string()));
         let tasks = vec![
@@ -345,6 +349,21 @@ fn member_state(
         witness,
         has_lost_regions: AtomicBool::new(false),
     })
+}
+
+fn with_reflection(routes: Routes) -> Routes {
+    let sets = [
+        flotilla_client::pb::DESCRIPTORS,
+        crate::pb::DESCRIPTORS,
+        flotilla_raftstore::transport::grpc::DESCRIPTORS,
+    ];
+    let only_in_stores = [
+        "flotilla.kv.v1.Admin",
+        "flotilla.kv.v1.Recovery",
+        "flotilla.kv.v1.Watch",
+        "flotilla.placement.v1.Identity",
+    ];
+    reflection::add(routes, &sets, &only_in_stores)
 }
 
 fn routes(settings: &Settings, health: &Health, shared: &Arc<MemberState>) -> Routes {

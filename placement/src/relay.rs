@@ -29,6 +29,11 @@ const PATHS: [&str; 9] = [
     "/flotilla.placement.v1.Placement/{method}",
 ];
 
+/// The gRPC services among these paths.
+pub fn services() -> impl Iterator<Item = &'static str> {
+    PATHS.into_iter().filter_map(|path| path.strip_prefix('/')?.strip_suffix("/{method}"))
+}
+
 /// Routes for a store's port that lead to the member at `address`. Must be called on a tokio
 /// runtime. Fails if `address` is not `HOST:PORT`.
 pub fn routes(address: &str) -> Result<Router, String> {

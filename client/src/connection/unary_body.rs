@@ -50,7 +50,8 @@ impl UnaryBody {
         let (compressed, length, most) =
             (prefix.get_u8() != 0, prefix.get_u32() as usize, self.message_bytes_max);
         if compressed {
-            Err(Status::unimplemented("the message is compressed: send it as it is"))
+            // A request that names an encoding was refused before its body was read.
+            Err(Status::internal("the message is compressed, but the call names no encoding"))
         } else if length > most {
             Err(Status::out_of_range(format!("the message has {length} bytes: at most {most}")))
         } else if message.len() > length {
@@ -101,7 +102,7 @@ mod tests {
 
     #[test]
     fn what_is_not_one_plain_message_within_the_limit_is_refused() {
-        assert_eq!(read([&[1, 0, 0, 0, 0][..]]), Err(Code::Unimplemented));
+        assert_eq!(read([&[1, 0, 0, 0, 0][..]]), Err(Code::Internal));
         assert_eq!(read([&[0, 0, 0, 0, 21][..]]), Err(Code::OutOfRange));
         assert_eq!(read([&[0; 5][..], &[0; 5]]), Err(Code::Internal));
         assert_eq!(read([&[0, 0, 0, 0, 1, 0xff][..]]), Err(Code::Internal));

@@ -6,9 +6,10 @@ use flotilla_mq::GateArgs;
 use flotilla_mq::host::Host;
 use flotilla_server::connections::Connections;
 use flotilla_server::health::{Health, Phase};
-use flotilla_server::http_pages;
+use flotilla_server::hosts::AllowedHosts;
 use flotilla_server::process::{self, Program, Stop};
 use flotilla_server::router::ServerRouter;
+use flotilla_server::{http_pages, reflection};
 use prometheus::TextEncoder;
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -52,12 +53,14 @@ async fn run(cli: GateArgs, name: String) -> Result<(), String> {
     let stop = process::ignore_hangups().and_then(|()| Stop::listen());
     let stop = stop.map_err(|error| format!("cannot listen to signals: {error}"))?;
     let addresses = cli.placement.iter().flatten().map(Address::to_string).collect();
+    let own = cli.placement.iter().flatten().chain(&cli.addr).chain(&cli.advertise_addr);
+    let hosts = AllowedHosts::new(own, &cli.allowed_hosts);
     let host = Host::bind(name.clone(), cli.settings, addresses).map_err(|error| error.message)?;
     let health = Health::new(&[]);
     health.enter(Phase::Waiting, "waiting for the cluster");
     let routes = host.routes(cli.cluster_id);
     let _open = match &cli.addr {
-        Some(address) => Some(listen(address, &host, &health, routes).await?),
+        Some(address) => Some(listen(address, &host, &health, routes, hosts).await?),
         None => None,
     };
     tokio::select! {
@@ -77,6 +80,7 @@ async fn listen(
     host: &Host,
     health: &Health,
     routes: axum::Router,
+    hosts: AllowedHosts,
 ) -> Result<watch::Sender<bool>, String> {
     let listener = TcpListener::bind(address.as_str()).await;
     let listener = listener.map_err(|error| {
@@ -94,6 +98,8 @@ async fn listen(
     };
     let routes = Routes::from(http_pages(health, status, metrics).merge(routes));
     let router = ServerRouter::new(health, routes.clone());
+    router.allow_hosts(hosts);
+    let routes = reflection::add(routes, &[flotilla_client::mq::pb::DESCRIPTORS], &[]);
     router.set_routes(routes.add_service(health.service()));
     Ok(router.serve(connections.accept(listener), Some(STREAMS_MAX)).0)
 }

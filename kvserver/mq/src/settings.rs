@@ -7,6 +7,7 @@ use flotilla_client::mq::key_file;
 use flotilla_client::mq::rooms::check_room;
 use flotilla_client::settings::{given, unless_empty};
 use flotilla_client::{Address, Addresses};
+use flotilla_server::hosts::HostPattern;
 use flotilla_server::process::{self, LogFormat};
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -119,6 +120,11 @@ pub struct GateArgs {
     /// --addr
     #[arg(long, env = "FLOTILLA_ADVERTISE_ADDR", value_name = "HOST:PORT", requires = "addr")]
     pub advertise_addr: Option<Address>,
+    /// More host names by which this server's HTTP pages may be requested without TLS,
+    /// such as kv.example.com or `*.example.com`. IP addresses, localhost and the hosts in this
+    /// server's address settings are always allowed
+    #[arg(long, env = "FLOTILLA_ALLOWED_HOSTS", value_name = "NAME,…", value_delimiter = ',')]
+    pub allowed_hosts: Vec<HostPattern>,
     /// Serve only the cluster with this id. `kv status` prints the id
     #[arg(long, env = "FLOTILLA_CLUSTER_ID", value_name = "ID")]
     pub cluster_id: Option<String>,

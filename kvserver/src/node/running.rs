@@ -133,6 +133,20 @@ impl RunningStore {
         )
     }
 
+    fn with_reflection(&self, routes: Routes) -> Routes {
+        let sets = [
+            flotilla_client::pb::DESCRIPTORS,
+            flotilla_client::mq::pb::DESCRIPTORS,
+            flotilla_placement::pb::DESCRIPTORS,
+            flotilla_raftstore::transport::grpc::DESCRIPTORS,
+        ];
+        let mut absent = vec!["flotilla.placement.v1.Members"];
+        if self.settings.placement_member.is_none() {
+            absent.extend(flotilla_placement::relay::services());
+        }
+        flotilla_server::reflection::add(routes, &sets, &absent)
+    }
+
     /// All routes of a store that serves.
     pub(super) fn routes(&self, server: &StoreServer, kv: KvService) -> Routes {
         let own = Registry::new();
@@ -165,7 +179,7 @@ impl RunningStore {
             Arc::clone(&self.directory),
         );
         let routes = Routes::from(pages).add_service(server.health.service()).add_service(kv);
-        routes
+        self.with_reflection(routes)
             .add_service(server.identity_service.service())
             .add_service(server.witness.service())
             .add_service(recovery)

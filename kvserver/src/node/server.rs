@@ -14,6 +14,7 @@ use flotilla_placement::relay;
 use flotilla_placement::witness::Witness;
 use flotilla_server::connections::Connections;
 use flotilla_server::health::{Health, Phase};
+use flotilla_server::hosts::AllowedHosts;
 use flotilla_server::http_pages;
 use flotilla_server::router::ServerRouter;
 use std::net::TcpListener;
@@ -71,6 +72,8 @@ impl StoreServer {
         let pages = pages.add_service(identity_service.service()).add_service(witness.service());
         flotilla_server::budget::add_descriptors(flotilla_placement::pb::DESCRIPTORS);
         let router = ServerRouter::new(&health, pages);
+        let own = settings.placement.iter().chain([&settings.addr, &settings.advertise]);
+        router.allow_hosts(AllowedHosts::new(own, &settings.allowed_hosts));
         let streams_max = Some(settings.server.streams_max);
         let (close, task) = router.serve(connections.accept(listener), streams_max);
         Ok(StoreServer {

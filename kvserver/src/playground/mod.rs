@@ -91,6 +91,7 @@ pub fn run(args: PlaygroundArgs) -> Result<(), PlaygroundError> {
         None => Some(
             tempfile::Builder::new()
                 .prefix("flotilla-playground-")
+                .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700))
                 .tempdir()
                 .map_err(|source| io("creating a temporary directory", source))?,
         ),

@@ -53,7 +53,7 @@ impl DataFolder {
         &self.path
     }
 
-    /// Creates the folder if it is missing, refuses one of another kind, and locks it. The lock is given back when the
+    /// Creates the folder for its owner alone if it is missing, refuses one of another kind, and locks it. The lock is given back when the
     /// file is closed, even by `kill -9`.
     pub fn lock(&self) -> Result<File, FolderError> {
         let path = self.path.display();
@@ -61,7 +61,7 @@ impl DataFolder {
             let what = "is a file, not a directory: choose another --dir";
             return Err(FolderError(format!("{path} {what}")));
         }
-        fs::create_dir_all(&self.path).map_err(self.failed("creating", "it"))?;
+        flotilla_base::private::create_dir(&self.path).map_err(self.failed("creating", "it"))?;
         if !self.path.join(self.kind.marker).exists() {
             self.refuse_foreign()?;
         }

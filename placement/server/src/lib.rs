@@ -5,6 +5,7 @@
 //! - One port serves gRPC and HTTP/1.1. `connections` accepts as many as the process has file descriptors for. `router`
 //!   answers from the start of the process on: with health pages and refusals until the server takes requests.
 //!   `health` has the phase of a server, and reports it to probes. `gateway` is the JSON API.
+//!   `grpc` checks that a call follows the protocol, `hosts` checks the `Host` of a page, and `reflection` lists the services.
 //! - `access` identifies the caller of each request, and checks its grants.
 //! - `budget` bounds the memory that requests, answers and subscriptions take. `quota` limits each user.
 
@@ -16,10 +17,13 @@ pub mod connections;
 pub mod describe;
 pub mod folder;
 pub mod gateway;
+mod grpc;
 pub mod health;
+pub mod hosts;
 pub mod peer;
 pub mod process;
 pub mod quota;
+pub mod reflection;
 pub mod router;
 pub mod units;
 pub mod users;

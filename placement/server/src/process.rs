@@ -8,6 +8,7 @@ pub mod log;
 
 use clap::ValueEnum;
 use flotilla_base::Fatal;
+use flotilla_client::escape::{printable, printable_json};
 use serde::{Deserialize, Serialize};
 use std::io::{Read, Write};
 use std::time::Duration;
@@ -49,7 +50,12 @@ fn filter(level: &str) -> Result<EnvFilter, String> {
 pub fn start_logging(level: &str, format: LogFormat) -> Result<(), String> {
     let filter = filter(level).map_err(|e| format!("--log-level {e}"))?;
     log::start().map_err(|e| format!("logging: {e}"))?;
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| log::LogWriter);
+    let escape = match format {
+        LogFormat::Text => printable,
+        LogFormat::Json => printable_json,
+    };
+    let writer = move || log::LogWriter { escape };
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
     match format {
         LogFormat::Text => log.with_ansi(false).try_init(),
         LogFormat::Json => log.json().flatten_event(true).try_init(),

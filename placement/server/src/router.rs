@@ -7,7 +7,10 @@
 use super::budget::{self, Account, Meter};
 use super::connections::{ActiveCall, Connection, ConnectionHandle};
 use super::gateway::{self, Answer};
+use super::grpc;
+pub use super::grpc::is_grpc;
 use super::health::Health;
+use super::hosts::AllowedHosts;
 use super::quota;
 use axum::extract::Request as HttpRequest;
 use axum::http::{StatusCode, Version, header};
@@ -57,6 +60,7 @@ struct RouterInner {
     suspended: AtomicBool,
     /// Paths that are looked for before the routes.
     shortcuts: [OnceLock<(&'static str, Box<Serve>)>; 2],
+    hosts: OnceLock<AllowedHosts>,
 }
 
 /// The future of a response.
@@ -76,6 +80,7 @@ impl ServerRouter {
             all: OnceLock::new(),
             suspended: AtomicBool::new(false),
             shortcuts: Default::default(),
+            hosts: OnceLock::new(),
         }))
     }
 
@@ -102,7 +107,7 @@ impl ServerRouter {
     /// From now on `routes` serve all requests.
     pub fn set_routes(&self, routes: Routes) {
         // A second call would have no effect, but there is none.
-        let _ = self.0.all.set(routes.prepare());
+        let _ = self.0.all.set(grpc::with_fallback(routes).prepare());
     }
 
     /// From now on `serve` gets the gRPC calls of `path`, which are too many to be routed. It must
@@ -119,6 +124,23 @@ impl ServerRouter {
     /// Rejects new requests as before [`ServerRouter::set_routes`], until the process exits.
     pub fn suspend(&self) {
         self.0.suspended.store(true, Ordering::Relaxed);
+    }
+
+    /// The names by which pages may be requested. Call it before [`ServerRouter::serve`].
+    pub fn allow_hosts(&self, hosts: AllowedHosts) {
+        let _ = self.0.hosts.set(hosts);
+    }
+
+    /// The answer to a request that is not a valid gRPC call, or that asks for a page under an unknown name.
+    fn refuse_invalid(&self, request: &Request<Body>) -> Option<HttpResponse> {
+        if grpc::is_method(request.uri().path()) {
+            return grpc::refuse(request);
+        }
+        let connection = request.extensions().get::<ConnectionHandle>();
+        if connection.is_some_and(|connection| connection.peer().tls) {
+            return None;
+        }
+        self.0.hosts.get_or_init(AllowedHosts::default).refuse(request)
     }
 
     fn route(&self, mut request: Request<Body>) -> Served {
@@ -159,11 +181,6 @@ fn route_within_budget(mut routes: Routes, request: Request<Body>) -> Served {
         Err(busy) => Answer::from(busy).into_response().map(Body::new),
     };
     Box::pin(std::future::ready(refusal))
-}
-
-pub fn is_grpc(headers: &HeaderMap) -> bool {
-    let kind = headers.get(header::CONTENT_TYPE);
-    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// The account that pays for a request: that of its verified user, else that of its connection.
@@ -235,7 +252,9 @@ impl Service<Request<Body>> for ServerRouter {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let connection = request.extensions().get::<ConnectionHandle>();
-        if let Some(refusal) = turn_away(&request, connection) {
+        if let Some(refusal) =
+            turn_away(&request, connection).or_else(|| self.refuse_invalid(&request))
+        {
             return Box::pin(std::future::ready(Ok(refusal.map(Body::new))));
         }
         let call = connection.map(ConnectionHandle::call);
@@ -307,7 +326,8 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     fn asked(path: &str, headers: &[(&str, &str)]) -> Request<Body> {
-        let request = Request::builder().uri(path);
+        let method = if headers.contains(&GRPC) { "POST" } else { "GET" };
+        let request = Request::builder().method(method).uri(path);
         let request = headers.iter().fold(request, |all, (name, value)| all.header(*name, *value));
         request.body(Body::empty()).unwrap()
     }
@@ -356,7 +376,7 @@ mod tests {
         for wait in ["20m", "1m", "300u"] {
             let mut caller = tokio::net::TcpStream::connect(address).await.unwrap();
             let request = format!(
-                "GET /slow HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{TIMEOUT_HEADER}: {wait}\r\n\r\n"
+                "GET /slow HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{TIMEOUT_HEADER}: {wait}\r\n\r\n"
             );
             caller.write_all(request.as_bytes()).await.unwrap();
             let mut answer = String::new();

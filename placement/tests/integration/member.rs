@@ -35,6 +35,7 @@ impl Member {
             dir: dir.to_path_buf(),
             addr: address.parse().unwrap(),
             advertise_addr: address.parse().unwrap(),
+            allowed_hosts: Vec::new(),
             members: Vec::new(),
             stores: 3,
             in_stores: false,

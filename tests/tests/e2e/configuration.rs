@@ -158,9 +158,10 @@ fn page() -> String {
          In the file, these flags have another place:\n\n\
          - `--log-engine` is `engine` in `[log]`.\n\
          - `--kv-table-mib` is `table_bytes_max` in `[kv]`, where a plain number is bytes.\n\
-         - The flags from `--rocketmq-addr` to `--metering-dir` are in `[mq]`.\n{}\n\
+         - The flags from `--rocketmq-addr` to `--metering-dir` are in `[mq]`.\n\n\
+         `allowed_hosts` is a list of strings in the file.\n{}\n\
          ## `placement run`\n\nA placement member needs `--dir` and `--addr`.\n\n{}\n\
-         In the file, `members`, `split_at` and `recover_from` are lists of strings.\n\n\
+         In the file, `allowed_hosts`, `members`, `split_at` and `recover_from` are lists of strings.\n\n\
          ### `[raft]` of placement\n\n\
          This table has the same settings as a store's [`[raft]`](#raft). Only these defaults \
          differ:\n\n{}\n\

@@ -10,6 +10,8 @@ use flotilla_client::escape::escape;
 use flotilla_client::mq::key_file::{self, SecretsKey};
 use flotilla_client::mq::{MqError, MqResult};
 use parking_lot::Mutex;
+use std::fs::Metadata;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -26,6 +28,11 @@ pub struct Keyring {
 impl Keyring {
     pub fn load(path: Option<PathBuf>) -> MqResult<Keyring> {
         let keys = path.as_deref().map(key_file::read).transpose().map_err(MqError::invalid)?;
+        let is_public = |file: Metadata| file.permissions().mode() & 0o004 != 0;
+        if let Some(path) = path.as_ref().filter(|path| path.metadata().is_ok_and(is_public)) {
+            let file = path.display();
+            tracing::warn!(%file, "all users can read the key file for secrets: run chmod o-r on it");
+        }
         Ok(Keyring {
             path,
             keys: Mutex::new(keys.unwrap_or_default()),

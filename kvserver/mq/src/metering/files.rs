@@ -4,6 +4,7 @@
 
 use super::window;
 use crate::log::{Cursor, Log};
+use flotilla_base::private;
 use flotilla_client::mq::{MqError, MqResult, pb};
 use prometheus::IntCounter;
 use serde_json::json;
@@ -25,7 +26,7 @@ impl Files {
     pub fn open(dir: &Path, server: &str, written: IntCounter) -> MqResult<Files> {
         let partial = dir.join(format!(".partial-{:08x}", crc32fast::hash(server.as_bytes())));
         let files = Files { dir: dir.to_owned(), partial, written, current: 0..0 };
-        let probe = fs::create_dir_all(dir).and_then(|()| File::create(&files.partial));
+        let probe = private::create_dir(dir).and_then(|()| File::create(&files.partial));
         probe
             .and_then(|_| fs::remove_file(&files.partial))
             .map_err(|error| files.failed(&error))?;
@@ -59,7 +60,7 @@ impl Files {
 
     /// Removes the files before `begin`, and writes those of `windows`.
     fn update(&self, windows: &[pb::UsageWindow], begin: u64) -> io::Result<()> {
-        fs::create_dir_all(&self.dir)?;
+        private::create_dir(&self.dir)?;
         if begin > self.current.start {
             for file in fs::read_dir(&self.dir)? {
                 let path = file?.path();

@@ -4,7 +4,11 @@
 //! pipe whose reader has gone, or one whose reader is stuck. Lines that cannot be written are
 //! dropped and counted; as soon as lines can be written again, one of them says how many are
 //! missing.
+//!
+//! Every line is escaped here. So a name that a user has chosen cannot forge a line, or control the
+//! terminal of an administrator who reads the log.
 
+use flotilla_client::escape::printable_lines;
 use parking_lot::{Condvar, Mutex};
 use prometheus::IntCounter;
 use std::io::{self, Write};
@@ -46,7 +50,7 @@ pub(super) fn flush(limit: Duration) {
 
 /// Writes a line after all others.
 pub(super) fn write_line(line: &str) {
-    let line = format!("{line}\n");
+    let line = printable_lines(line) + "\n";
     if QUEUE.state.lock().runs {
         QUEUE.push(line.as_bytes());
     } else {
@@ -56,11 +60,15 @@ pub(super) fn write_line(line: &str) {
 }
 
 /// Gets each line in one call, as `tracing` writes them.
-pub(super) struct LogWriter;
+pub(super) struct LogWriter {
+    /// Escapes a line in the way that the log's format allows.
+    pub(super) escape: fn(&str) -> String,
+}
 
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        QUEUE.push(line);
+        let text = String::from_utf8_lossy(line.strip_suffix(b"\n").unwrap_or(line));
+        QUEUE.push(((self.escape)(&text) + "\n").as_bytes());
         Ok(line.len())
     }
 
