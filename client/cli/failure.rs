@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::path::Path;
 
+use flotilla_client::escape::{printable, printable_json, printable_lines};
 use flotilla_client::json::error_object;
 use flotilla_client::{Error, KvError, Refusal};
 use serde_json::json;
@@ -75,7 +76,10 @@ impl Failure {
 
     pub fn print(&self, as_json: bool) {
         if let Some(line) = self.line(as_json) {
-            print_line(as_json, AnsiColor::Red, &line);
+            // An error in the usage of a command may have several lines of help.
+            let escape =
+                if matches!(self, Failure::Usage(_)) { printable_lines } else { printable };
+            print_line(as_json, AnsiColor::Red, &line, escape);
         }
     }
 
@@ -120,7 +124,8 @@ fn advice(kind: &str) -> &'static str {
     }
 }
 
-fn print_line(as_json: bool, colour: AnsiColor, line: &str) {
+fn print_line(as_json: bool, colour: AnsiColor, line: &str, escape: fn(&str) -> String) {
+    let line = if as_json { printable_json(line) } else { escape(line) };
     let name = colour::paint(colour::is_wanted(&io::stderr()), colour, "kv: ");
     // Fails only when standard error is closed.
     let _ = writeln!(io::stderr(), "{}{line}", if as_json { "" } else { &name });
@@ -129,7 +134,7 @@ fn print_line(as_json: bool, colour: AnsiColor, line: &str) {
 /// Prints a note about something unexpected that is not an error.
 pub fn print_note(as_json: bool, note: &str) {
     let line = if as_json { json!({ "note": note }).to_string() } else { format!("note: {note}") };
-    print_line(as_json, AnsiColor::Yellow, &line);
+    print_line(as_json, AnsiColor::Yellow, &line, printable);
 }
 
 impl From<KvError> for Failure {

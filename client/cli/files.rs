@@ -2,7 +2,10 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
+
+use flotilla_base::private;
 
 /// A file name that means standard input or output.
 pub const STDIO: &str = "-";
@@ -21,20 +24,34 @@ pub fn regular(path: &Path) -> Option<fs::Metadata> {
 }
 
 /// Replaces the file through a temporary one, so that it stays unchanged when the disk is full. A
-/// device or a pipe is written directly.
+/// device or a pipe is written directly. A new file is private, and an existing one keeps its mode.
 pub fn write_atomically(path: &Path, contents: &[u8]) -> io::Result<()> {
-    if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+    let before = fs::metadata(path).ok();
+    if before.as_ref().is_some_and(|found| !found.is_file()) {
         return fs::write(path, contents);
     }
     // A symbolic link is kept.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let mut new = path.clone().into_os_string();
     new.push(".unfinished");
-    let written = File::create(&new)
-        .and_then(|mut file| file.write_all(contents).and_then(|()| file.sync_all()))
-        .and_then(|()| fs::rename(&new, &path));
+    // A file that an interrupted run has left may be readable by others.
+    let _ = fs::remove_file(&new);
+    let written = private::file().write(true).create_new(true).open(&new).and_then(|mut file| {
+        before.map_or(Ok(()), |before| copy_access(&before, &file))?;
+        file.write_all(contents)?;
+        file.sync_all()?;
+        fs::rename(&new, &path)
+    });
     if written.is_err() {
         let _ = fs::remove_file(&new);
     }
     written
+}
+
+/// Gives `file` the mode of the file that it replaces, and its group and owner where that is allowed.
+pub fn copy_access(before: &fs::Metadata, file: &File) -> io::Result<()> {
+    // Only a member of the group may set the group, and only root may set the owner.
+    let _ = fchown(file, None, Some(before.gid()));
+    let _ = fchown(file, Some(before.uid()), None);
+    file.set_permissions(before.permissions())
 }

@@ -19,6 +19,7 @@ mod dispatch;
 mod failure;
 mod files;
 mod hints;
+mod input;
 mod key_groups;
 mod lock;
 mod metadata;

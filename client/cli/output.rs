@@ -1,9 +1,11 @@
 //! Standard output: text for users, JSON objects for programs.
+//!
+//! Keys, names and messages come from other people, so all text is escaped here: it cannot control a
+//! terminal or forge a line. Only a value that goes to a pipe or a file is written as it is.
 
-use std::io::{self, BufWriter, Stdout, Write};
+use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 
 use bytes::Bytes;
-use comfy_table::Table;
 use comfy_table::presets::NOTHING;
 use flotilla_client::escape;
 pub use flotilla_client::json::insert_bytes;
@@ -19,6 +21,7 @@ pub struct Output {
     pub json: bool,
     hex: bool,
     coloured: bool,
+    terminal: bool,
 }
 
 impl Output {
@@ -29,6 +32,7 @@ impl Output {
             json: common.json,
             hex: common.hex,
             coloured: colour::is_wanted(&io::stdout()),
+            terminal: io::stdout().is_terminal(),
         }
     }
 
@@ -37,12 +41,16 @@ impl Output {
     }
 
     pub fn object(&mut self, object: &Value) -> Result<(), Failure> {
+        if self.terminal {
+            return Ok(writeln!(self.out, "{}", escape::printable_json(&object.to_string()))?);
+        }
         serde_json::to_writer(&mut self.out, object).map_err(io::Error::from)?;
         self.bytes(b"\n")
     }
 
+    /// One line, in which tabs may separate fields.
     pub fn line(&mut self, text: &str) -> Result<(), Failure> {
-        Ok(writeln!(self.out, "{text}")?)
+        Ok(writeln!(self.out, "{}", escape::printable_except(text.as_bytes(), b"\t"))?)
     }
 
     /// Prints what came of a command: the object for programs, the line for users.
@@ -56,15 +64,18 @@ impl Output {
     }
 
     pub fn table(&mut self, table: &Table) -> Result<(), Failure> {
-        table.lines().try_for_each(|line| self.line(line.trim_end()))
+        table.0.lines().try_for_each(|line| self.line(line.trim_end()))
     }
 
-    /// A value as it is, and a newline.
+    /// A value and a newline. On a terminal, its lines and tabs stay, and other control characters are escaped.
     pub fn value(&mut self, value: &[u8]) -> Result<(), Failure> {
         if self.hex {
             return self.line(&escape::to_hex(value));
         }
-        self.bytes(value)?;
+        match self.terminal {
+            true => self.bytes(escape::printable_except(value, b"\t\n").as_bytes())?,
+            false => self.bytes(value)?,
+        }
         self.bytes(b"\n")
     }
 
@@ -76,23 +87,36 @@ impl Output {
         }
     }
 
-    /// A key and its value, with a tab between them.
-    pub fn pair(&self, key: &[u8], value: Option<&Bytes>) -> String {
-        let key = self.paint(AnsiColor::Cyan, &self.show(key));
-        match value {
-            Some(value) => format!("{key}\t{}", self.show(value)),
-            None => key,
+    /// A line with a key and its value, with a tab between them, and then `rest`.
+    pub fn pair(&mut self, key: &[u8], value: Option<&Bytes>, rest: &str) -> Result<(), Failure> {
+        let key = colour::paint(self.coloured, AnsiColor::Cyan, &self.show(key));
+        write!(self.out, "{key}")?;
+        if let Some(value) = value {
+            let value = self.show(value);
+            write!(self.out, "\t{value}")?;
         }
+        self.line(rest)
     }
 
-    pub fn paint(&self, colour: AnsiColor, text: &str) -> String {
-        colour::paint(self.coloured, colour, text)
+    /// Begins a line with a word in colour and a tab.
+    pub fn label(&mut self, colour: AnsiColor, word: &str) -> Result<(), Failure> {
+        let word = colour::paint(self.coloured, colour, &escape::printable(word));
+        Ok(write!(self.out, "{word}\t")?)
+    }
+}
+
+/// A table whose cells are escaped before their widths are measured.
+pub struct Table(comfy_table::Table);
+
+impl Table {
+    pub fn add_row(&mut self, cells: impl IntoIterator<Item = impl ToString>) {
+        self.0.add_row(cells.into_iter().map(|cell| escape::printable(&cell.to_string())));
     }
 }
 
 /// A table with only spaces between its columns.
 pub fn table(header: &[&str]) -> Table {
-    let mut table = Table::new();
+    let mut table = comfy_table::Table::new();
     table.load_preset(NOTHING).set_header(header.iter().copied());
-    table
+    Table(table)
 }

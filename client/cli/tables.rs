@@ -26,7 +26,9 @@ impl Cells {
     }
 
     pub fn print(self, out: &mut Output) -> Result<(), Failure> {
-        out.table(table(self.header).add_rows(self.rows))
+        let mut table = table(self.header);
+        self.rows.into_iter().for_each(|row| table.add_row(row));
+        out.table(&table)
     }
 }
 

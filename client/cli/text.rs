@@ -3,6 +3,9 @@
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
+/// The longest line that `kv` reads. The largest transaction fits, even if each byte is escaped.
+pub const LINE_BYTES_MAX: u64 = 17 << 20;
+
 /// The lines of a file, without their ends.
 pub struct Lines<R> {
     reader: BufReader<io::Chain<Cursor<Vec<u8>>, R>>,
@@ -41,10 +44,11 @@ impl<R: Read> Lines<R> {
 
     /// The next line in UTF-8; `None` after the last.
     fn read(&mut self) -> io::Result<Option<String>> {
+        let mut reader = self.reader.by_ref().take(LINE_BYTES_MAX);
         let text = match self.encoding {
             Encoding::Utf8 => {
                 let mut bytes = Vec::new();
-                if self.reader.read_until(b'\n', &mut bytes)? == 0 {
+                if reader.read_until(b'\n', &mut bytes)? == 0 {
                     return Ok(None);
                 }
                 String::from_utf8(bytes).ok()
@@ -53,16 +57,19 @@ impl<R: Read> Lines<R> {
                 let mut units = Vec::new();
                 while units.last() != Some(&u16::from(b'\n')) {
                     let mut pair = [0; 2];
-                    match self.reader.read(&mut pair[..1])? {
+                    match reader.read(&mut pair[..1])? {
                         0 if units.is_empty() => return Ok(None),
                         0 => break,
-                        _ => self.reader.read_exact(&mut pair[1..])?,
+                        _ => reader.read_exact(&mut pair[1..])?,
                     }
                     units.push(u16::from(pair[upper]) << 8 | u16::from(pair[1 - upper]));
                 }
                 String::from_utf16(&units).ok()
             }
         };
+        if reader.limit() == 0 && !self.reader.fill_buf()?.is_empty() {
+            return Err(io::Error::other(format!("a line has more than {LINE_BYTES_MAX} bytes")));
+        }
         let wrong = || io::Error::other("not text in UTF-8 or UTF-16: save the file as UTF-8");
         let mut text = text.ok_or_else(wrong)?;
         text.truncate(text.trim_end_matches(['\n', '\r']).len());
@@ -102,6 +109,12 @@ mod tests {
         assert_eq!(lines(&with(b"\xfe\xff", &big)), expected);
         assert_eq!(lines(&little), expected);
         assert_eq!(lines(&big), expected);
+    }
+
+    #[test]
+    fn an_endless_line_is_refused() {
+        let error = Lines::new(io::repeat(b'a')).unwrap().next().unwrap().unwrap_err();
+        assert!(error.to_string().starts_with("a line has more than"), "{error}");
     }
 
     #[test]

@@ -1,8 +1,14 @@
 //! A config folder as bytes by file name.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::Path;
-use std::{fs, io};
+
+use super::tables::known;
+
+/// The size of all files together. An import is atomic, so it holds them in memory.
+const BYTES_MAX: u64 = 512 << 20;
 
 /// File name → contents.
 pub type Files = BTreeMap<String, Vec<u8>>;
@@ -16,10 +22,10 @@ pub struct Listing {
     pub folders: BTreeSet<String>,
 }
 
-/// Errors name the file.
+/// Reads nothing of a folder that is too large, or that has no file of RocketMQ. Errors name the file.
 pub fn read(dir: &Path) -> Result<Listing, String> {
     let named = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
-    let mut listing = Listing::default();
+    let (mut listing, mut sizes) = (Listing::default(), Vec::new());
     for entry in fs::read_dir(dir).map_err(|error| named(dir, error))? {
         let entry = entry.map_err(|error| named(dir, error))?;
         let path = entry.path();
@@ -36,12 +42,31 @@ pub fn read(dir: &Path) -> Result<Listing, String> {
         if metadata.is_dir() {
             listing.folders.insert(name);
         } else if metadata.is_file() && !is_readme(&name) {
-            match fs::read(&path) {
-                Ok(contents) => listing.files.insert(name, contents),
-                Err(_) if fs::symlink_metadata(&path).is_err() => continue,
-                Err(error) => return Err(named(&path, error)),
-            };
+            sizes.push((metadata.len(), name));
         }
+    }
+    let known = known();
+    if !sizes.iter().any(|(_, name)| known.contains(name.strip_suffix(".bak").unwrap_or(name))) {
+        return Ok(listing);
+    }
+    let too_large = |name: &str| {
+        let (path, most) = (dir.join(name), BYTES_MAX >> 20);
+        format!("{}: with this file the directory has more than {most} MiB", path.display())
+    };
+    let total = sizes.iter().fold(0, |total: u64, (size, _)| total.saturating_add(*size));
+    if let Some((_, largest)) = sizes.iter().max().filter(|_| total > BYTES_MAX) {
+        return Err(too_large(largest));
+    }
+    // A file may have grown since it was listed.
+    let mut left = BYTES_MAX;
+    for (_, name) in sizes {
+        let (path, mut contents) = (dir.join(&name), Vec::new());
+        match File::open(&path).and_then(|file| file.take(left + 1).read_to_end(&mut contents)) {
+            Ok(bytes) => left = left.checked_sub(bytes as u64).ok_or_else(|| too_large(&name))?,
+            Err(_) if fs::symlink_metadata(&path).is_err() => continue,
+            Err(error) => return Err(named(&path, error)),
+        }
+        listing.files.insert(name, contents);
     }
     Ok(listing)
 }

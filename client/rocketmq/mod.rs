@@ -15,6 +15,7 @@
 //!
 //! Nothing is lost: whatever does not fit a table (unknown fields, odd rows, other files) stays in
 //! the file's own record as it is. `coerce` converts values as a broker does, and names what is left.
+//! `passwords` finds the files that have passwords.
 
 mod coerce;
 mod counts;
@@ -29,6 +30,7 @@ pub mod json;
 pub mod keys;
 mod legacy;
 mod owner;
+pub mod passwords;
 mod replace;
 mod split;
 mod stored;

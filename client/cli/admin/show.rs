@@ -5,7 +5,7 @@ use flotilla_client::{Client, Error, Refusal, pb};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
-use crate::output::{Output, table};
+use crate::output::{Output, Table, table};
 
 pub async fn describe(client: &Client, group: u64, out: &mut Output) -> Result<(), Failure> {
     let described = client.admin().describe(group).await?;
@@ -41,7 +41,7 @@ pub async fn describe(client: &Client, group: u64, out: &mut Output) -> Result<(
     silent.iter().try_for_each(|(store, why)| out.line(&format!("store {store}: {why}")))
 }
 
-fn figures(replicas: &[(u64, pb::ReplicaState)]) -> comfy_table::Table {
+fn figures(replicas: &[(u64, pb::ReplicaState)]) -> Table {
     let mut table = table(&[
         "STORE",
         "REPLICA",

@@ -9,8 +9,10 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::files::{regular, write_atomically};
+use crate::input;
 
 const FORMAT: u64 = 1;
+const FILE_BYTES_MAX: u64 = 16 << 20;
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The index of a file and the number of a line. All lines before it are loaded.
@@ -42,7 +44,8 @@ impl Bookmark {
 
     /// The beginning if nothing was saved.
     pub fn read(&self) -> Result<Position, Failure> {
-        let Ok(text) = fs::read(&self.path) else { return Ok(Position::default()) };
+        let Ok(file) = fs::File::open(&self.path) else { return Ok(Position::default()) };
+        let text = input::read_from(file, FILE_BYTES_MAX, "a position").unwrap_or_default();
         let saved: Value = serde_json::from_slice(&text).unwrap_or_default();
         let position = serde_json::from_value(saved["position"].clone()).ok();
         position.filter(|_| saved["format"] == FORMAT && saved["of"] == self.of).ok_or_else(|| {

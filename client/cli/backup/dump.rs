@@ -4,11 +4,13 @@
 //! reader of the output holds up no store.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal, Seek, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
+use flotilla_base::private;
+use flotilla_client::escape::printable_json;
 use flotilla_client::json::record_object;
 use flotilla_client::limits::check_range;
 use flotilla_client::watch::{Keys, Snapshot};
@@ -19,8 +21,9 @@ use tempfile::{SpooledTempFile, spooled_tempfile_in};
 use super::format::{Header, Line, Range, Verifier, behind};
 use crate::data::Context;
 use crate::failure::{Failure, print_note};
-use crate::files::STDIO;
+use crate::files::{STDIO, copy_access};
 use crate::progress;
+use crate::text::LINE_BYTES_MAX;
 
 pub const HELP: &str = "\
 Each region is read at one revision, and the regions are read one after another. Without --file, the
@@ -65,6 +68,8 @@ struct Dumper {
     /// Where the regions began when the dump did.
     borders: Vec<Bytes>,
     temporary: PathBuf,
+    /// The lines go to a terminal.
+    on_screen: bool,
     /// The keys that are not written yet.
     left: Option<KeyRange>,
     regions: u64,
@@ -89,6 +94,7 @@ impl Dump {
                 .map(|_| Header { cluster: routes.cluster, keys: keys.clone() }),
             borders: routes.regions.into_iter().map(|region| region.start).collect(),
             temporary: std::env::temp_dir(),
+            on_screen: false,
             left: Some(keys),
             regions: 0,
             records: 0,
@@ -99,14 +105,14 @@ impl Dump {
                     "--resume needs a file, not standard output".to_owned(),
                 ));
             }
-            let on_screen = io::stdout().is_terminal();
-            if self.file.is_none() && !on_screen && io::stderr().is_terminal() {
+            dumper.on_screen = io::stdout().is_terminal();
+            if self.file.is_none() && !dumper.on_screen && io::stderr().is_terminal() {
                 print_note(
                     dumper.json,
                     "records only; --file writes a backup, with fencing tokens",
                 );
             }
-            return dumper.write(&mut io::stdout(), Failure::from, on_screen).await;
+            return dumper.write(&mut io::stdout(), Failure::from).await;
         };
         dumper.write_file(path, self.resume).await?;
         let Dumper { records, regions, .. } = dumper;
@@ -130,8 +136,8 @@ impl Dumper {
         let failed = |error| Failure::file(&unfinished, &error);
         self.temporary = path.with_file_name(".");
         let mut file = self.open(&unfinished, resume).map_err(failed)?;
-        before.map_or(Ok(()), |found| file.set_permissions(found.permissions())).map_err(failed)?;
-        let written = self.write(&mut file, failed, false).await;
+        before.map_or(Ok(()), |found| copy_access(&found, &file)).map_err(failed)?;
+        let written = self.write(&mut file, failed).await;
         written.inspect_err(|_| {
             print_note(self.json, "the backup is unfinished: go on with --resume")
         })?;
@@ -140,7 +146,7 @@ impl Dumper {
     }
 
     fn open(&mut self, path: &Path, resume: bool) -> io::Result<File> {
-        let file = File::options().read(true).append(true).create(true).open(path)?;
+        let file = private::file().read(true).append(true).create(true).open(path)?;
         if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
             return Err(io::Error::other("another dump is writing it"));
         }
@@ -152,7 +158,9 @@ impl Dumper {
     fn skip_complete(&mut self, file: &File) -> io::Result<u64> {
         let (mut file, mut verifier) = (BufReader::new(file), Verifier::default());
         let (mut bytes, mut complete) = (Vec::new(), 0);
-        while file.read_until(b'\n', &mut bytes)? > 0 && bytes.ends_with(b"\n") {
+        while file.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes)? > 0
+            && bytes.ends_with(b"\n")
+        {
             let Ok(Ok(line)) = str::from_utf8(&bytes).map(Line::parse) else { break };
             if matches!(&line, Line::Header(header) if Some(header) != self.header.as_ref()) {
                 return Err(io::Error::other(
@@ -179,12 +187,11 @@ impl Dumper {
         &mut self,
         out: &mut impl Write,
         failed: impl Fn(io::Error) -> Failure + Copy,
-        on_screen: bool,
     ) -> Result<(), Failure> {
         if let Some(header) = self.header.as_ref().filter(|_| self.regions == 0) {
             writeln!(out, "{}", header.json()).map_err(failed)?;
         }
-        let bar = progress::bar(Some(self.borders.len() as u64), self.json || on_screen);
+        let bar = progress::bar(Some(self.borders.len() as u64), self.json || self.on_screen);
         let mut snapshot = None;
         while let Some(left) = self.left.clone() {
             bar.set_position(self.borders.partition_point(|border| *border < left.start) as u64);
@@ -271,7 +278,10 @@ impl Dumper {
         if session != 0 {
             object.insert("session".into(), session.to_string().into());
         }
-        let written = serde_json::to_writer(&mut part.lines, &object).map_err(io::Error::from);
+        let written = match self.on_screen {
+            true => write!(part.lines, "{}", printable_json(&json!(object).to_string())),
+            false => serde_json::to_writer(&mut part.lines, &object).map_err(io::Error::from),
+        };
         written
             .and_then(|()| writeln!(part.lines))
             .map_err(|error| Failure::file(&self.temporary, &error))

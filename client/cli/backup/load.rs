@@ -11,17 +11,16 @@ use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use indicatif::ProgressBar;
 use serde_json::json;
-use tokio::sync::mpsc;
 
 use super::bookmark::{Bookmark, Position};
-use super::format::{Line, Range, Verifier};
+use super::format::{Line, Range};
+use super::reader::{Reader, wrong_line};
 use super::secrets::{CURRENT_KEY, Secrets};
 use crate::common::{Common, at_least_one};
 use crate::data::{Context, sequence_number};
 use crate::failure::{Failure, print_note};
-use crate::files::{STDIO, open, regular};
+use crate::files::{STDIO, regular};
 use crate::progress;
-use crate::text::Lines;
 
 pub const HELP: &str = "\
 Each line is an object with `key` or `key_b64`, and `value` or `value_b64`. A field that kv
@@ -43,7 +42,8 @@ Examples:
   kv load --check backup.jsonl
   zcat backup.jsonl.gz | kv load -";
 
-const LINES_READ_AHEAD: usize = 1024;
+/// No further put starts while the values in flight have this size.
+const BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
 
 #[derive(Args, Debug)]
 pub struct Load {
@@ -112,6 +112,7 @@ impl Load {
             bookmark,
             position,
             puts: FuturesUnordered::new(),
+            bytes_in_flight: 0,
             unconfirmed: HashMap::new(),
             loaded: 0,
             ephemeral: 0,
@@ -160,8 +161,8 @@ impl Load {
                 || path.metadata().is_ok_and(|is| !is.is_file() && !is.is_dir())
         };
         for path in self.files.iter().filter(|path| self.check || !is_pipe(path)) {
-            let (mut lines, mut in_backup) = (read_lines(path, !self.records_only, &bar), false);
-            while let Some(read) = lines.recv().await {
+            let (mut lines, mut in_backup) = (Reader::start(path, !self.records_only, &bar), false);
+            while let Some(read) = lines.next().await {
                 let (number, line) = match read {
                     // The lines before the damage are what such a load is for.
                     Err(_) if self.records_only && in_backup => break,
@@ -219,44 +220,6 @@ impl Load {
     }
 }
 
-fn wrong_line(path: &Path, number: u64, reason: &str) -> Failure {
-    Failure::Usage(format!("{}:{number}: {reason}", path.display()))
-}
-
-/// Reads lines, with their numbers, in a separate thread, because a slow pipe must not block the puts in
-/// flight. The thread is not joined; it ends with the file, the receiver or the program.
-fn read_lines(
-    path: &Path,
-    verify: bool,
-    bar: &ProgressBar,
-) -> mpsc::Receiver<Result<(u64, Line), Failure>> {
-    let (sender, receiver) = mpsc::channel(LINES_READ_AHEAD);
-    let (path, bar) = (path.to_owned(), bar.clone());
-    let read = move |sender: &mpsc::Sender<_>| {
-        let lines = open(&path).and_then(|file| Lines::new(bar.wrap_read(file)));
-        let mut verifier = Verifier::default();
-        for (text, number) in lines.map_err(|error| Failure::file(&path, &error))?.zip(1..) {
-            let wrong = |reason: String| wrong_line(&path, number, &reason);
-            let line =
-                Line::parse(&text.map_err(|error| wrong(error.to_string()))?).map_err(wrong)?;
-            if verify {
-                verifier.check(&line).map_err(wrong)?;
-            }
-            if line != Line::Empty && sender.blocking_send(Ok((number, line))).is_err() {
-                break;
-            }
-        }
-        verifier.finish().map_err(|reason| Failure::Usage(format!("{}: {reason}", path.display())))
-    };
-    std::thread::spawn(move || {
-        if let Err(failure) = read(&sender) {
-            // Fails if the load has ended for another reason.
-            let _ = sender.blocking_send(Err(failure));
-        }
-    });
-    receiver
-}
-
 struct Loader<'a> {
     args: &'a Load,
     client: &'a Client,
@@ -265,8 +228,10 @@ struct Loader<'a> {
     /// All lines before it are started.
     position: Position,
     puts: FuturesUnordered<LocalBoxFuture<'a, (Bytes, Result<(), Error>)>>,
-    /// The keys of the puts that are in flight or have failed, with their lines.
-    unconfirmed: HashMap<Bytes, Position>,
+    /// The size of the values of `unconfirmed`.
+    bytes_in_flight: usize,
+    /// The keys of the puts that are in flight or have failed, with their lines and value sizes.
+    unconfirmed: HashMap<Bytes, (Position, usize)>,
     loaded: u64,
     ephemeral: u64,
     edited: u64,
@@ -292,13 +257,13 @@ impl Loader<'_> {
 
     async fn start_all(&mut self) -> Result<(), Failure> {
         for (file, path) in self.args.files.iter().enumerate() {
-            let mut lines = read_lines(path, !self.args.records_only, &self.bar);
+            let mut lines = Reader::start(path, !self.args.records_only, &self.bar);
             let is_unchecked = regular(path).is_none();
             self.in_backup = false;
             loop {
                 tokio::select! {
                     done = self.finish_one(), if !self.puts.is_empty() => done?,
-                    line = lines.recv() => match line.transpose()? {
+                    line = lines.next() => match line.transpose()? {
                         Some((_, Line::Header(_))) => self.in_backup = !self.args.records_only,
                         Some((number, _)) if (file, number) < self.position => {}
                         Some((number, line)) => {
@@ -331,11 +296,14 @@ impl Loader<'_> {
             Line::Record { ephemeral: true, .. } => self.ephemeral += 1,
             Line::Record { key, value, edited, .. } => {
                 self.edited += u64::from(edited);
-                while self.puts.len() >= self.args.in_flight || self.unconfirmed.contains_key(&key)
+                while self.puts.len() >= self.args.in_flight
+                    || self.bytes_in_flight >= BYTES_IN_FLIGHT_MAX
+                    || self.unconfirmed.contains_key(&key)
                 {
                     self.finish_one().await?;
                 }
-                self.unconfirmed.insert(key.clone(), self.position);
+                self.bytes_in_flight += value.len();
+                self.unconfirmed.insert(key.clone(), (self.position, value.len()));
                 let (client, in_backup, skip) =
                     (self.client, self.in_backup, self.args.skip_sequences);
                 self.puts.push(Box::pin(async move {
@@ -369,7 +337,9 @@ impl Loader<'_> {
     /// Dropping the future loses nothing.
     async fn finish_one(&mut self) -> Result<(), Failure> {
         let Some((key, result)) = self.puts.next().await else { return Ok(()) };
-        result.map_err(|error| self.failed_at(self.unconfirmed[&key], error))?;
+        let (position, bytes) = self.unconfirmed[&key];
+        result.map_err(|error| self.failed_at(position, error))?;
+        self.bytes_in_flight -= bytes;
         self.unconfirmed.remove(&key);
         self.loaded += 1;
         if self.bookmark.as_ref().is_some_and(Bookmark::is_due) {
@@ -380,7 +350,8 @@ impl Loader<'_> {
 
     fn save(&mut self) {
         if let Some(bookmark) = &mut self.bookmark {
-            bookmark.save(*self.unconfirmed.values().min().unwrap_or(&self.position));
+            let first = self.unconfirmed.values().map(|(position, _)| *position).min();
+            bookmark.save(first.unwrap_or(self.position));
         }
     }
 

@@ -8,4 +8,5 @@ mod bookmark;
 pub mod dump;
 mod format;
 pub mod load;
+mod reader;
 mod secrets;

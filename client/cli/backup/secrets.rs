@@ -14,23 +14,38 @@ pub const CURRENT_KEY: &[u8] = b"/mq-auth/key";
 const USERS: &[u8] = b"/mq-auth/user/";
 /// A user has at most 256 KiB, and a request 16 MiB.
 const RECORDS_A_REQUEST: usize = 32;
+/// Further users are not checked, so that a large input does not fill the memory.
+const BYTES_MAX: usize = 64 << 20;
 
 /// The encrypted records of some input.
 #[derive(Default)]
-pub struct Secrets(Vec<pb::StoredSecret>);
+pub struct Secrets {
+    records: Vec<pb::StoredSecret>,
+    /// The size of all encrypted records, also of those that were not kept.
+    bytes: usize,
+}
 
 impl Secrets {
     /// Keeps the record if it is encrypted.
     pub fn note(&mut self, key: &Bytes, value: &Bytes) {
-        if key == CURRENT_KEY || key.starts_with(USERS) {
-            self.0.push(pb::StoredSecret { key: key.clone().into(), value: value.clone().into() });
+        if key != CURRENT_KEY && !key.starts_with(USERS) {
+            return;
+        }
+        self.bytes += size_of::<pb::StoredSecret>() + key.len() + value.len();
+        if self.bytes <= BYTES_MAX || key == CURRENT_KEY {
+            let (key, value) = (key.clone().into(), value.clone().into());
+            self.records.push(pb::StoredSecret { key, value });
         }
     }
 
     /// Fails if a store has a key file that does not decrypt them all, or if no store can tell.
     pub async fn check(&self, client: &Client, common: &Common) -> Result<(), Failure> {
-        if self.0.is_empty() {
+        if self.records.is_empty() {
             return Ok(());
+        }
+        if self.bytes > BYTES_MAX {
+            let note = format!("only the first {} secrets are checked", self.records.len());
+            print_note(common.json, &note);
         }
         let mut stores = client.routes().await?.stores;
         stores.retain(|store| !store.address.is_empty());
@@ -71,7 +86,7 @@ impl Secrets {
     ) -> Result<pb::CheckSecretsResponse, MqError> {
         let store = MqClient::at_cluster(&[address], Some(client.cluster_id()))?;
         let (store, mut answer) = (store.with_timeout(common.timeout), Default::default());
-        for records in self.0.chunks(RECORDS_A_REQUEST) {
+        for records in self.records.chunks(RECORDS_A_REQUEST) {
             answer =
                 store.check_secrets(pb::CheckSecretsRequest { records: records.to_vec() }).await?;
             if !answer.has_key_file || !answer.problem.is_empty() {

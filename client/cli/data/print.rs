@@ -60,13 +60,12 @@ impl Output {
         }
         let Some(record) = &found.record else { return Ok(()) };
         let KeyValue { mod_revision, create_revision, version, session, .. } = record;
-        let mut line = self.pair(&found.key, Some(&record.value));
-        if details {
-            line += &format!(
+        let details = details.then(|| {
+            format!(
                 "\tmod_revision={mod_revision} create_revision={create_revision} version={version} session={session}"
-            );
-        }
-        self.line(&line)
+            )
+        });
+        self.pair(&found.key, Some(&record.value), &details.unwrap_or_default())
     }
 
     fn txn(&mut self, ops: &[pb::Op], result: &TxnResult) -> Result<(), Failure> {
@@ -75,7 +74,7 @@ impl Output {
         for (op, result) in ops.iter().zip(&result.results) {
             let has_value = !op.keys_only && op.kind() != Kind::PutSequential;
             for record in &result.records {
-                self.line(&self.pair(&record.key, has_value.then_some(&record.value)))?;
+                self.pair(&record.key, has_value.then_some(&record.value), "")?;
             }
             if op.kind() == Kind::Delete {
                 self.line(&format!("deleted={}", result.deleted))?;

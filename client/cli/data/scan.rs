@@ -56,7 +56,7 @@ impl Scan {
                     object.insert("region".into(), record.region.into());
                     cx.out.object(&object.into())?;
                 } else {
-                    cx.out.line(&cx.out.pair(&record.key, value))?;
+                    cx.out.pair(&record.key, value, "")?;
                 }
             }
             cx.out.flush()?;

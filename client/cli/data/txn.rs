@@ -12,10 +12,10 @@ use super::{Context, txn_text};
 use crate::common::Common;
 use crate::failure::{Failure, print_note};
 use crate::files::{STDIO, open};
-use crate::text::Lines;
+use crate::text::{LINE_BYTES_MAX, Lines};
 
 /// The largest transaction fits, with an escape for every byte.
-const FILE_BYTES_MAX: u64 = 17 << 20;
+const FILE_BYTES_MAX: u64 = LINE_BYTES_MAX;
 
 pub const HELP: &str = "\
 The text is `if CONDITIONS then OPERATIONS else OPERATIONS`. Each part is optional. Separate

@@ -1,5 +1,6 @@
 //! `watch`: prints changes as they happen.
 
+use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
@@ -14,7 +15,11 @@ use crate::colour::AnsiColor;
 use crate::common::Common;
 use crate::failure::{Failure, print_note};
 use crate::files::write_atomically;
+use crate::input;
 use crate::output::Output;
+
+/// A token has up to two keys for each region that it covers.
+const TOKEN_BYTES_MAX: u64 = 32 << 20;
 
 pub const HELP: &str = "\
 Each line has `put`, `delete` or `snapshot`, then KEY and VALUE, separated by tabs. With --json, a
@@ -115,8 +120,9 @@ impl Watch {
         let Some(path) = &self.token_file else {
             return Ok(self.resume.as_deref().map(str::parse).transpose()?);
         };
-        match std::fs::read_to_string(path) {
-            Ok(text) if !text.is_empty() => Ok(Some(text.parse()?)),
+        let read = |file| input::read_from(file, TOKEN_BYTES_MAX, "a token");
+        match File::open(path).and_then(read) {
+            Ok(text) if !text.is_empty() => Ok(Some(String::from_utf8_lossy(&text).parse()?)),
             Err(error) if error.kind() != ErrorKind::NotFound => Err(Failure::file(path, &error)),
             _ => Ok(None),
         }
@@ -136,8 +142,8 @@ fn print(out: &mut Output, item: &FeedItem) -> Result<(), Failure> {
         FeedItem::Progress(_) => Ok(()),
         FeedItem::Event { kind, event, .. } => {
             let colour = if *kind == "delete" { AnsiColor::Red } else { AnsiColor::Green };
-            let record = out.pair(&event.key, event.value.as_ref());
-            out.line(&format!("{}\t{record}", out.paint(colour, kind)))
+            out.label(colour, kind)?;
+            out.pair(&event.key, event.value.as_ref(), "")
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Instant;
 use flotilla_client::Client;
 use flotilla_client::escape::escape;
 use flotilla_client::rocketmq::files::{self, Files};
-use flotilla_client::rocketmq::{self, Counts, Folder, Stored, keys};
+use flotilla_client::rocketmq::{self, Counts, Folder, Stored, keys, passwords};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Map, Value, json};
 
@@ -53,6 +53,7 @@ pub async fn import(
     let Folder { contents, mut notes, unread } = folder;
     let Place { cluster, broker, in_flight, .. } = &args.place;
     let broker = broker.as_deref();
+    let with_passwords = passwords_note(&passwords::in_folder(&contents), cluster);
     let import =
         rocketmq::Import::plan(client, cluster, broker, contents, args.keep_removed).await?;
     let refusal = import.refusal.as_ref().map(|reason| {
@@ -71,12 +72,7 @@ pub async fn import(
     let seconds = started.elapsed().as_secs_f64();
     let rocketmq::Import { broker, records, counts, removed, writes, .. } = &import;
     notes.extend_from_slice(&import.notes);
-    if counts.get(&rocketmq::Kind::User).is_some_and(|users| *users > 0) {
-        notes.push(format!(
-            "users.json is stored as it is, so scans and dumps show its passwords; to encrypt them: \
-             kv mq user import DIR --cluster {cluster} --remove-plain"
-        ));
-    }
+    notes.extend(with_passwords);
     if !out.json {
         notes.iter().for_each(|note| print_note(false, note));
     }
@@ -108,19 +104,31 @@ pub async fn import(
         "notes": notes,
         "not_read": unread,
     });
+    let (mut deleted, json) = (Vec::new(), out.json);
     if args.dry_run {
-        let deleted: Vec<String> = import.deleted_configs().collect();
-        for config in &deleted {
-            line.push_str(&format!("\nwould remove {}", escape(config.as_bytes())));
-        }
-        (object["dry_run"], object["removed_configs"]) = (true.into(), deleted.into());
+        deleted.extend(import.deleted_configs());
+        (object["dry_run"], object["removed_configs"]) = (true.into(), json!(deleted));
     }
     out.result(&object, &line)?;
+    for config in deleted.iter().filter(|_| !json) {
+        out.line(&format!("would remove {}", escape(config.as_bytes())))?;
+    }
     refusal.map_or(Ok(()), Err)?;
     match unread.is_empty() {
         true => Ok(()),
         false => Err(Failure::Usage(format!("not all was imported: {}", unread.join("; ")))),
     }
+}
+
+fn passwords_note(files: &[&str], cluster: &str) -> Option<String> {
+    (!files.is_empty()).then(|| {
+        format!(
+            "these files are stored unchanged, so scans and dumps show their passwords: {}; to encrypt \
+             the users of users.json and delete all these files from the cluster: kv mq user import \
+             DIR --cluster {cluster} --remove-plain",
+            files.join(", ")
+        )
+    })
 }
 
 /// Returns how many outcomes were unknown, and settled by reading.
@@ -151,7 +159,8 @@ pub async fn export(client: &Client, args: &Export, out: &mut Output) -> Result<
         if !out.json {
             let of = place.broker.as_ref().map(|broker| format!(" of broker {broker}"));
             let of = of.unwrap_or_default();
-            eprintln!("kv: there is nothing{of} under {}", keys::prefix(cluster));
+            let message = format!("there is nothing{of} under {}", keys::prefix(cluster));
+            return Err(Failure::Missing(message));
         }
         return Err(Failure::NotFound);
     };
@@ -181,7 +190,7 @@ pub async fn export(client: &Client, args: &Export, out: &mut Output) -> Result<
 
 /// Writes the files, each complete or not at all. Makes the folder.
 fn write(dir: &Path, files: &Files) -> Result<(), Failure> {
-    std::fs::create_dir_all(dir).map_err(|error| Failure::file(dir, &error))?;
+    flotilla_base::private::create_dir(dir).map_err(|error| Failure::file(dir, &error))?;
     for (name, contents) in files {
         if name.is_empty() || name.contains(['/', '\\', '\0']) || name == "." || name == ".." {
             return Err(Failure::Usage(format!("{name:?} is no name for a file")));

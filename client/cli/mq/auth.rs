@@ -1,18 +1,18 @@
 //! `kv mq user`, `rule`, `check` and `key`. Secrets come from files or standard input, since arguments
 //! show in process lists and histories.
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use flotilla_client::mq::{key_file, pb};
+use flotilla_client::rocketmq::passwords::StoredFiles;
 use serde_json::json;
 
 use super::auth_import::{self, ImportArgs};
 use super::context::Context;
 use crate::failure::Failure;
-use crate::files;
+use crate::input;
 
 /// Beside `--timeout`: each of a change's four attempts waits for the leases of caches.
 const LEASES_TIME: Duration = Duration::from_secs(3);
@@ -236,27 +236,32 @@ async fn import(args: &ImportArgs, cx: &mut Context<'_>) -> Result<(), Failure> 
     let changes = args.read(cx)?;
     let users = changes.len();
     let rules: usize = changes.iter().map(|change| change.put_rules.len()).sum();
-    let plain = match args.remove_plain {
+    let StoredFiles { names, keys } = match args.remove_plain {
         true => auth_import::plain_records(&changes, cx).await?,
-        false => Vec::new(),
+        false => StoredFiles::default(),
+    };
+    let removed = keys.len();
+    let mut object =
+        json!({"users": users, "rules": rules, "removed": removed, "removed_files": names});
+    let files = match names.is_empty() {
+        true => String::new(),
+        false => format!(": {}", Vec::from_iter(names).join(", ")),
     };
     if args.dry_run {
-        let removed = plain.len();
+        object["dry_run"] = true.into();
         let line = format!(
-            "would import {users} users with {rules} rules, and remove {removed} plain records"
+            "would import {users} users with {rules} rules, and remove {removed} plain records{files}"
         );
-        return cx.result(
-            &json!({"users": users, "rules": rules, "removed": removed, "dry_run": true}),
-            &line,
-        );
+        return cx.result(&object, &line);
     }
     apply(changes, cx).await?;
-    let (mut line, removed) = (format!("imported {users} users with {rules} rules"), plain.len());
+    let mut line = format!("imported {users} users with {rules} rules");
     if args.remove_plain {
-        cx.connector.client(cx.common).await?.delete_list(plain).await?;
-        line += &format!("; removed {removed} plain records of queue cluster {}", cx.cluster());
+        cx.connector.client(cx.common).await?.delete_list(keys).await?;
+        line +=
+            &format!("; removed {removed} plain records of queue cluster {}{files}", cx.cluster());
     }
-    cx.result(&json!({"users": users, "rules": rules, "removed": removed}), &line)
+    cx.result(&object, &line)
 }
 
 async fn list(tenant: Option<&str>, cx: &mut Context<'_>) -> Result<(), Failure> {
@@ -341,9 +346,7 @@ async fn rotate(id: &str, cx: &mut Context<'_>) -> Result<(), Failure> {
 
 /// Without the byte-order mark and the line end that editors add.
 fn read_secret(path: &Path) -> Result<String, Failure> {
-    let mut text = String::new();
-    files::open(path)
-        .and_then(|file| file.take(SECRET_FILE_BYTES_MAX).read_to_string(&mut text))
-        .map_err(|error| Failure::file(path, &error))?;
+    let text = String::from_utf8(input::read(path, SECRET_FILE_BYTES_MAX, "a secret")?)
+        .map_err(|_| Failure::Usage(format!("{}: it is not valid UTF-8", path.display())))?;
     Ok(text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned())
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use clap::Args;
 use flotilla_client::Client;
 use flotilla_client::mq::{pb, rocketmq_users};
+use flotilla_client::rocketmq::passwords::StoredFiles;
 use flotilla_client::rocketmq::{Folder, files, keys};
 
 use super::context::Context;
@@ -22,7 +23,8 @@ pub struct ImportArgs {
     /// The tenant that the users will belong to
     #[arg(long, value_name = "NAME", default_value = "default")]
     tenant: String,
-    /// Then delete the users.json that `kv import rocketmq` has stored for --cluster
+    /// Then delete all files with passwords that `kv import rocketmq` has stored for --cluster, such
+    /// as users.json and plain_acl.yml
     #[arg(long)]
     pub remove_plain: bool,
     /// Only read the files, and print what would be imported and removed
@@ -38,16 +40,21 @@ impl ImportArgs {
             print_note(cx.out.json, note);
         }
         let documents = folder.contents.documents;
+        // RocketMQ 4 has no such file, but it has others with passwords.
+        if self.remove_plain && !documents.contains_key(USERS) {
+            print_note(cx.out.json, &format!("there is no {USERS}, so no user is imported"));
+            return Ok(Vec::new());
+        }
         let users = documents.get(USERS).ok_or_else(|| wrong(format!("there is no {USERS}")))?;
         Ok(rocketmq_users(&self.tenant, users, documents.get(ACLS))?)
     }
 }
 
-/// The keys of all records that may show a password. Refused if one would be lost with them.
+/// All records that may show a password. Refused if a user would be lost with them.
 pub async fn plain_records(
     imported: &[pb::UserChange],
     cx: &Context<'_>,
-) -> Result<Vec<Bytes>, Failure> {
+) -> Result<StoredFiles, Failure> {
     let (client, prefix) = (cx.connector.client(cx.common).await?, keys::prefix(&cx.cluster()));
     if !keys_under(&client, format!("{prefix}import-part/")).await?.is_empty() {
         let message =
@@ -62,9 +69,9 @@ pub async fn plain_records(
             "--remove-plain would lose user {other:?}: add it to {USERS}, or delete it under {prefix}user/"
         )));
     }
-    // With its copies, such as users.json.bak.
-    let files = keys_under(&client, format!("{prefix}file/{}", keys::escape(USERS))).await?;
-    Ok([users, files].concat())
+    let mut files = StoredFiles::find(&client, &prefix).await?;
+    files.keys.splice(..0, users);
+    Ok(files)
 }
 
 async fn keys_under(client: &Client, prefix: String) -> Result<Vec<Bytes>, Failure> {

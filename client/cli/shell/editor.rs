@@ -15,6 +15,7 @@ use crate::args::ShellArgs;
 use crate::common::Common;
 
 const HISTORY_LINES_MAX: usize = 1_000;
+const HISTORY_BYTES_MAX: u64 = 64 << 20;
 const KEYS_MAX: usize = 100;
 const KEYS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -34,14 +35,18 @@ pub fn lines(
     editor.set_helper(Some(Completer { commands, client, common, runtime }));
     // Without a file that can be used, the history is that of this run.
     let history = args.history.clone().or_else(default_history).unwrap_or_default();
-    let _ = editor.load_history(&history);
+    // The library reads the whole file, and changes its permissions, which a device must keep.
+    let is_unusable = |found: fs::Metadata| !found.is_file() || found.len() > HISTORY_BYTES_MAX;
+    let history = Some(history).filter(|path| !path.metadata().is_ok_and(is_unusable));
+    if let Some(history) = &history {
+        let _ = editor.load_history(history);
+    }
     Ok(std::iter::from_fn(move || match editor.readline("kv> ") {
         Err(ReadlineError::Eof) => None,
         Err(ReadlineError::Interrupted) => Some(Ok(String::new())),
         line => {
-            // The library changes the file's permissions, which a device such as /dev/null must keep.
-            if history.is_file() || !history.exists() {
-                let _ = editor.append_history(&history);
+            if let Some(history) = &history {
+                let _ = editor.append_history(history);
             }
             Some(line.map_err(io::Error::other))
         }
@@ -51,7 +56,7 @@ pub fn lines(
 fn default_history() -> Option<PathBuf> {
     let state = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
     let folder = state.or_else(|| Some(env::home_dir()?.join(".local/state")))?.join("flotilla");
-    fs::create_dir_all(&folder).ok().map(|()| folder.join("history"))
+    flotilla_base::private::create_dir(&folder).ok().map(|()| folder.join("history"))
 }
 
 struct Completer {
