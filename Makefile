@@ -115,7 +115,7 @@ clean: ## remove the build directory, with the build of RocksDB
 
 # ---- Test
 
-.PHONY: check test test-long fmt seams lint-scripts clippy crates doc doc-tests test-code test-peers
+.PHONY: check test test-long fmt seams lint-scripts licences clippy crates doc doc-tests test-code test-peers
 .PHONY: unit rust-tests unit-long python sweep sweep-short sim mutants fuzz placement-kills log-set powercuts
 .PHONY: faults faults-python examples configuration
 
@@ -128,7 +128,7 @@ check: test-runner prepare ## after an edit: clippy and the unit tests of one cr
 	cargo nextest run $(CHECK_FLAGS) --lib --bins --test-threads $(TEST_SLOTS) --no-tests warn $(T)
 
 test: deps claim ## everything that must hold before a push
-	@scripts/steps.py '$(REPORTS)' 'fmt seams lint-scripts prepare' \
+	@scripts/steps.py '$(REPORTS)' 'fmt seams lint-scripts licences prepare' \
 	  'released build | test-code test-peers' \
 	  'rust-tests | python | idle: clippy crates doc' \
 	  'counts | doc-tests' \
@@ -150,6 +150,9 @@ seams: ## check that each library behind a seam of raftstore is used in one fold
 
 lint-scripts: ## lint the shell scripts; `make python` lints the Python ones
 	shellcheck .ci/run $(filter-out %.py,$(wildcard scripts/*))
+
+licences: ## check that every Rust dependency has a permissive licence
+	@scripts/licences.py
 
 clippy: prepare ## lint all Rust code; warnings are errors
 	cargo clippy $(TEST_FLAGS) --all-targets -- -D warnings
