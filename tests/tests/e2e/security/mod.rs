@@ -1,3 +1,4 @@
 //! Security: TLS, users and roles, limits, and the handling of files and text.
 
 mod budget;
+mod hygiene;
