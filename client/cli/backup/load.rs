@@ -117,11 +117,12 @@ impl Load {
             loaded: 0,
             ephemeral: 0,
             edited: 0,
+            has_plain_lines: false,
             in_backup: false,
             common: cx.common,
         };
         let result = loader.run().await;
-        let Loader { loaded, ephemeral, edited, position, .. } = loader;
+        let Loader { loaded, ephemeral, edited, has_plain_lines, position, .. } = loader;
         // Programs find the position in the error message.
         if result.is_err() && !json {
             let resumable = matches!(result, Err(Failure::Client(_))) && loader.bookmark.is_some();
@@ -131,6 +132,10 @@ impl Load {
         result?;
         if position == Position::default() {
             print_note(json, "the input is empty, which a backup never is");
+        }
+        if has_plain_lines && self.bump_revision > 0 {
+            let note = "--bump-revision has no effect on plain lines: it needs a backup of `kv dump --file`";
+            print_note(json, note);
         }
         if edited > 0 {
             let note = format!(
@@ -195,6 +200,13 @@ impl Load {
         secrets: &mut Secrets,
     ) -> Result<(), String> {
         match line {
+            Line::Record { .. } if !in_backup && self.skip_sequences > 0 => {
+                return Err(
+                    "--skip-sequences needs a backup of `kv dump --file`: load plain lines \
+                            without it, and then run `kv seq skip`"
+                        .to_owned(),
+                );
+            }
             Line::Record { key, value, ephemeral: false, .. } => {
                 check_key("key", key)?;
                 if value.len() > VALUE_BYTES_MAX {
@@ -235,6 +247,7 @@ struct Loader<'a> {
     loaded: u64,
     ephemeral: u64,
     edited: u64,
+    has_plain_lines: bool,
     in_backup: bool,
     common: &'a Common,
 }
@@ -296,6 +309,7 @@ impl Loader<'_> {
             Line::Record { ephemeral: true, .. } => self.ephemeral += 1,
             Line::Record { key, value, edited, .. } => {
                 self.edited += u64::from(edited);
+                self.has_plain_lines |= !self.in_backup;
                 while self.puts.len() >= self.args.in_flight
                     || self.bytes_in_flight >= BYTES_IN_FLIGHT_MAX
                     || self.unconfirmed.contains_key(&key)

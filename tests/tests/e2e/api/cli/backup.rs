@@ -53,6 +53,10 @@ async fn a_backup_under_load_keeps_invariants_tokens_and_sequences() {
     ));
     assert!(token(&other) > Some(1_000));
     other.ok("kv load orders --skip-sequences 500 && kv get orders#seq --if-value 600");
+    user.ok("kv dump --prefix orders > plain");
+    other.fails("kv load plain --skip-sequences 5", 2, "needs a backup");
+    other.fails("kv load - --skip-sequences 5 < plain", 2, "needs a backup");
+    user.fails("kv load plain --bump-revision 5", 0, "--bump-revision has no effect");
     let skipped =
         other.ok("kv put text#seq no > /dev/null && kv seq skip --by 7 && kv seq latest orders");
     assert_eq!(skipped, "moved 1 sequences ahead by 7\n607");
