@@ -23,10 +23,12 @@
 //! | changes as they happen | [`watch`] |
 //! | coordination | [`Lock`], [`Election`], [`Queue`], [`Barrier`] |
 //! | topics, offsets, brokers, credentials of a message queue | [`mq`] |
+//! | TLS, certificates and tokens | [`Credentials`] |
 //! | programs without async | [`blocking`] |
 //!
 //! The default Cargo feature `cli` builds the program `kv`. A program that only uses this library
-//! sets `default-features = false`, and then builds no terminal library.
+//! sets `default-features = false`, and then builds no terminal library. It adds the feature `tls`
+//! for connections with TLS.
 //!
 //! # What a caller may rely on
 //!
@@ -98,6 +100,7 @@ mod released_texts;
 #[path = "../rocketmq/mod.rs"]
 pub mod rocketmq;
 mod routing;
+pub mod security;
 #[cfg(feature = "settings")]
 #[doc(hidden)]
 pub mod settings;
@@ -111,7 +114,7 @@ pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
 pub use api::{Expected, Renewal, Session, SessionInfo, SessionState};
 pub use api::{auth, watch};
 #[doc(hidden)]
-pub use connection::{CALL_PATH, UnaryBody, wrong_cluster_status};
+pub use connection::{CALL_PATH, Channel, UnaryBody, tls_required_status, wrong_cluster_status};
 pub use connection::{
     FORWARD_METADATA, lazy_channel, refer_to_stores, settled_status, was_not_accepted,
 };
@@ -125,6 +128,7 @@ pub use kv_error::{KvError, KvResult};
 pub use limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 pub use range::KeyRange;
 pub use recipes::{Barrier, Election, Lock, LockGuard, Queue};
+pub use security::Credentials;
 pub use txn::{Condition, Op, OpResult, Txn, TxnResult};
 #[doc(hidden)]
 pub use warnings::warnings;

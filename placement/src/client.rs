@@ -8,11 +8,11 @@ use crate::config::MEMBERS_MAX;
 use crate::pb::placement_client::PlacementClient as Stub;
 use crate::pb::{HeartbeatRequest, HeartbeatResponse, RegisterRequest, RegisterResponse};
 use flotilla_client::Address;
-use flotilla_client::dial::Dialer;
+use flotilla_client::{Channel, Credentials};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 /// A member that does not accept a connection within this time is passed over.
@@ -170,7 +170,7 @@ pub(crate) fn channel(address: &str) -> Result<Channel, String> {
     // Unanswered pings show that a connection was cut silently, for example by a load balancer.
     let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
     let endpoint = endpoint.keep_alive_timeout(PING_TIMEOUT).keep_alive_while_idle(true);
-    Ok(endpoint.connect_with_connector_lazy(Dialer::new(CONNECT_TIMEOUT)))
+    Ok(Channel::new(endpoint, CONNECT_TIMEOUT, &Credentials::process_default()))
 }
 
 /// A member of another cluster cannot refuse a store. Up to version 0.2 it tries, with this text.

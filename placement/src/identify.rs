@@ -29,7 +29,7 @@ pub(crate) async fn identify(address: &str) -> Result<Option<IdentifyResponse>, 
 }
 
 /// The innermost cause says what happened.
-fn cause(error: &dyn std::error::Error) -> String {
+pub(crate) fn cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {
         cause = inner;

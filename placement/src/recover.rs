@@ -100,7 +100,7 @@ async fn ask(address: &str) -> Result<(Option<pb::IdentifyResponse>, kv::RoutesR
         let endpoint =
             Endpoint::from_shared(format!("http://{address}")).map_err(|e| e.to_string())?;
         let channel = endpoint.connect_with_connector(Dialer::new(TIMEOUT)).await;
-        let channel = channel.map_err(|e| e.to_string())?;
+        let channel = channel.map_err(|e| crate::identify::cause(&e))?;
         let mut client = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let (mut regions, mut start) = (Vec::new(), bytes::Bytes::new());
         loop {

@@ -6,13 +6,13 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{StatusCode, Version};
 use axum::response::{IntoResponse, Response};
+use flotilla_client::Channel;
 use flotilla_client::settled_status;
 use flotilla_server::access::Caller;
 use flotilla_server::router::is_grpc;
 use std::future::poll_fn;
 use tonic::Status;
 use tonic::codegen::Service;
-use tonic::transport::Channel;
 
 pub use axum::Router;
 

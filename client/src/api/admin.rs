@@ -9,10 +9,9 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use tonic::transport::Channel;
 
 use super::client::Client;
-use crate::connection::{MESSAGE_BYTES_MAX, channel, denial, was_not_accepted};
+use crate::connection::{Channel, ClientContext, MESSAGE_BYTES_MAX, denial, was_not_accepted};
 use crate::pb::admin_client::AdminClient;
 use crate::pb::error::Kind;
 use crate::{Error, Refusal, Result, pb};
@@ -116,7 +115,11 @@ impl Admin<'_> {
         stores.sort_by_key(|store| store.store);
         let ask = stores.into_iter().map(|store| async move {
             let request = self.client.request(pb::DescribeRequest { group });
-            let asked = timeout_at(deadline, describe_at(&store.address, request)).await;
+            let asked = timeout_at(
+                deadline,
+                describe_at(&self.client.router().context, &store.address, request),
+            )
+            .await;
             let replicas = match asked {
                 Ok(Err(error)) if error.is_denied() => return Err(error),
                 Ok(answer) => answer.map_err(|error| error.message().to_owned()),
@@ -212,7 +215,7 @@ impl Admin<'_> {
                     found.map_err(|error| or_unknown(maybe_applied, error))?
                 }
             };
-            match call_once(&address, deadline, &send).await {
+            match call_once(&self.client.router().context, &address, deadline, &send).await {
                 CallOutcome::Answered(None) => return Ok(()),
                 CallOutcome::Answered(Some(error)) => {
                     let leader = error.leader.clone().unwrap_or_default();
@@ -286,11 +289,12 @@ impl Admin<'_> {
 }
 
 async fn call_once(
+    context: &ClientContext,
     address: &str,
     deadline: Instant,
     send: &impl AsyncFn(Channel) -> std::result::Result<Option<pb::Error>, tonic::Status>,
 ) -> CallOutcome {
-    let channel = match timeout_at(deadline, channel(address)).await {
+    let channel = match timeout_at(deadline, context.direct_channel(address)).await {
         Ok(Ok(channel)) => channel,
         Ok(Err(why)) => return CallOutcome::Unsent(why),
         Err(_) => return CallOutcome::Unsent(format!("cannot connect to {address} in time")),
@@ -334,11 +338,13 @@ fn refusal(address: &str, error: &pb::Error) -> Result<Error> {
 }
 
 async fn describe_at(
+    context: &ClientContext,
     address: &str,
     request: tonic::Request<pb::DescribeRequest>,
 ) -> Result<Vec<pb::ReplicaState>> {
     // The description of tens of thousands of replicas takes several MiB.
-    let admin = AdminClient::new(channel(address).await.map_err(Error::unavailable)?);
+    let admin =
+        AdminClient::new(context.direct_channel(address).await.map_err(Error::unavailable)?);
     let answer = admin.max_decoding_message_size(MESSAGE_BYTES_MAX).describe(request).await;
     answer
         .map(|answer| answer.into_inner().replicas)

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::client::Client;
 use crate::connection::ClientContext;
 use crate::routing::Router;
-use crate::{Addresses, Error, Result, Rpc};
+use crate::{Addresses, Credentials, Error, Result, Rpc};
 
 /// Builds a [`Client`].
 ///
@@ -36,6 +36,7 @@ pub struct ClientBuilder {
     in_flight_max: usize,
     cluster: Option<String>,
     user: Option<String>,
+    credentials: Option<Credentials>,
 }
 
 impl Default for ClientBuilder {
@@ -53,6 +54,7 @@ impl Default for ClientBuilder {
             in_flight_max: 1 << 16,
             cluster: None,
             user: None,
+            credentials: None,
         }
     }
 }
@@ -145,6 +147,13 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets the TLS files and the token for all connections of the client. The default is
+    /// [`Credentials::process_default`], which is plaintext unless the program has set it.
+    pub fn credentials(mut self, credentials: Credentials) -> Self {
+        self.credentials = Some(credentials);
+        self
+    }
+
     /// Learns the routes from any of the addresses (`HOST:PORT`, placement members or stores) and
     /// returns the client. Must be called within a tokio runtime. Servers that come up within the
     /// timeout are waited for. A name may have several addresses.
@@ -152,6 +161,7 @@ impl ClientBuilder {
     /// # Errors
     /// [`Error::Invalid`] at once when an address cannot be one, when the addresses lead to two
     /// clusters and none is [named](Self::cluster), or when all lead to others than the named one;
+    /// [`Error::NotApplied`] at once when TLS fails with every address, or every server requires it;
     /// [`Error::Unavailable`] when no server answers within the timeout.
     pub async fn connect<A: AsRef<str>>(&self, addresses: &[A]) -> Result<Client> {
         let addresses: Vec<&str> = addresses.iter().map(AsRef::as_ref).collect();
@@ -172,14 +182,22 @@ impl ClientBuilder {
             retry_budget: self.retry_budget,
             relays: if self.forward { seeds.clone() } else { Vec::new() },
             cluster,
+            credentials: self.credentials.clone().unwrap_or_else(Credentials::process_default),
         });
         let router = Router::new(seeds, context);
         let deadline = Instant::now() + self.timeout;
+        let mut earlier = None;
         while let Err(error) = router.refresh(&[], deadline).await {
-            let again = Instant::now() + CONNECT_PAUSE;
-            if again >= deadline || error.is_denied() || matches!(error, Error::Invalid { .. }) {
+            let now = Instant::now();
+            if now >= deadline {
+                // A round that the deadline has interrupted says less than the one before it.
+                return Err(earlier.unwrap_or(error));
+            }
+            let again = now + CONNECT_PAUSE;
+            if again >= deadline || !matches!(error, Error::Unavailable { .. }) {
                 return Err(error);
             }
+            earlier = Some(error);
             tokio::time::sleep_until(again).await;
         }
         Ok(Client::new(router, self.timeout, self.in_flight_max))

@@ -6,11 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::client::Client;
-use crate::connection::{channel, is_settled, is_wrong_cluster, settled_status, was_not_accepted};
+use crate::connection::{Channel, is_settled, is_wrong_cluster, settled_status, was_not_accepted};
 use crate::{Error, Refusal, Result};
 
 /// After so long a call that may be repeated goes to the next address.
@@ -39,6 +38,7 @@ impl Client {
     {
         let deadline = Instant::now() + self.timeout();
         let (addresses, answered) = (self.addresses(), self.placement_index());
+        let context = &self.router().context;
         let first = answered.load(Ordering::Relaxed);
         let mut failures = BTreeMap::new();
         let mut maybe_applied = false;
@@ -48,7 +48,7 @@ impl Client {
                 Effect::Once => deadline,
                 _ => deadline.min(Instant::now() + ATTEMPT_TIMEOUT),
             };
-            let answer = match timeout_at(until, channel(&addresses[index])).await {
+            let answer = match timeout_at(until, context.direct_channel(&addresses[index])).await {
                 Ok(Ok(to)) => timeout_at(until, ask(to, self.request(message.clone())))
                     .await
                     .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))),

@@ -12,11 +12,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tonic::transport::Channel;
 
 use super::client::Client;
 use super::placement::Effect;
-use crate::connection::MESSAGE_BYTES_MAX;
+use crate::connection::{Channel, MESSAGE_BYTES_MAX};
 use crate::pb::error::Kind;
 use crate::pb::order_request::{
     MoveReplica, Order, SetLimit, SplitAt, SplitInto, Switch, TransferLeader,

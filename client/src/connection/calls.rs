@@ -1,6 +1,9 @@
 //! An HTTP/2 connection for `Kv.Call`, with one task. A caller writes its request into it and reads its
 //! response by itself; through tonic's channel each call would pass a queue and two more tasks.
 
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use h2::client::{Builder, SendRequest};
 use h2::{Ping, PingPong};
@@ -12,7 +15,7 @@ use tonic::{Code, Status};
 use super::channel::{
     CONNECT_TIMEOUT, ClientContext, MESSAGE_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT, WINDOW_BYTES,
 };
-use super::dial::Dialer;
+use super::dial::Connector;
 use super::unary_body::UnaryBody;
 use crate::pb;
 
@@ -23,7 +26,8 @@ const FIRST_STREAMS_MAX: usize = 100;
 
 /// It ends when this is dropped and its calls have ended.
 pub(super) struct Calls {
-    sender: SendRequest<Bytes>,
+    /// Cleared when the credentials change. The next call then opens another connection.
+    sender: Arc<ArcSwapOption<SendRequest<Bytes>>>,
     uri: Uri,
     headers: HeaderMap,
 }
@@ -32,10 +36,14 @@ impl Calls {
     /// Connects to the store at `address`, or to one that forwards there. The error is for users.
     pub(super) async fn open(context: &ClientContext, address: &str) -> Result<Calls, String> {
         let server = context.way_to(address);
-        let uri = Uri::try_from(format!("http://{server}{CALL_PATH}"))
+        let credentials = context.credentials.clone();
+        let changed = credentials.changed();
+        let scheme = if credentials.has_tls() { "https" } else { "http" };
+        let uri = Uri::try_from(format!("{scheme}://{server}{CALL_PATH}"))
             .map_err(|error| format!("address {server:?} is not HOST:PORT: {error}"))?;
         let failed = |error: &dyn std::error::Error| format!("cannot connect to {server}: {error}");
-        let link = Dialer::new(CONNECT_TIMEOUT).call(uri.clone()).await.map_err(|e| failed(&e))?;
+        let mut connector = Connector { limit: CONNECT_TIMEOUT, credentials };
+        let link = connector.call(uri.clone()).await.map_err(|e| failed(&e))?;
         let handshake = Builder::new()
             .initial_window_size(WINDOW_BYTES)
             .initial_connection_window_size(2 * WINDOW_BYTES)
@@ -44,16 +52,27 @@ impl Calls {
             .handshake(link.into_inner());
         let (sender, mut connection) = handshake.await.map_err(|e| failed(&e))?;
         let pings = connection.ping_pong().expect("nobody else has taken it");
+        let sender = Arc::new(ArcSwapOption::from_pointee(sender));
+        let weak_sender = Arc::downgrade(&sender);
+        let retire = async move {
+            changed.await;
+            if let Some(sender) = weak_sender.upgrade() {
+                sender.store(None);
+            }
+            std::future::pending::<()>().await;
+        };
         // Dropping the connection fails all of its calls.
         tokio::spawn(async move {
             tokio::select! {
                 _ = connection => {}
                 () = until_silent(pings) => {}
+                () = retire => {}
             }
         });
         let mut headers = context.request_to(address, ()).into_parts().0.into_headers();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
+        context.credentials.authorize(&mut headers);
         Ok(Calls { sender, uri, headers })
     }
 
@@ -66,7 +85,8 @@ impl Calls {
         (head.method, head.uri, head.headers) =
             (Method::POST, self.uri.clone(), self.headers.clone());
         // A new clone is always ready: calls beyond the server's limit wait inside the connection.
-        let sent = self.sender.clone().send_request(http::Request::from_parts(head, ()), false);
+        let mut sender = SendRequest::clone(self.sender.load().as_ref()?);
+        let sent = sender.send_request(http::Request::from_parts(head, ()), false);
         let (response, mut body) = sent.ok()?;
         // If the server has refused the call already, the response says why.
         let _ = body.send_data(UnaryBody::encode(request), true);

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{self, Endpoint};
 
 use super::dial::Dialer;
+use super::secure_channel::Channel;
 use crate::pb::kv_client::KvClient;
+use crate::security::{Credentials, is_tls_error};
 
 /// A page of a scan holds at most 4 MiB of records and a frame may hold several answers.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -52,6 +54,21 @@ pub(crate) struct ClientContext {
     /// The cluster's id, set by the caller or taken from the first routes. It never changes
     /// afterwards.
     pub(crate) cluster: OnceLock<String>,
+    pub(crate) credentials: Credentials,
+}
+
+/// Why a connection was not opened.
+pub(crate) struct ConnectError {
+    /// The message for users.
+    pub(crate) text: String,
+    /// The TLS handshake has failed because of a certificate or a setting.
+    pub(crate) is_tls: bool,
+}
+
+impl From<ConnectError> for String {
+    fn from(error: ConnectError) -> String {
+        error.text
+    }
 }
 
 impl ClientContext {
@@ -86,7 +103,21 @@ impl ClientContext {
 
     /// Opens a connection to the store at `address`, or to one that forwards there.
     pub(crate) async fn channel(&self, address: &str) -> Result<Channel, String> {
-        channel(self.way_to(address)).await
+        self.direct_channel(self.way_to(address)).await
+    }
+
+    /// Opens a connection to `address` itself, within [`CONNECT_TIMEOUT`].
+    pub(crate) async fn direct_channel(&self, address: &str) -> Result<Channel, String> {
+        Ok(self.open(address).await?)
+    }
+
+    async fn open(&self, address: &str) -> Result<Channel, ConnectError> {
+        let channel = Channel::lazy(address, &self.credentials)
+            .map_err(|text| ConnectError { text, is_tls: false })?;
+        channel.connected().await.map_err(|error| ConnectError {
+            text: format!("cannot connect to {address}: {}", root_cause(&error)),
+            is_tls: is_tls_error(&error),
+        })
     }
 
     /// `address`, or that of a store that forwards there.
@@ -98,8 +129,8 @@ impl ClientContext {
     }
 
     /// A [connection](Self::channel) for operations on keys.
-    pub(crate) async fn connect(&self, address: &str) -> Result<KvClient<Channel>, String> {
-        Ok(KvClient::new(self.channel(address).await?)
+    pub(crate) async fn connect(&self, address: &str) -> Result<KvClient<Channel>, ConnectError> {
+        Ok(KvClient::new(self.open(self.way_to(address)).await?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
@@ -119,14 +150,15 @@ impl ClientContext {
 }
 
 /// For servers: a channel that connects when it is used, and again after it broke.
-pub fn lazy_channel(address: &str) -> Result<Channel, String> {
+pub fn lazy_channel(address: &str) -> Result<transport::Channel, String> {
     Ok(endpoint(address)?.connect_with_connector_lazy(Dialer::new(CONNECT_TIMEOUT)))
 }
 
-/// Opens a connection within [`CONNECT_TIMEOUT`]. The error is a message for users.
-pub(crate) async fn channel(address: &str) -> Result<Channel, String> {
-    let connected = endpoint(address)?.connect_with_connector(Dialer::new(CONNECT_TIMEOUT)).await;
-    connected.map_err(|error| format!("cannot connect to {address}: {}", root_cause(&error)))
+impl Channel {
+    /// [`Channel::new`] with the client's HTTP/2 settings. Fails if `address` is not `HOST:PORT`.
+    pub fn lazy(address: &str, credentials: &Credentials) -> Result<Channel, String> {
+        Ok(Channel::new(endpoint(address)?, CONNECT_TIMEOUT, credentials))
+    }
 }
 
 fn endpoint(address: &str) -> Result<Endpoint, String> {

@@ -8,6 +8,7 @@
 //!    connection preface, and a server replies with its settings (RFC 9113, section 3.4).
 //! 4. The channel sends the preface itself, later. [`Link`] drops those bytes, because the server
 //!    already has them.
+//! 5. With TLS every address, also a single one, must finish the handshake and answer the preface.
 //!
 //! ```no_run
 //! # fn example() -> Result<tonic::transport::Channel, tonic::transport::Error> {
@@ -33,17 +34,17 @@ use tonic::codegen::Service;
 use tonic::transport::Uri;
 
 use super::hedge::Hedged;
+use crate::security::{Credentials, Handshake, PREFACE, Socket};
 
 /// Delay between the attempts at two addresses.
 const HEDGE_DELAY: Duration = Duration::from_millis(100);
-/// The preface of every HTTP/2 connection.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A connector for
 /// [`Endpoint::connect_with_connector`](tonic::transport::Endpoint::connect_with_connector) and its
 /// lazy variant. It has its own timeout, so that no
 /// [`connect_timeout`](tonic::transport::Endpoint::connect_timeout) is needed, and it sets
-/// TCP_NODELAY.
+/// TCP_NODELAY. It uses TLS if the [default credentials](Credentials::set_default) of the process do.
+/// It does not send their token.
 #[derive(Clone, Copy, Debug)]
 pub struct Dialer {
     limit: Duration,
@@ -70,10 +71,31 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let limit = self.limit;
+        Connector { limit: self.limit, credentials: Credentials::process_default() }.call(uri)
+    }
+}
+
+/// A [`Dialer`] with credentials of its own.
+#[derive(Clone)]
+pub(super) struct Connector {
+    pub(super) limit: Duration,
+    pub(super) credentials: Credentials,
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Link>;
+    type Error = io::Error;
+    type Future = <Dialer as Service<Uri>>::Future;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let (limit, tls) = (self.limit, self.credentials.handshake());
         Box::pin(async move {
             let addresses = resolve(uri.authority().map_or("", |name| name.as_str())).await?;
-            connect(&addresses, Instant::now() + limit).await.map(TokioIo::new)
+            connect(&addresses, tls.as_deref(), Instant::now() + limit).await.map(TokioIo::new)
         })
     }
 }
@@ -96,15 +118,28 @@ pub(crate) async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
-async fn connect(addresses: &[SocketAddr], deadline: Instant) -> io::Result<Link> {
-    let [only] = addresses else { return first_to_answer(addresses, deadline).await };
-    let stream = timeout_at(deadline, open(*only)).await;
-    Ok(Link { stream: stream.unwrap_or_else(|_| Err(timed_out()))?, preface_bytes_sent: 0 })
+async fn connect(
+    addresses: &[SocketAddr],
+    tls: Option<&dyn Handshake>,
+    deadline: Instant,
+) -> io::Result<Link> {
+    let [only] = addresses else { return first_to_answer(addresses, tls, deadline).await };
+    let link = async {
+        match tls {
+            Some(_) => connect_http2(*only, tls).await.1,
+            None => Ok(Link { stream: Box::new(open(*only).await?), preface_bytes_sent: 0 }),
+        }
+    };
+    timeout_at(deadline, link).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
-async fn first_to_answer(addresses: &[SocketAddr], deadline: Instant) -> io::Result<Link> {
+async fn first_to_answer(
+    addresses: &[SocketAddr],
+    tls: Option<&dyn Handshake>,
+    deadline: Instant,
+) -> io::Result<Link> {
     let mut answers =
-        Hedged::new(HEDGE_DELAY, addresses.iter().map(|address| connect_http2(*address)));
+        Hedged::new(HEDGE_DELAY, addresses.iter().map(|address| connect_http2(*address, tls)));
     let mut failures = Vec::new();
     loop {
         match timeout_at(deadline, answers.next()).await {
@@ -125,15 +160,22 @@ async fn first_to_answer(addresses: &[SocketAddr], deadline: Instant) -> io::Res
 }
 
 /// Connects and waits until the server shows that it speaks HTTP/2.
-async fn connect_http2(address: SocketAddr) -> (SocketAddr, io::Result<Link>) {
+async fn connect_http2(
+    address: SocketAddr,
+    tls: Option<&dyn Handshake>,
+) -> (SocketAddr, io::Result<Link>) {
     let handshake = async {
         let mut stream = open(address).await?;
+        let link = |stream| Link { stream, preface_bytes_sent: PREFACE.len() };
+        if let Some(tls) = tls {
+            return tls.run(stream).await.map(link);
+        }
         stream.write_all(PREFACE).await?;
         // Peeked only, since the channel has to read it. Settings begin with their length, which is
         // below 65,536, so that the first byte is 0.
         let mut first = [0xff];
         match stream.peek(&mut first).await? {
-            1 if first == [0] => Ok(Link { stream, preface_bytes_sent: PREFACE.len() }),
+            1 if first == [0] => Ok(link(Box::new(stream))),
             0 => Err(io::Error::other("closes the connection")),
             _ => Err(io::Error::other("does not speak gRPC")),
         }
@@ -154,7 +196,7 @@ fn timed_out() -> io::Error {
 /// A connection of a [`Dialer`].
 #[derive(Debug)]
 pub struct Link {
-    stream: TcpStream,
+    stream: Box<dyn Socket>,
     /// Bytes of the preface that were already sent and that the channel will send again.
     preface_bytes_sent: usize,
 }
@@ -165,7 +207,13 @@ impl AsyncRead for Link {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
+        match Pin::new(&mut self.stream).poll_read(context, buffer) {
+            // A server that was killed sends no TLS closure alert. HTTP/2 detects truncation itself.
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                Poll::Ready(Ok(()))
+            }
+            read => read,
+        }
     }
 }
 
@@ -307,8 +355,9 @@ mod tests {
         let (web, _) = web_server(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
         let here = server().await;
         for addresses in [&[here][..], &[dead, mute, closes, web, here], &[mute, mute, here]] {
-            let link = connect(addresses, soon()).await.unwrap();
-            assert_eq!(link.stream.peer_addr().unwrap(), here);
+            let link = connect(addresses, None, soon()).await.unwrap();
+            let stream: &dyn std::any::Any = &*link.stream;
+            assert_eq!(stream.downcast_ref::<TcpStream>().unwrap().peer_addr().unwrap(), here);
             let endpoint = Endpoint::from_static("http://name:1");
             let channel = endpoint.connect_with_connector(Ready(Some(link))).await.unwrap();
             let routes = KvClient::new(channel).routes(pb::RoutesRequest::default()).await.unwrap();
@@ -323,7 +372,7 @@ mod tests {
         let (_mute_listener, mute) = listen().await;
         let (web, _) = web_server(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
         let late = Instant::now() + Duration::from_secs(1);
-        let error = connect(&[dead, mute, web], late).await.unwrap_err().to_string();
+        let error = connect(&[dead, mute, web], None, late).await.unwrap_err().to_string();
         for (address, what) in [(dead, "refused"), (mute, "in time"), (web, "not speak gRPC")] {
             let said = error.split(", ").find(|said| said.starts_with(&address.to_string()));
             assert!(said.is_some_and(|said| said.contains(what)), "{error}");

@@ -1,7 +1,7 @@
 //! The connection to one store.
 //!
 //! 1. [`dial`] opens it, with `hedge` where a name has several addresses, and `channel` makes it a
-//!    gRPC channel.
+//!    gRPC channel. `secure_channel` replaces it when the credentials change.
 //! 2. `stream` sends the operations of all callers in frames, which `batch` packs; `unary` makes a
 //!    call for each, on a connection of `calls`. Both use `encode`, and `txn` for transactions and renewals.
 //! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
@@ -16,6 +16,7 @@ pub mod dial;
 mod encode;
 mod health;
 mod hedge;
+mod secure_channel;
 mod status;
 mod stream;
 mod txn;
@@ -26,13 +27,15 @@ pub(crate) mod watch;
 pub(crate) use batch::InflightRequests;
 pub use calls::CALL_PATH;
 pub(crate) use channel::describe;
-pub(crate) use channel::{ClientContext, MESSAGE_BYTES_MAX, channel};
+pub(crate) use channel::{ClientContext, MESSAGE_BYTES_MAX};
 pub use channel::{FORWARD_METADATA, Rpc, lazy_channel};
 pub(crate) use denial::denial;
 pub use denial::{USER_METADATA, denied_error, denied_status};
 pub(crate) use health::{Health, SUSPECT_AFTER_BREAK};
 pub(crate) use hedge::Hedged;
-pub(crate) use status::{is_settled, is_wrong_cluster, referred_stores};
+pub use secure_channel::Channel;
+pub use status::tls_required_status;
+pub(crate) use status::{is_settled, is_tls_required, is_wrong_cluster, referred_stores};
 pub use status::{refer_to_stores, settled_status, was_not_accepted, wrong_cluster_status};
 pub(crate) use stream::StoreConnection;
 pub use unary_body::UnaryBody;

@@ -12,6 +12,8 @@ const SETTLED_METADATA: &str = "flotilla-settled";
 const REASON_METADATA: &str = "flotilla-reason";
 /// The reason of a request that names another cluster than that of the server.
 const WRONG_CLUSTER: &str = "wrong-cluster";
+/// The reason of a plaintext request to a server that requires TLS.
+const TLS_REQUIRED: &str = "tls-required";
 
 /// In the metadata of a status: a cluster's id, and addresses of its stores, separated by commas.
 const REFERRAL_METADATA: [&str; 2] = ["flotilla-cluster", "flotilla-stores"];
@@ -59,6 +61,18 @@ pub(crate) fn is_wrong_cluster(status: &Status) -> bool {
         Some(reason) => reason == WRONG_CLUSTER,
         None => status.message().contains(released_texts::WRONG_CLUSTER),
     }
+}
+
+/// For servers: the status for a plaintext request where TLS is required.
+#[must_use]
+pub fn tls_required_status(message: &str) -> Status {
+    let mut status = settled_status(message);
+    status.metadata_mut().insert(REASON_METADATA, MetadataValue::from_static(TLS_REQUIRED));
+    status
+}
+
+pub(crate) fn is_tls_required(status: &Status) -> bool {
+    status.metadata().get(REASON_METADATA).is_some_and(|reason| reason == TLS_REQUIRED)
 }
 
 /// Whether a unary call that failed with `status` has surely done nothing.

@@ -12,8 +12,11 @@
 //! 5. When the stream breaks, jobs that were sent are *lost* and queued ones are *unsent*. A store
 //!    that shuts down closes the stream and confirms that it answered everything that it accepted;
 //!    then all others are *unsent*, too.
+//! 6. When the credentials change, the task sends no more frames, waits for the responses in
+//!    flight, and opens another stream. No job fails because of that.
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -131,11 +134,12 @@ impl ConnectionTask {
                 continue;
             }
             let mut settled = false;
+            let changed = self.context.credentials.changed();
             let reason: Arc<str> = match self.open().await {
                 Ok(mut stream) => {
                     self.health.clear_suspect();
                     tracing::debug!(store = self.health.store, "stream open");
-                    let reason = self.serve(&mut stream).await;
+                    let Some(reason) = self.serve(&mut stream, changed).await else { continue };
                     settled = stream.settled;
                     reason.into()
                 }
@@ -182,8 +186,15 @@ impl ConnectionTask {
         }
     }
 
-    /// Serves the stream until it breaks (and returns why), or until no caller is left.
-    async fn serve(&mut self, stream: &mut OpenStream) -> String {
+    /// Serves the stream until it breaks (and returns why), or until no caller is left. Returns
+    /// `None` if the credentials have `changed` and no request is in flight any more.
+    async fn serve(
+        &mut self,
+        stream: &mut OpenStream,
+        changed: impl Future<Output = ()>,
+    ) -> Option<String> {
+        let mut changed = pin!(changed);
+        let mut has_changed = false;
         // Time of the last response, or of the first request after an idle time.
         let mut silent_since = Instant::now();
         let mut tick_passed = false;
@@ -191,17 +202,22 @@ impl ConnectionTask {
             // A small batch waits for the next response or tick.
             let defer = !tick_passed && self.inflight.should_wait_for_more(self.queue.len());
             tick_passed = false;
-            if !defer && !self.send_frames(stream, &mut silent_since) {
-                return self.drain_answers(stream).await;
+            // After the last handle was dropped, this stream serves the remaining jobs.
+            let outdated = has_changed && !self.closed;
+            if outdated && self.inflight.is_empty() {
+                return None;
+            }
+            if !defer && !outdated && !self.send_frames(stream, &mut silent_since) {
+                return Some(self.drain_answers(stream).await);
             }
             if self.closed && self.queue.is_empty() && self.inflight.is_empty() {
-                return "the client is shut down".to_owned();
+                return Some("the client is shut down".to_owned());
             }
             let waiting = !self.queue.is_empty() || !self.inflight.is_empty();
             tokio::select! {
                 message = stream.answers.message() => {
                     if let Err(reason) = self.receive(message, &mut stream.settled) {
-                        return reason;
+                        return Some(reason);
                     }
                     silent_since = Instant::now();
                     self.health.clear_suspect();
@@ -212,6 +228,7 @@ impl ConnectionTask {
                         self.yield_to_callers().await;
                     }
                 }
+                () = &mut changed, if !has_changed => has_changed = true,
                 // Only wakes the loop, which then sends frames.
                 _ = stream.frames.reserve(), if !self.queue.is_empty() && stream.frames.capacity() == 0 => {}
                 _ = self.tick.tick(), if waiting => {

@@ -13,11 +13,11 @@ use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::channel::{self, ClientContext, MESSAGE_BYTES_MAX};
 use super::health::Health;
+use super::secure_channel::Channel;
 use crate::pb;
 use crate::pb::watch_client::WatchClient;
 
@@ -200,7 +200,14 @@ impl WatchStream {
         let (weak, address) = (Arc::downgrade(&stream), store.address.clone());
         // Not on the runtime of this subscriber, which others may outlive.
         store.runtime.spawn(async move {
-            if let Err(end) = run(&weak, &context, &address, queued).await
+            // The watchers subscribe again, as after any break.
+            let ended = tokio::select! {
+                () = context.credentials.changed() => {
+                    Err(End::Unreachable("the credentials have changed".to_owned()))
+                }
+                ended = run(&weak, &context, &address, queued) => ended,
+            };
+            if let Err(end) = ended
                 && let Some(stream) = weak.upgrade()
             {
                 let receivers = std::mem::replace(&mut *stream.receivers.lock(), Err(end.clone()));

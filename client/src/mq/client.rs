@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::remote::Remote;
 use super::{Call, Effect, MESSAGE_BYTES_MAX, Method, MqError, MqResult, MqStream, Transport};
-use crate::Client;
+use crate::{Client, Credentials};
 
 /// Outlasts a silent server and an election.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,7 +32,7 @@ impl MqClient {
         MqClient::of(Client::connect(addresses).await?).await
     }
 
-    /// Uses the stores of the cluster of `client`.
+    /// Uses the stores of the cluster of `client`, with its credentials.
     pub async fn of(client: Client) -> MqResult<MqClient> {
         Ok(MqClient::with_transport(Arc::new(Remote::discover(client).await?)))
     }
@@ -44,8 +44,17 @@ impl MqClient {
 
     /// The same, but a server of another Flotilla cluster than `id` counts as unavailable.
     pub fn at_cluster<A: AsRef<str>>(servers: &[A], id: Option<&str>) -> MqResult<MqClient> {
+        MqClient::at_with(servers, id, Credentials::process_default())
+    }
+
+    /// The same, with `credentials` instead of the default ones of the process.
+    pub fn at_with<A: AsRef<str>>(
+        servers: &[A],
+        id: Option<&str>,
+        credentials: Credentials,
+    ) -> MqResult<MqClient> {
         let servers = servers.iter().map(|address| address.as_ref().to_owned()).collect();
-        Ok(MqClient::with_transport(Arc::new(Remote::fixed(servers, id)?)))
+        Ok(MqClient::with_transport(Arc::new(Remote::fixed(servers, id, credentials)?)))
     }
 
     #[doc(hidden)]

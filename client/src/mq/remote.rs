@@ -13,12 +13,11 @@ use tonic::Request;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::Channel;
 
 use super::{
     Call, Effect, ErrorKind, MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCodec, Transport,
 };
-use crate::{Client, lazy_channel};
+use crate::{Channel, Client, Credentials};
 
 /// A call that can be repeated has time for so many silent servers.
 const ATTEMPTS: u32 = 4;
@@ -39,20 +38,28 @@ pub(super) struct Remote {
     cluster: Option<Client>,
     /// Servers of other clusters refuse the calls.
     cluster_id: Option<AsciiMetadataValue>,
+    credentials: Credentials,
 }
 
 impl Remote {
-    pub(super) fn fixed(addresses: Vec<String>, cluster_id: Option<&str>) -> MqResult<Remote> {
+    pub(super) fn fixed(
+        addresses: Vec<String>,
+        cluster_id: Option<&str>,
+        credentials: Credentials,
+    ) -> MqResult<Remote> {
         let parse = |id: &str| {
             let wrong = format!("cluster_id = {id:?}: give the id that `kv status` prints");
             id.parse().map_err(|_| MqError::invalid(wrong))
         };
         let cluster_id = cluster_id.map(parse).transpose()?;
-        Ok(Remote { servers: Mutex::new(servers(addresses)?), cluster: None, cluster_id })
+        let servers = Mutex::new(servers(addresses, &credentials)?);
+        Ok(Remote { servers, cluster: None, cluster_id, credentials })
     }
 
     pub(super) async fn discover(cluster: Client) -> MqResult<Remote> {
-        let fixed = Remote::fixed(stores(&cluster).await?, Some(cluster.cluster_id()))?;
+        let credentials = cluster.router().context.credentials.clone();
+        let fixed =
+            Remote::fixed(stores(&cluster).await?, Some(cluster.cluster_id()), credentials)?;
         Ok(Remote { cluster: Some(cluster), ..fixed })
     }
 
@@ -125,7 +132,7 @@ impl Remote {
         let mut known = self.servers.lock();
         let same = known.len() == addresses.len()
             && known.iter().all(|server| addresses.contains(&server.address));
-        if !same && let Ok(found) = servers(addresses) {
+        if !same && let Ok(found) = servers(addresses, &self.credentials) {
             *known = found;
         }
     }
@@ -148,12 +155,15 @@ async fn stores(cluster: &Client) -> MqResult<Vec<String>> {
     Ok(stores.into_iter().map(|store| store.address).collect())
 }
 
-fn servers(addresses: Vec<String>) -> MqResult<VecDeque<Server>> {
+fn servers(addresses: Vec<String>, credentials: &Credentials) -> MqResult<VecDeque<Server>> {
     if addresses.is_empty() {
         return Err(MqError::invalid("no server is named: give at least one HOST:PORT"));
     }
     let server = |address: String| {
-        Ok(Server { channel: lazy_channel(&address).map_err(MqError::invalid)?, address })
+        Ok(Server {
+            channel: Channel::lazy(&address, credentials).map_err(MqError::invalid)?,
+            address,
+        })
     };
     addresses.into_iter().map(server).collect()
 }

@@ -9,8 +9,8 @@ use rustc_hash::FxHashSet;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
-use crate::connection::{ClientContext, Hedged, dial, referred_stores};
-use crate::{Error, Result, pb};
+use crate::connection::{ClientContext, Hedged, dial, is_tls_required, referred_stores};
+use crate::{Error, Refusal, Result, pb};
 
 /// Delay before the next address is asked, unless the one before has answered or failed.
 const HEDGE_DELAY: Duration = Duration::from_millis(150);
@@ -57,7 +57,7 @@ pub(super) async fn ask(
             check_same_cluster(&answer, &mut queries).await?;
         }
         if let Err(text) = context.learn_cluster(&answer.routes.cluster, &answer.address) {
-            errors.push(RouteError { text, other_cluster: true });
+            errors.push(RouteError { text, cause: Cause::OtherCluster });
         } else if take(&answer.address, answer.routes) {
             return Ok(true);
         } else {
@@ -71,9 +71,13 @@ pub(super) async fn ask(
         if let Some(denial) = queries.denial {
             return denial;
         }
-        let other_cluster = errors.iter().all(|error| error.other_cluster);
+        let all = |cause| errors.iter().all(|error| error.cause == cause);
+        let (other_cluster, tls) = (all(Cause::OtherCluster), all(Cause::Tls));
         let texts: Vec<String> = errors.into_iter().map(|error| error.text).collect();
         let mut message = texts.join("; ");
+        if tls && !other_cluster {
+            return Error::NotApplied { kind: Refusal::Refused, message };
+        }
         if context.cluster.get().is_none() {
             message += "; while placement is away, give the address of any store";
         }
@@ -123,8 +127,16 @@ struct RouteAnswer {
 /// Why one server returned no routes.
 struct RouteError {
     text: String,
+    cause: Cause,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Cause {
     /// The server belongs to another cluster than this client.
-    other_cluster: bool,
+    OtherCluster,
+    /// The handshake has failed, or the server requires TLS.
+    Tls,
+    Other,
 }
 
 enum QueryStep {
@@ -234,7 +246,10 @@ async fn query_referred(
 async fn query(context: &ClientContext, request: &pb::RoutesRequest, address: &str) -> QueryStep {
     let mut client = match context.connect(address).await {
         Ok(client) => client,
-        Err(text) => return failed(text),
+        Err(error) => {
+            let cause = if error.is_tls { Cause::Tls } else { Cause::Other };
+            return QueryStep::Answer(Err(RouteError { text: error.text, cause }));
+        }
     };
     match client.routes(context.request_to(address, request.clone())).await {
         Ok(routes) => QueryStep::Answer(Ok(RouteAnswer {
@@ -247,12 +262,16 @@ async fn query(context: &ClientContext, request: &pb::RoutesRequest, address: &s
             }
             let text = format!("{address} gives no routes: {}", status.message());
             // Before it returns routes a server only checks the cluster's name.
-            let other_cluster = status.code() == Code::FailedPrecondition;
-            QueryStep::Referral(RouteError { text, other_cluster }, referred_stores(&status))
+            let cause = match status.code() {
+                Code::FailedPrecondition => Cause::OtherCluster,
+                _ if is_tls_required(&status) => Cause::Tls,
+                _ => Cause::Other,
+            };
+            QueryStep::Referral(RouteError { text, cause }, referred_stores(&status))
         }
     }
 }
 
 fn failed(text: String) -> QueryStep {
-    QueryStep::Answer(Err(RouteError { text, other_cluster: false }))
+    QueryStep::Answer(Err(RouteError { text, cause: Cause::Other }))
 }

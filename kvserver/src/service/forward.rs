@@ -10,7 +10,7 @@ use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::kv_client::KvClient;
 use flotilla_client::pb::request::Consistency;
 use flotilla_client::pb::watch_client::WatchClient;
-use flotilla_client::{FORWARD_METADATA, lazy_channel, pb, was_not_accepted};
+use flotilla_client::{Channel, Credentials, FORWARD_METADATA, pb, was_not_accepted};
 use flotilla_server::access::Caller;
 use parking_lot::Mutex;
 use prost::Message;
@@ -19,7 +19,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
-use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 /// Bytes of requests under way to one store; more are answered `Busy`.
@@ -95,7 +94,7 @@ impl Core {
             let hop = Hop {
                 address: address.to_owned(),
                 cluster: self.directory.cluster().to_string().parse().ok()?,
-                channel: lazy_channel(address).ok()?,
+                channel: Channel::lazy(address, &Credentials::process_default()).ok()?,
                 room: Semaphore::new(BYTES_MAX),
             };
             hops.insert(address.to_owned(), Arc::new(hop));
@@ -120,7 +119,8 @@ impl Hop {
 
     /// A connection for one call: readers that pause would use up the window of a shared one.
     pub(super) fn watch(&self) -> WatchClient<Channel> {
-        let channel = lazy_channel(&self.address).expect("it has given a channel before");
+        let channel = Channel::lazy(&self.address, &Credentials::process_default())
+            .expect("it has given a channel before");
         WatchClient::new(channel).max_decoding_message_size(WATCH_MESSAGE_BYTES_MAX)
     }
 

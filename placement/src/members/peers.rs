@@ -6,6 +6,7 @@ use crate::config::Settings;
 use crate::foreign::ForeignClusters;
 use crate::pb::Greeting;
 use crate::pb::members_client::MembersClient;
+use flotilla_client::Channel;
 use flotilla_raftstore::transport::grpc::GrpcTransport;
 use flotilla_raftstore::{Clock, FEATURE_LEVEL, SystemClock};
 use parking_lot::Mutex;
@@ -15,7 +16,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
-use tonic::transport::Channel;
 
 const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
 /// A member that is silent for so long is down.

@@ -9,6 +9,7 @@ use crate::pb::witness_client::WitnessClient;
 use crate::pb::witness_server::{self, WitnessServer};
 use crate::progress::{LEVEL, Members, Progress, Restore, Verdict};
 use file::Record;
+use flotilla_client::Channel;
 use flotilla_server::folder::{DataFolder, FolderError};
 use flotilla_server::health::{Health, Phase};
 use futures::future::join_all;
@@ -17,7 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::{sleep, timeout};
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 /// How often a running member sends its progress, and stores that of the others.

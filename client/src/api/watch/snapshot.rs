@@ -6,13 +6,13 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Streaming;
-use tonic::transport::Channel;
 
 use super::event::Event;
 use super::search::Search;
 use super::token::{Keys, Token};
 use super::watcher::Watcher;
 use crate::api::client::Client;
+use crate::connection::Channel;
 use crate::connection::watch::{End, connect, within};
 use crate::pb::watch_client::WatchClient;
 use crate::routing::Target;

@@ -12,6 +12,7 @@
 //! Messages on a broken stream are lost: the store is reported unreachable once, and Raft sends
 //! again what is needed. [`tune`] sets the HTTP/2 options of a tonic server for these streams.
 
+mod connector;
 pub mod frame;
 mod peer;
 mod queue;
@@ -31,6 +32,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/transpo
 #[cfg(test)]
 mod mod_test;
 
+pub use connector::Connector;
 pub use server::PeerService;
 
 use crate::error::StartError;
@@ -49,8 +51,8 @@ use serde::{Deserialize, Serialize};
 use server::StreamCount;
 use std::fmt;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -223,6 +225,7 @@ struct TransportInner {
     cluster: ClusterId,
     store: StoreId,
     inbound: RwLock<Option<Arc<dyn Inbound>>>,
+    connector: OnceLock<Box<dyn Connector>>,
     peers: RwLock<FxHashMap<StoreId, Arc<Peer>>>,
     streams: Mutex<FxHashMap<StoreId, StreamCount>>,
     refusals: Mutex<FxHashSet<(StoreId, String)>>,
@@ -257,6 +260,7 @@ impl GrpcTransport {
             cluster,
             store,
             inbound: RwLock::default(),
+            connector: OnceLock::new(),
             peers: RwLock::default(),
             streams: Mutex::default(),
             refusals: Mutex::default(),
@@ -284,6 +288,12 @@ impl GrpcTransport {
             let body = peer::run(Arc::clone(&peer), Arc::clone(&self.shared));
             *task = Some(self.runtime.spawn(body).abort_handle());
         }
+    }
+
+    /// Opens all later connections with `connector`, instead of plain TCP. Call it before
+    /// [`Self::set_address`]. Only the first call has an effect.
+    pub fn set_connector(&self, connector: impl Connector + 'static) {
+        let _ = self.shared.connector.set(Box::new(connector));
     }
 
     /// The feature level of the cluster. Raise it here when it is known to have risen; stores with
@@ -411,6 +421,10 @@ impl Drop for GrpcTransport {
 }
 
 impl TransportInner {
+    fn connector(&self) -> &dyn Connector {
+        self.connector.get().map_or(&connector::Tcp, |connector| &**connector)
+    }
+
     fn has_inbound(&self) -> bool {
         self.inbound.read().is_some()
     }

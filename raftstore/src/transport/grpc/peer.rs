@@ -7,6 +7,8 @@
 //! 3. When the stream ends, all waiting messages are dropped and the store is reported unreachable
 //!    once. The next attempt follows after a backoff with jitter, or at once when the address
 //!    changes or that store connects to this one.
+//! 4. When the connector calls the connection outdated, the stream is closed in order and opened
+//!    again. Waiting messages stay in the queue, and nothing is reported.
 
 use super::frame::{self, Link};
 use super::pb::{self, packet::Body, peer_client::PeerClient};
@@ -152,15 +154,33 @@ async fn stream(
     outage: &mut Outage,
     accepted_at: &mut Option<Instant>,
 ) -> StreamError {
-    let last = *peer.socket_address.lock();
-    let opened = async { open(peer, shared, resolve(address, last).await?).await };
-    let (accepted, mut answers) = match opened.await {
-        Ok(begun) => begun,
-        Err(error) => return error,
-    };
-    *accepted_at = Some(Instant::now());
-    peer.connected.store(true, Ordering::Relaxed);
-    outage.over(peer, shared, address, accepted.election_timeout_ms);
+    loop {
+        let outdated = shared.connector().outdated();
+        let last = *peer.socket_address.lock();
+        let opened = async { open(peer, shared, resolve(address, last).await?).await };
+        let (accepted, mut answers) = match opened.await {
+            Ok(begun) => begun,
+            Err(error) => return error,
+        };
+        *accepted_at = Some(Instant::now());
+        peer.connected.store(true, Ordering::Relaxed);
+        outage.over(peer, shared, address, accepted.election_timeout_ms);
+        tokio::select! {
+            error = until_ended(&mut answers) => return error,
+            () = outdated => {}
+        }
+        // This ends the request. The other store ends its response when it has delivered every
+        // frame, so the next stream overtakes none of them.
+        peer.queue.start_session();
+        match timeout(shared.config.handshake_timeout(), answers.message()).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(status)) => return status.into(),
+            Err(_) => return StreamError::Lost("not closed in time".to_owned()),
+        }
+    }
+}
+
+async fn until_ended(answers: &mut tonic::Streaming<pb::Accepted>) -> StreamError {
     loop {
         match answers.message().await {
             Ok(Some(_)) => {}
@@ -182,8 +202,9 @@ pub(super) async fn open(
     let mut first_error = None;
     for socket_address in addresses {
         let hello = async {
-            let channel = endpoint(&shared.config, &socket_address.to_string())?
-                .connect()
+            let channel = shared
+                .connector()
+                .connect(endpoint(&shared.config, &socket_address.to_string())?)
                 .await
                 .map_err(|error| StreamError::Connect(with_causes(&error)))?;
             let packets = Packets::new(Arc::clone(peer), shared);

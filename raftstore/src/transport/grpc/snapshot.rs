@@ -88,7 +88,7 @@ async fn receive(
     };
     let begin = async {
         let endpoint = peer::endpoint(&shared.config, address).map_err(io::Error::other)?;
-        let channel = endpoint.connect().await.map_err(io::Error::other)?;
+        let channel = shared.connector().connect(endpoint).await.map_err(io::Error::other)?;
         PeerClient::new(channel).fetch(request).await.map_err(failed)
     };
     let mut blocks = timeout(block_timeout, begin).await.map_err(late)??.into_inner();

@@ -1,0 +1,37 @@
+//! How a client proves who it is, and how it verifies servers: see [`Credentials`].
+//!
+//! TLS needs the Cargo feature `tls`. A TLS directory has three PEM files: [`CA_FILE`],
+//! [`CERT_FILE`] and [`KEY_FILE`].
+
+mod credentials;
+#[cfg(feature = "tls")]
+mod files;
+#[cfg(feature = "tls")]
+mod handshake;
+#[cfg(feature = "tls")]
+mod pem;
+mod socket;
+#[cfg(feature = "tls")]
+mod source;
+
+pub use credentials::Credentials;
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub use handshake::certificate_problem;
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub use pem::{Pem, provider};
+pub(crate) use socket::{Handshake, PREFACE, Socket, is_tls_error};
+
+/// The DNS name in every server's certificate. Clients verify this name, and not the address.
+pub const NODE_NAME: &str = "node.flotilla";
+/// A user's certificate has a URI that consists of this prefix and the user's name.
+pub const USER_URI_PREFIX: &str = "flotilla://user/";
+/// The certificates of the trusted CAs.
+pub const CA_FILE: &str = "ca.pem";
+/// The own certificate, followed by its intermediate certificates, if there are any.
+pub const CERT_FILE: &str = "cert.pem";
+/// The private key of the own certificate.
+pub const KEY_FILE: &str = "key.pem";
+/// The time between two checks for changed files.
+pub const RELOAD_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
