@@ -12,6 +12,7 @@ use crate::common::Common;
 use crate::failure::{Failure, print_note};
 use crate::output::{Output, table};
 use crate::tables::{self, bound};
+use crate::tls_status;
 
 #[derive(Args, Debug)]
 pub struct RegionsArgs {
@@ -157,7 +158,7 @@ pub async fn status(client: &Client, out: &mut Output) -> Result<(), Failure> {
             summary => break summary,
         }
     };
-    print_status(&summary, out)?;
+    print_status(&summary, &tls_status::servers(client, &summary.stores).await, out)?;
     let Summary { regions, without_majority, cached, .. } = summary;
     let message = match cached.filter(|age| age.is_outdated()) {
         Some(age) => format!(
@@ -176,12 +177,17 @@ pub async fn status(client: &Client, out: &mut Output) -> Result<(), Failure> {
     Err(Error::Unavailable { message }.into())
 }
 
-fn print_status(summary: &Summary, out: &mut Output) -> Result<(), Failure> {
+fn print_status(
+    summary: &Summary,
+    tls: &[tls_status::Server],
+    out: &mut Output,
+) -> Result<(), Failure> {
     let Summary { cluster, regions, leaders, alerts, cached, .. } = summary;
     let stores: Vec<_> = summary.stores.iter().filter_map(|detail| detail.store.clone()).collect();
     let needless = needless(&stores);
     let stores_up = stores.iter().filter(|store| store.state == "up").count();
-    let (warnings, stores) = (warnings(&stores), stores.len());
+    let (mut warnings, stores) = (warnings(&stores), stores.len());
+    warnings.extend(tls.iter().flat_map(tls_status::Server::warnings));
     let alerts = alerts.iter().filter(|alert| !warnings.contains(alert));
     if out.json {
         let mut object = json!({
@@ -195,6 +201,9 @@ fn print_status(summary: &Summary, out: &mut Output) -> Result<(), Failure> {
             object["cached"] = json!(true);
             object["cache_age_ms"] = json!(age.millis());
         }
+        if !tls.is_empty() {
+            object["tls"] = json!(tls);
+        }
         let problems: Vec<_> = alerts.chain(&warnings).collect();
         if !problems.is_empty() {
             object["alerts"] = json!(problems);
@@ -205,6 +214,9 @@ fn print_status(summary: &Summary, out: &mut Output) -> Result<(), Failure> {
     out.line(&format!("cluster  {cluster}"))?;
     out.line(&format!("stores   {stores_up} of {stores} up{source}{needless}"))?;
     out.line(&format!("regions  {leaders} of {regions} with a leader{source}"))?;
+    for server in tls {
+        out.line(&format!("tls      {}", printable(&server.line())))?;
+    }
     for alert in alerts {
         out.line(&format!("alert    {}", printable(alert)))?;
     }

@@ -34,6 +34,7 @@ mod signals;
 mod store;
 mod tables;
 mod text;
+mod tls_status;
 mod top;
 mod words;
 

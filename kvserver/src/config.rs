@@ -16,6 +16,7 @@ use flotilla_placement::state::{Labels, check_labels, parse_labels};
 use flotilla_raftstore::log::LogEngine;
 use flotilla_raftstore::transport::grpc::GrpcConfig;
 use flotilla_server::hosts::HostPattern;
+use flotilla_server::tls::{Mode, TlsSettings};
 use flotilla_server::units;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -146,6 +147,8 @@ pub struct RunArgs {
           value_parser = clap::value_parser!(u64).range(flotilla_server::budget::MIB))]
     pub memory_budget_mib: Option<u64>,
     #[command(flatten)]
+    pub tls: TlsSettings,
+    #[command(flatten)]
     pub mq: flotilla_mq::Settings,
     /// A TOML file with any of these settings, and with the tables raft, log, kv, transport,
     /// limits, watch, server and mq
@@ -187,6 +190,15 @@ pub struct File {
     pub storage: Option<Storage>,
     /// As `--memory-budget-mib`.
     pub memory_budget_mib: Option<u64>,
+    /// As `--tls-dir`.
+    #[serde(deserialize_with = "unless_empty")]
+    pub tls_dir: Option<PathBuf>,
+    /// As `--tls-mode`.
+    #[serde(deserialize_with = "unless_empty")]
+    pub tls_mode: Option<Mode>,
+    /// As `--tls-node-name`.
+    #[serde(deserialize_with = "unless_empty")]
+    pub tls_node_name: Option<String>,
     /// As `--log-level`.
     #[serde(deserialize_with = "unless_empty")]
     pub log_level: Option<String>,
@@ -322,6 +334,8 @@ pub struct Settings {
     pub storage: Option<Storage>,
     /// The memory budget; `None` = the default.
     pub memory_budget_mib: Option<u64>,
+    /// The TLS directory and mode of the whole process.
+    pub tls: TlsSettings,
     /// Filter of log lines.
     pub log_level: String,
     /// Look of log lines.
@@ -418,6 +432,11 @@ impl Settings {
             labels,
             storage: args.storage.or(file.storage),
             memory_budget_mib: args.memory_budget_mib.or(file.memory_budget_mib),
+            tls: args.tls.or(TlsSettings {
+                tls_dir: file.tls_dir,
+                tls_mode: file.tls_mode,
+                tls_node_name: file.tls_node_name,
+            }),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
             raft: file.raft,
@@ -438,6 +457,7 @@ impl Settings {
     fn validate(&self) -> Result<(), String> {
         process::level(&self.log_level).map_err(|e| format!("log_level = {e}"))?;
         flotilla_server::budget::check_mib("memory_budget_mib", self.memory_budget_mib)?;
+        self.tls.validate()?;
         self.raft.validate().map_err(|e| format!("raft.{e}"))?;
         self.transport.validate().map_err(|e| format!("transport.{e}"))?;
         self.mq.validate().map_err(|e| format!("mq.{e}"))?;

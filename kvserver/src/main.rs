@@ -32,8 +32,8 @@ enum Command {
     /// and HTTP (/livez, /readyz, /status as JSON, /metrics for Prometheus).
     ///
     /// On SIGTERM, the store transfers its leaders to other stores and exits cleanly. On SIGUSR2,
-    /// it writes describe.json into its data directory. It ignores SIGHUP and SIGUSR1: it logs to
-    /// standard error, and does not rotate logs itself.
+    /// it writes describe.json into its data directory. On SIGHUP, it reloads its TLS files. It
+    /// ignores SIGUSR1. It logs to standard error, and does not rotate logs itself.
     ///
     /// Exit codes: 0 after a clean stop; 1 after an error (the store may be restarted); 2 for wrong
     /// usage; 4 if the data directory must never be used again, because it is an older copy of a

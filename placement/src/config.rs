@@ -10,6 +10,7 @@ use clap::Args;
 use flotilla_client::settings::{given, unless_empty};
 use flotilla_raftstore::Config as RaftConfig;
 use flotilla_server::hosts::HostPattern;
+use flotilla_server::tls::{Mode, TlsSettings};
 use flotilla_server::{process, units};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -113,6 +114,8 @@ pub struct RunArgs {
     #[arg(long, env = "FLOTILLA_MEMORY_BUDGET_MIB", value_name = "MIB",
           value_parser = clap::value_parser!(u64).range(flotilla_server::budget::MIB))]
     pub memory_budget_mib: Option<u64>,
+    #[command(flatten)]
+    pub tls: TlsSettings,
 
     /// The lowest level that is logged: error, warn, info, debug or trace. Filters such as
     /// info,flotilla_raftstore=debug also work [default: info]
@@ -158,6 +161,15 @@ pub struct File {
     pub leader_settle_ms: Option<u64>,
     /// See [`RunArgs::memory_budget_mib`].
     pub memory_budget_mib: Option<u64>,
+    /// As `--tls-dir`.
+    #[serde(deserialize_with = "unless_empty")]
+    pub tls_dir: Option<PathBuf>,
+    /// As `--tls-mode`.
+    #[serde(deserialize_with = "unless_empty")]
+    pub tls_mode: Option<Mode>,
+    /// As `--tls-node-name`.
+    #[serde(deserialize_with = "unless_empty")]
+    pub tls_node_name: Option<String>,
     /// See [`RunArgs::log_level`].
     #[serde(deserialize_with = "unless_empty")]
     pub log_level: Option<String>,
@@ -206,6 +218,8 @@ pub struct Settings {
     pub leader_settle_ms: u64,
     /// The memory budget; `None` = the default.
     pub memory_budget_mib: Option<u64>,
+    /// The TLS directory and mode. A member inside a store uses those of the store.
+    pub tls: TlsSettings,
     /// Filter of log lines.
     pub log_level: String,
     /// Form of log lines.
@@ -254,6 +268,11 @@ impl Settings {
             )?,
             leader_settle_ms: args.leader_settle_ms.or(file.leader_settle_ms).unwrap_or(2_000),
             memory_budget_mib: args.memory_budget_mib.or(file.memory_budget_mib),
+            tls: args.tls.or(TlsSettings {
+                tls_dir: file.tls_dir,
+                tls_mode: file.tls_mode,
+                tls_node_name: file.tls_node_name,
+            }),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
             raft: raft(file.raft)?,
@@ -298,6 +317,7 @@ impl Settings {
         if let Err(e) = process::level(&self.log_level) {
             return wrong(format!("log_level = {e}"));
         }
+        self.tls.validate().or_else(wrong)?;
         self.raft.validate().or_else(|e| wrong(format!("raft.{e}")))
     }
 }

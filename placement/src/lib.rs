@@ -23,6 +23,7 @@
 
 pub mod client;
 pub mod config;
+pub mod connector;
 mod console;
 pub mod convert;
 pub mod driver;

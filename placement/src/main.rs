@@ -30,8 +30,8 @@ enum Command {
     /// serving while placement is down.
     ///
     /// On SIGTERM or Ctrl-C, the member exits cleanly. On SIGUSR2, it writes describe.json into its
-    /// data directory. It ignores SIGHUP and SIGUSR1: it logs to standard error, and does not
-    /// rotate logs itself.
+    /// data directory. On SIGHUP, it reloads its TLS files. It ignores SIGUSR1. It logs to standard
+    /// error, and does not rotate logs itself.
     ///
     /// Exit codes: 0 after a clean stop; 1 after an error; 2 for wrong usage; 4 if the member was
     /// removed, and its data directory must never be used again.
@@ -89,6 +89,7 @@ fn trust(dir: &Path) -> ! {
 fn run(settings: &Settings) -> Result<(), Box<dyn std::error::Error>> {
     start_logging(&settings.log_level, settings.log_format)?;
     flotilla_server::budget::configure(settings.memory_budget_mib);
+    flotilla_server::tls::start(&settings.tls)?;
     // The port comes first: nothing is touched when another process has it.
     let listener = node::bind(&settings.addr)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()

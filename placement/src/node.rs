@@ -176,6 +176,7 @@ impl Node {
         // The transport refuses other clusters, and so other lineages.
         let link = ClusterId(identity.cluster.0 ^ u128::from(folder.lineage()));
         let transport = GrpcTransport::new(grpc, link, me, runtime)?;
+        crate::connector::use_process_tls(&transport);
         let store = StoreBuilder {
             config: settings.raft.clone(),
             store: me,

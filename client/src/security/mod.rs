@@ -14,6 +14,8 @@ mod socket;
 #[cfg(feature = "tls")]
 mod source;
 
+use std::time::Duration;
+
 pub use credentials::Credentials;
 #[cfg(feature = "tls")]
 #[doc(hidden)]
@@ -33,5 +35,7 @@ pub const CA_FILE: &str = "ca.pem";
 pub const CERT_FILE: &str = "cert.pem";
 /// The private key of the own certificate.
 pub const KEY_FILE: &str = "key.pem";
+/// Servers and `kv status` warn of a certificate that expires within this time.
+pub const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 86_400);
 /// The time between two checks for changed files.
-pub const RELOAD_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
+pub const RELOAD_INTERVAL: Duration = Duration::from_secs(10);

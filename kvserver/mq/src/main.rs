@@ -36,7 +36,7 @@ fn main() {
     PROGRAM.install_panic_hook();
     flotilla_server::build_info::set_commit(flotilla_base::commit!());
     let cli = Cli::parse().args;
-    let name = cli.settings.validate().and_then(|()| cli.name());
+    let name = cli.settings.validate().and(cli.tls.validate()).and_then(|()| cli.name());
     let name = name
         .unwrap_or_else(|error| process::exit_with_message(&format!("error: setting {error}"), 2));
     match run(cli, name) {
@@ -50,6 +50,7 @@ async fn run(cli: GateArgs, name: String) -> Result<(), String> {
     let log_level = cli.log_level.as_deref().unwrap_or("info");
     process::start_logging(log_level, cli.log_format.unwrap_or_default())?;
     flotilla_server::budget::configure(cli.memory_budget_mib);
+    flotilla_server::tls::start(&cli.tls)?;
     let stop = process::ignore_hangups().and_then(|()| Stop::listen());
     let stop = stop.map_err(|error| format!("cannot listen to signals: {error}"))?;
     let addresses = cli.placement.iter().flatten().map(Address::to_string).collect();

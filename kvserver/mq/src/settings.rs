@@ -6,9 +6,10 @@ use clap::Args;
 use flotilla_client::mq::key_file;
 use flotilla_client::mq::rooms::check_room;
 use flotilla_client::settings::{given, unless_empty};
-use flotilla_client::{Address, Addresses};
+use flotilla_client::{Address, Addresses, Credentials};
 use flotilla_server::hosts::HostPattern;
 use flotilla_server::process::{self, LogFormat};
+use flotilla_server::tls::TlsSettings;
 use serde::Deserialize;
 use std::path::PathBuf;
 
@@ -45,6 +46,23 @@ pub struct Settings {
     #[arg(long, env = "FLOTILLA_FALLBACK_KEY_FILE", value_name = "FILE")]
     #[serde(deserialize_with = "unless_empty")]
     pub fallback_key_file: Option<PathBuf>,
+    /// The TLS directory of a user of the primary cluster, with which a standby connects to its
+    /// primary. Without this flag and --primary-tls-ca, it connects in plaintext
+    #[arg(long, env = "FLOTILLA_PRIMARY_TLS_DIR", value_name = "DIR")]
+    #[serde(deserialize_with = "unless_empty")]
+    pub primary_tls_dir: Option<PathBuf>,
+    /// The CA of the primary cluster, for a standby that connects with TLS but has no certificate
+    #[arg(long, env = "FLOTILLA_PRIMARY_TLS_CA", value_name = "FILE")]
+    #[serde(deserialize_with = "unless_empty")]
+    pub primary_tls_ca: Option<PathBuf>,
+    /// The file with the token that a standby sends to its primary. It needs TLS
+    #[arg(long, env = "FLOTILLA_PRIMARY_TOKEN_FILE", value_name = "FILE")]
+    #[serde(deserialize_with = "unless_empty")]
+    pub primary_token_file: Option<PathBuf>,
+    /// The DNS name in the certificates of the primary's servers, if it is not node.flotilla
+    #[arg(long, env = "FLOTILLA_PRIMARY_NODE_NAME", value_name = "NAME")]
+    #[serde(deserialize_with = "unless_empty")]
+    pub primary_node_name: Option<String>,
     /// The directory to which the closed windows of API metering are written
     #[arg(long, env = "FLOTILLA_METERING_DIR", value_name = "DIR")]
     #[serde(deserialize_with = "unless_empty")]
@@ -62,6 +80,10 @@ impl Settings {
             room: self.room.or(file.room),
             secrets_key_file: self.secrets_key_file.or(file.secrets_key_file),
             fallback_key_file: self.fallback_key_file.or(file.fallback_key_file),
+            primary_tls_dir: self.primary_tls_dir.or(file.primary_tls_dir),
+            primary_tls_ca: self.primary_tls_ca.or(file.primary_tls_ca),
+            primary_token_file: self.primary_token_file.or(file.primary_token_file),
+            primary_node_name: self.primary_node_name.or(file.primary_node_name),
             metering_dir: self.metering_dir.or(file.metering_dir),
         }
     }
@@ -69,6 +91,23 @@ impl Settings {
     /// The file with the keys for secrets, if this server has one.
     pub(crate) fn key_file(&self) -> Option<PathBuf> {
         self.secrets_key_file.clone().or_else(|| self.fallback_key_file.clone())
+    }
+
+    /// The credentials of a standby for its primary. They are never those of this server, because a
+    /// caller chooses the primary's address.
+    pub(crate) fn primary_credentials(&self) -> flotilla_client::Result<Credentials> {
+        let mut credentials = match (&self.primary_tls_dir, &self.primary_tls_ca) {
+            (Some(dir), _) => Credentials::from_dir(dir)?,
+            (None, Some(file)) => Credentials::from_ca(file)?,
+            (None, None) => Credentials::plaintext(),
+        };
+        if let Some(file) = &self.primary_token_file {
+            credentials = credentials.with_token_file(file)?;
+        }
+        match &self.primary_node_name {
+            Some(name) => credentials.with_node_name(name),
+            None => Ok(credentials),
+        }
     }
 
     /// Whether a store starts the services before their first call. A fallback key is no reason to.
@@ -92,6 +131,10 @@ impl Settings {
         if let Some(room) = &self.room {
             check_room(room).map_err(|error| error.message)?;
         }
+        if self.primary_tls_dir.is_some() && self.primary_tls_ca.is_some() {
+            return Err("primary_tls_ca: give either this or --primary-tls-dir".to_owned());
+        }
+        self.primary_credentials().map_err(|error| format!("primary_*: {}", error.message()))?;
         if let Some(path) = &self.secrets_key_file {
             key_file::read(path).map_err(|why| format!("secrets_key_file = {why}"))?;
         } else if let Some(path) = &self.fallback_key_file {
@@ -135,6 +178,8 @@ pub struct GateArgs {
     #[arg(long, env = "FLOTILLA_MEMORY_BUDGET_MIB", value_name = "MIB",
           value_parser = clap::value_parser!(u64).range(flotilla_server::budget::MIB))]
     pub memory_budget_mib: Option<u64>,
+    #[command(flatten)]
+    pub tls: TlsSettings,
     /// The lowest level that is logged: error, warn, info, debug or trace. Filters such as
     /// info,flotilla_mq=debug also work [default: info]
     #[arg(long, env = "FLOTILLA_LOG_LEVEL", value_name = "LEVEL", value_parser = process::level)]

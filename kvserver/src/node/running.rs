@@ -51,6 +51,7 @@ impl RunningStore {
         let runtime = tokio::runtime::Handle::current();
         let cluster = member.cluster_id();
         let transport = GrpcTransport::new(config, cluster, member.store, runtime)?;
+        flotilla_placement::connector::use_process_tls(&transport);
         transport.features().raise(folder.starts().level());
         if let Some(start) =
             folder.starts().last_confirmed().filter(|_| folder.starts().outdated().is_none())

@@ -9,8 +9,9 @@
 //! have time-outs and pings of their own.
 
 use crate::budget::{Link, budget};
-use crate::peer::Peer;
+use crate::peer::{Certified, Peer};
 use crate::process::{descriptors, log};
+use crate::tls::{self, Socket};
 use futures::Stream;
 use futures::stream;
 use futures::task::AtomicWaker;
@@ -20,7 +21,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -50,6 +51,10 @@ const IDLE_MIN: Duration = Duration::from_millis(500);
 const REJECTING_AFTER: Duration = Duration::from_secs(2);
 /// ... until it has rejected none for this long.
 const REJECTING_FOR: Duration = Duration::from_secs(10);
+
+/// These need no TLS in any mode, because many probes have none.
+const HEALTH_PAGES: [&str; 3] = ["/livez", "/readyz", "/healthz"];
+const HEALTH_SERVICE: &str = "/grpc.health.v1.Health/";
 
 const OPEN: &str = "flotilla_server_connections";
 const MOST: &str = "flotilla_server_connections_max";
@@ -154,6 +159,7 @@ impl Connections {
         self: &Arc<Self>,
         listener: TcpListener,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
+        warn_if_exposed(&listener);
         let mut sweep = interval(SWEEP_INTERVAL);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         stream::unfold(
@@ -222,6 +228,8 @@ impl Connections {
             owner: Arc::clone(self),
             number: open.next_number,
             peer,
+            tls_peer: OnceLock::new(),
+            plaintext: OnceLock::new(),
             over_limit: open.connections.len() >= self.max,
             received: AtomicUsize::new(0),
             calls: AtomicUsize::new(0),
@@ -233,6 +241,10 @@ impl Connections {
         open.next_number += 1;
         open.connections.insert(conn.number, Arc::clone(&conn));
         self.metrics.open.set(open.connections.len() as i64);
+        drop(open);
+        let state = Arc::clone(&conn);
+        let stream =
+            Socket::new(stream, conn.peer.address, move |peer| _ = state.tls_peer.set(peer));
         Some(Connection { stream, handle: ConnectionHandle(conn) })
     }
 
@@ -276,6 +288,19 @@ impl Connections {
     }
 }
 
+/// Warns once in a process if other machines can reach a port that has no TLS.
+fn warn_if_exposed(listener: &TcpListener) {
+    static WARNED: Once = Once::new();
+    if let Ok(address) = listener.local_addr()
+        && !address.ip().to_canonical().is_loopback()
+        && tls::server().is_none()
+    {
+        WARNED.call_once(|| {
+            tracing::warn!(%address, "this server has no TLS: anybody who reaches it can read and change all data; see --tls-dir");
+        });
+    }
+}
+
 /// The client gave up before the connection was accepted: this is no error of the server.
 fn is_client_abort(error: &io::Error) -> bool {
     use ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted, TimedOut, WouldBlock};
@@ -288,6 +313,10 @@ struct ConnectionState {
     owner: Arc<Connections>,
     number: u64,
     peer: Peer,
+    /// Replaces `peer` after a TLS handshake, which comes before the first request.
+    tls_peer: OnceLock<Peer>,
+    /// Set by the first plaintext request that is not a health check, if the server has TLS.
+    plaintext: OnceLock<tls::Entry>,
     /// Accepted when the limit for clients was reached: only for other servers.
     over_limit: bool,
     /// Bytes received, counted only up to [`PREFACE_BYTES_MIN`].
@@ -321,7 +350,7 @@ pub struct ConnectionHandle(Arc<ConnectionState>);
 impl ConnectionHandle {
     #[must_use]
     pub fn peer(&self) -> &Peer {
-        &self.0.peer
+        self.0.tls_peer.get().unwrap_or(&self.0.peer)
     }
 
     /// A number that no other connection of this port has.
@@ -347,9 +376,23 @@ impl ConnectionHandle {
         ActiveCall(Arc::clone(&self.0))
     }
 
-    /// Whether this connection is beyond the limit for clients.
+    /// Whether this connection is beyond the limit for clients, and has no node's certificate.
     pub(super) fn is_over_limit(&self) -> bool {
-        self.0.over_limit
+        self.0.over_limit && self.peer().certified != Some(Certified::Node)
+    }
+
+    /// Whether a request for `path` must be refused because it has no TLS. A plaintext connection
+    /// that is served is counted.
+    pub(super) fn lacks_tls(&self, path: &str) -> bool {
+        let Some(tls) = tls::server() else { return false };
+        if self.peer().tls || HEALTH_PAGES.contains(&path) || path.starts_with(HEALTH_SERVICE) {
+            return false;
+        }
+        if tls::is_required() {
+            return true;
+        }
+        self.0.plaintext.get_or_init(|| tls.record_plaintext(self.0.peer.address));
+        false
     }
 
     pub(super) fn record_rejection(&self) {
@@ -369,7 +412,7 @@ impl Drop for ActiveCall {
 
 /// An accepted connection.
 pub struct Connection {
-    stream: TcpStream,
+    stream: Socket,
     handle: ConnectionHandle,
 }
 

@@ -6,6 +6,7 @@
 //!   answers from the start of the process on: with health pages and refusals until the server takes requests.
 //!   `health` has the phase of a server, and reports it to probes. `gateway` is the JSON API.
 //!   `grpc` checks that a call follows the protocol, `hosts` checks the `Host` of a page, and `reflection` lists the services.
+//!   `tls` has the certificates, their reloading, and the handshakes.
 //! - `access` identifies the caller of each request, and checks its grants.
 //! - `budget` bounds the memory that requests, answers and subscriptions take. `quota` limits each user.
 
@@ -25,11 +26,12 @@ pub mod process;
 pub mod quota;
 pub mod reflection;
 pub mod router;
+pub mod tls;
 pub mod units;
 pub mod users;
 
 use axum::Router;
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use health::Health;
@@ -41,10 +43,38 @@ pub fn http_pages(
     status: impl FnOnce() -> String + Clone + Send + Sync + 'static,
     metrics: impl FnOnce() -> String + Clone + Send + Sync + 'static,
 ) -> Router {
-    health.pages().route("/status", get(move || blocking("application/json", status))).route(
-        "/metrics",
-        get(move || blocking(prometheus::TEXT_FORMAT, || metrics() + &build_info::text())),
-    )
+    health
+        .pages()
+        .route(
+            "/status",
+            get(move |uri: Uri| {
+                blocking("application/json", move || status_with_tls(&uri, status))
+            }),
+        )
+        .route(
+            "/metrics",
+            get(move || {
+                blocking(prometheus::TEXT_FORMAT, || {
+                    metrics()
+                        + &build_info::text()
+                        + &tls::server().map(tls::ServerTls::metrics_text).unwrap_or_default()
+                })
+            }),
+        )
+}
+
+/// Adds the key `tls` if the server has TLS. With the query `only=tls` there is no other key.
+fn status_with_tls(uri: &Uri, status: impl FnOnce() -> String) -> String {
+    let tls = tls::server().map(tls::ServerTls::status);
+    if uri.query() == Some("only=tls") {
+        return serde_json::json!({ "tls": tls }).to_string();
+    }
+    let status = status();
+    // A status can have many MiB, so it is not parsed again.
+    match (tls, status.strip_prefix('{')) {
+        (Some(tls), Some(rest)) => format!("{{\"tls\":{tls},{rest}"),
+        _ => status,
+    }
 }
 
 async fn blocking(

@@ -1,7 +1,7 @@
 //! The process of a placement member or a store: log lines, signals, the last message.
 //!
-//! SIGTERM and Ctrl-C stop it, SIGUSR2 has it describe itself; SIGHUP and SIGUSR1 change nothing
-//! ([`ignore_hangups`]).
+//! SIGTERM and Ctrl-C stop it, SIGUSR2 has it describe itself; SIGHUP and SIGUSR1 do not end it
+//! ([`ignore_hangups`]). With TLS, SIGHUP reloads the TLS files.
 
 pub mod descriptors;
 pub mod log;
@@ -134,7 +134,9 @@ pub fn ignore_hangups() -> std::io::Result<()> {
         let mut signals = signal(kind)?;
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
-                tracing::info!(signal = name, "this signal changes nothing");
+                if kind != SignalKind::hangup() || crate::tls::server().is_none() {
+                    tracing::info!(signal = name, "this signal changes nothing");
+                }
             }
         });
     }

@@ -221,6 +221,15 @@ fn turn_away(
     request: &Request<Body>,
     connection: Option<&ConnectionHandle>,
 ) -> Option<HttpResponse> {
+    if connection.is_some_and(|connection| connection.lacks_tls(request.uri().path())) {
+        let why = "this server requires TLS: connect with the cluster's CA (--tls-dir or --tls-ca)";
+        return Some(match is_grpc(request.headers()) {
+            true => flotilla_client::tls_required_status(why).into_http(),
+            false => {
+                Answer::error("invalid", why).with_status(StatusCode::FORBIDDEN).into_response()
+            }
+        });
+    }
     if is_from_web_page(request) {
         let answer =
             Answer::error("invalid", "the request has an Origin: web pages have no access");
@@ -230,6 +239,10 @@ fn turn_away(
     let busy = "all connections of this server are busy";
     let refusal = match request.uri().path() {
         path if CLIENT_SERVICES.iter().any(|prefix| path.starts_with(prefix)) => {
+            settled_status(busy).into_http()
+        }
+        // A node would have shown its certificate.
+        _ if is_grpc(request.headers()) && (connection.peer().tls || crate::tls::is_required()) => {
             settled_status(busy).into_http()
         }
         path if path.starts_with(gateway::PREFIX) => {

@@ -44,6 +44,7 @@ impl Member {
             store_down_after_ms,
             store_replace_after: Duration::from_secs(600),
             leader_settle_ms: 200,
+            tls: Default::default(),
             log_level: "info".into(),
             log_format: LogFormat::Text,
             raft: raft_defaults(),

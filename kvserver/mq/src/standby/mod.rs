@@ -34,6 +34,8 @@ pub struct Standbys {
     context: Context,
     copied: IntCounter,
     synced: IntGaugeVec,
+    /// For all primaries. They are loaded at the first use, and then reload themselves.
+    credentials: tokio::sync::OnceCell<flotilla_client::Credentials>,
 }
 
 impl Standbys {
@@ -46,11 +48,21 @@ impl Standbys {
         );
         let synced = IntGaugeVec::new(synced, &["cluster"]).expect("the name is valid");
         context.metrics.register(Box::new(synced.clone())).expect("the name is unique");
-        let standbys = Arc::new(Standbys { context: context.clone(), copied, synced });
+        let standbys = Arc::new(Standbys {
+            context: context.clone(),
+            copied,
+            synced,
+            credentials: Default::default(),
+        });
         methods.unary(&standbys, Standbys::follow);
         methods.unary(&standbys, Standbys::get);
         methods.unary(&standbys, Standbys::promote);
         jobs::supervise(context, &standbys);
+    }
+
+    async fn connect(&self, role: &ClusterRole, timeout: Duration) -> MqResult<Primary> {
+        let load = || async { self.context.settings.primary_credentials() };
+        Primary::connect(role, self.credentials.get_or_try_init(load).await?.clone(), timeout).await
     }
 
     async fn get(self: Arc<Self>, request: pb::GetStandbyRequest) -> MqResult<pb::StandbyStatus> {
@@ -101,7 +113,7 @@ impl Standbys {
     ) -> MqResult<Option<ClusterRole>> {
         let (kv, cluster, addresses) = (&self.context.kv, &old.cluster, request.primary.clone());
         let new = ClusterRole { addresses, ..old.with_role(Role::Standby, 0) };
-        let primary = Primary::connect(&new, PROBE_TIMEOUT).await.map_err(of_primary)?;
+        let primary = self.connect(&new, PROBE_TIMEOUT).await.map_err(of_primary)?;
         let peer = primary.kv.cluster_id().to_owned();
         if peer == kv.cluster_id() {
             return Err(MqError::invalid(format!(
@@ -145,7 +157,7 @@ impl Standbys {
                 old.peer
             ))),
             Role::Standby => {
-                let probe = async { Primary::connect(&old, PROBE_TIMEOUT).await?.epoch().await };
+                let probe = async { self.connect(&old, PROBE_TIMEOUT).await?.epoch().await };
                 let epoch = probe.await.map_err(|error| {
                     MqError::refused(format!(
                         "{}; --force promotes without it, and loses what is not copied",
@@ -159,7 +171,7 @@ impl Standbys {
 
     async fn work(&self, role: &mut ClusterRole) -> MqResult<()> {
         let kv = &self.context.kv;
-        let primary = Primary::connect(role, PRIMARY_TIMEOUT).await.map_err(of_primary)?;
+        let primary = self.connect(role, PRIMARY_TIMEOUT).await.map_err(of_primary)?;
         let epoch = match role.role.follows() {
             true => Follower::start(self, primary, role).await?.run().await?,
             false => primary.demote(kv.cluster_id(), role.epoch).await.map(|_| role.epoch)?,

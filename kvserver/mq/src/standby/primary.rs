@@ -3,7 +3,7 @@
 use super::keys_of;
 use crate::cluster_role::{ClusterRole, Role};
 use flotilla_client::mq::{MqError, MqResult};
-use flotilla_client::{Client, KeyRange, KvError, Op, Txn};
+use flotilla_client::{Client, Credentials, KeyRange, KvError, Op, Txn};
 use std::time::Duration;
 
 pub struct Primary {
@@ -15,8 +15,12 @@ pub struct Primary {
 
 impl Primary {
     /// A new cluster at the old addresses is not taken for it: copying that would empty the standby.
-    pub async fn connect(role: &ClusterRole, timeout: Duration) -> MqResult<Primary> {
-        let mut builder = Client::builder().timeout(timeout);
+    pub async fn connect(
+        role: &ClusterRole,
+        credentials: Credentials,
+        timeout: Duration,
+    ) -> MqResult<Primary> {
+        let mut builder = Client::builder().credentials(credentials).timeout(timeout);
         if !role.peer.is_empty() {
             builder = builder.cluster(&role.peer);
         }

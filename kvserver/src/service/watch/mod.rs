@@ -122,9 +122,13 @@ impl Watch for WatchService {
         let revoked = caller.clone().lost_a_right();
         if let Addressee::Other(hop) = self.core.addressee(request.metadata())? {
             let requests = tokio_stream::StreamExt::map_while(request.into_inner(), Result::ok);
+            // After a change of the TLS files the client subscribes again, on a new connection.
+            let outdated = flotilla_client::Credentials::process_default().changed();
             // The other store checks each subscription.
             let changes = hop.watch().changes(hop.request(&caller, requests)).await?;
-            return Ok(self.until_closed(until_denied(changes.into_inner(), revoked)));
+            return Ok(
+                self.until_closed(until_denied(changes.into_inner().take_until(outdated), revoked))
+            );
         }
         let account = account(request.extensions());
         let changes = changes::serve(self.core.clone(), caller, account, request.into_inner());

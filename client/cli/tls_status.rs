@@ -1,0 +1,121 @@
+//! The TLS part of `kv status`: the mode of each server, and certificates that expire soon.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::time::{Duration, SystemTime};
+
+use flotilla_client::security::EXPIRY_WARNING;
+use flotilla_client::{Channel, Client, Credentials, pb};
+use futures::{StreamExt, stream};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::time::timeout;
+use tonic::codegen::{Body, Service, http};
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+const CONCURRENT_MAX: usize = 32;
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+/// The TLS state of a store or a placement member.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Server {
+    server: String,
+    address: String,
+    /// `unknown` if the server has not answered.
+    mode: String,
+    expires_unix_s: Option<u64>,
+    ca_expires_unix_s: Option<u64>,
+    issuer: Option<String>,
+    plaintext_connections: Option<u64>,
+    reload_error: Option<String>,
+    /// Why the server has not answered.
+    error: Option<String>,
+}
+
+/// Asks the placement members and the stores that are not lost. Empty if `kv` does not use TLS.
+pub async fn servers(client: &Client, stores: &[pb::StoreDetail]) -> Vec<Server> {
+    if !Credentials::process_default().has_tls() {
+        return Vec::new();
+    }
+    let members = client.with_timeout(TIMEOUT).admin().placement_members().await;
+    let members = members.unwrap_or_default().into_iter();
+    let members = members.map(|member| (format!("placement {}", member.member), member.address));
+    let stores = stores.iter().flat_map(|detail| &detail.store).filter(|it| it.state != "lost");
+    let stores = stores.map(|store| (format!("store {}", store.store), store.address.clone()));
+    let servers: Vec<_> =
+        members.chain(stores).map(|(name, address)| describe(name, address)).collect();
+    stream::iter(servers).buffered(CONCURRENT_MAX).collect().await
+}
+
+async fn describe(server: String, address: String) -> Server {
+    let answer = timeout(TIMEOUT, ask(&address)).await;
+    let state = answer.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+    let unknown =
+        |why| Server { mode: "unknown".to_owned(), error: Some(why), ..Server::default() };
+    Server { server, address, ..state.unwrap_or_else(unknown) }
+}
+
+async fn ask(address: &str) -> Result<Server, String> {
+    let mut channel = Channel::lazy(address, &Credentials::process_default())?;
+    let request = http::Request::get("/status?only=tls").body(tonic::body::Body::empty());
+    let response = channel.call(request.map_err(|error| cause(&error))?).await;
+    let (head, mut body) = response.map_err(|error| cause(&error))?.into_parts();
+    if !head.status.is_success() {
+        return Err(format!("/status answers {}", head.status));
+    }
+    let mut bytes = Vec::new();
+    while bytes.len() < BODY_BYTES_MAX
+        && let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await
+    {
+        bytes.extend(frame.map_err(|error| cause(&error))?.into_data().unwrap_or_default());
+    }
+    let status: Value = serde_json::from_slice(&bytes).map_err(|error| cause(&error))?;
+    Server::deserialize(&status["tls"]).map_err(|error| cause(&error))
+}
+
+fn cause(error: &(dyn std::error::Error + 'static)) -> String {
+    std::iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error).to_string()
+}
+
+impl Server {
+    pub fn line(&self) -> String {
+        let mut line = format!("{} at {}: {}", self.server, self.address, self.mode);
+        if let Some(expiry) = self.expires_unix_s {
+            line += &format!(", certificate valid until {}", date(expiry));
+        }
+        if let Some(count @ 1..) = self.plaintext_connections {
+            line += &format!(", plaintext connections: {count}");
+        }
+        if let Some(error) = &self.error {
+            line += &format!(" ({error})");
+        }
+        line
+    }
+
+    pub fn warnings(&self) -> Vec<String> {
+        let (server, now) = (&self.server, SystemTime::now());
+        let expiries = [
+            ("the certificate", self.expires_unix_s, "`kv cert renew` renews it"),
+            ("a CA", self.ca_expires_unix_s, "`kv cert ca` replaces it"),
+        ];
+        let expiring = expiries.into_iter().filter_map(|(what, expiry, advice)| {
+            let expiry = expiry.filter(|expiry| time(*expiry) < now + EXPIRY_WARNING)?;
+            Some(format!("{what} of {server} is valid only until {}; {advice}", date(expiry)))
+        });
+        let failed = self.reload_error.iter();
+        expiring
+            .chain(failed.map(|why| format!("{server} keeps its old TLS files: {why}")))
+            .collect()
+    }
+}
+
+fn time(unix_s: u64) -> SystemTime {
+    /// The last second of the year 9999, after which a time cannot be formatted.
+    const LATEST: u64 = 253_402_300_799;
+    SystemTime::UNIX_EPOCH + Duration::from_secs(unix_s.min(LATEST))
+}
+
+fn date(unix_s: u64) -> humantime::Rfc3339Timestamp {
+    humantime::format_rfc3339_seconds(time(unix_s))
+}

@@ -1,0 +1,83 @@
+//! The names and dates in a certificate. This module verifies nothing.
+
+use crate::peer::Certified;
+use flotilla_client::security::USER_URI_PREFIX;
+use rustls::pki_types::CertificateDer;
+use std::time::SystemTime;
+use x509_cert::der::Decode;
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::GeneralName;
+
+pub(super) struct Certificate {
+    pub(super) subject: String,
+    pub(super) issuer: String,
+    pub(super) not_after: SystemTime,
+    names: Vec<GeneralName>,
+}
+
+impl Certificate {
+    pub(super) fn parse(der: &CertificateDer<'_>) -> Result<Certificate, String> {
+        let parse = || {
+            let fields = x509_cert::Certificate::from_der(der)?.tbs_certificate;
+            let names = fields.get::<SubjectAltName>()?.map(|(_, names)| names.0);
+            Ok(Certificate {
+                subject: fields.subject.to_string(),
+                issuer: fields.issuer.to_string(),
+                not_after: fields.validity.not_after.to_system_time(),
+                names: names.unwrap_or_default(),
+            })
+        };
+        parse().map_err(|error: x509_cert::der::Error| format!("invalid certificate: {error}"))
+    }
+
+    /// A node needs exactly `node_name`; a wildcard does not count. A certificate with several
+    /// users' names names nobody.
+    pub(super) fn identity(&self, node_name: &str) -> Option<Certified> {
+        let mut users = Vec::new();
+        for name in &self.names {
+            match name {
+                GeneralName::DnsName(name) if name.as_str().eq_ignore_ascii_case(node_name) => {
+                    return Some(Certified::Node);
+                }
+                GeneralName::UniformResourceIdentifier(uri) => {
+                    users.extend(uri.as_str().strip_prefix(USER_URI_PREFIX));
+                }
+                _ => {}
+            }
+        }
+        match users[..] {
+            [user] if is_user_name(user) => Some(Certified::User(user.into())),
+            _ => None,
+        }
+    }
+}
+
+fn is_user_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use x509_cert::der::asn1::Ia5String;
+
+    fn identity(dns_names: &[&str], uris: &[&str]) -> Option<Certified> {
+        let text = |text: &&str| Ia5String::new(text).unwrap();
+        let names = dns_names.iter().map(text).map(GeneralName::DnsName);
+        let names = names.chain(uris.iter().map(text).map(GeneralName::UniformResourceIdentifier));
+        let (subject, issuer, not_after) = (String::new(), String::new(), SystemTime::now());
+        Certificate { subject, issuer, not_after, names: names.collect() }.identity("node.flotilla")
+    }
+
+    #[test]
+    fn only_exact_names_give_an_identity() {
+        assert_eq!(identity(&["host", "Node.Flotilla"], &[]), Some(Certified::Node));
+        let billing = identity(&["host"], &["spiffe://a/b", "flotilla://user/billing"]);
+        assert_eq!(billing, Some(Certified::User("billing".into())));
+        assert_eq!(identity(&["*.flotilla", "a.node.flotilla"], &["node.flotilla"]), None);
+        assert_eq!(identity(&["flotilla://user/root"], &["flotilla://user/"]), None);
+        assert_eq!(identity(&[], &["flotilla://user/a", "flotilla://user/root"]), None);
+        assert_eq!(identity(&[], &["flotilla://user/(node)"]), None);
+    }
+}

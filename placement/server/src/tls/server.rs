@@ -1,0 +1,221 @@
+//! The TLS files and the mode that this process uses, and their reloading.
+
+use super::files::Files;
+use super::report::{Entry, Report};
+use super::settings::{Mode, TlsSettings};
+use flotilla_client::Credentials;
+use flotilla_client::security::{EXPIRY_WARNING, RELOAD_INTERVAL};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant, SystemTime};
+use tokio::runtime::{Builder, Runtime};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinHandle};
+
+/// The time between two log lines about a certificate that expires soon.
+const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
+
+static SERVER: OnceLock<ServerTls> = OnceLock::new();
+/// The index of the mode in [`Mode::ALL`], for a check in every request.
+static MODE: AtomicUsize = AtomicUsize::new(Mode::Off as usize);
+
+/// The present mode of this process.
+#[must_use]
+pub fn mode() -> Mode {
+    Mode::ALL[MODE.load(Ordering::Relaxed)]
+}
+
+#[must_use]
+pub fn is_required() -> bool {
+    mode() == Mode::Require
+}
+
+/// `None` if this process has no TLS directory.
+#[must_use]
+pub fn server() -> Option<&'static ServerTls> {
+    SERVER.get()
+}
+
+/// Loads the TLS directory, if there is one, and reloads it from now on. Call it once, before the
+/// process serves a port or dials a server.
+pub fn start(settings: &TlsSettings) -> Result<(), String> {
+    let Some(dir) = settings.tls_dir.clone() else { return Ok(()) };
+    let (mode, files) = settings.read(&dir, None)?;
+    let credentials = Credentials::replaceable();
+    if !credentials.clone().set_default() {
+        return Err("this process already has default credentials".to_owned());
+    }
+    let runtime =
+        Builder::new_multi_thread().worker_threads(1).thread_name("tls").enable_all().build();
+    let runtime = runtime.map_err(|error| format!("cannot start the TLS thread: {error}"))?;
+    let hangups = {
+        let _on_it = runtime.enter();
+        signal(SignalKind::hangup()).map_err(|error| format!("cannot listen to SIGHUP: {error}"))?
+    };
+    let state = State { mode, files };
+    let tls = SERVER.get_or_init(|| ServerTls {
+        settings: settings.clone(),
+        dir,
+        state: watch::Sender::new(state.clone()),
+        credentials,
+        runtime,
+        handshakes: Mutex::default(),
+        report: Report::new(),
+    });
+    tls.apply(state, true)?;
+    tls.runtime.spawn(tls.keep_reloading(hangups));
+    Ok(())
+}
+
+/// The TLS of this process.
+pub struct ServerTls {
+    pub(super) settings: TlsSettings,
+    dir: PathBuf,
+    pub(super) state: watch::Sender<State>,
+    /// The default credentials of the process.
+    credentials: Credentials,
+    runtime: Runtime,
+    /// The handshakes that may still be running, the oldest first.
+    pub(super) handshakes: Mutex<VecDeque<AbortHandle>>,
+    pub(super) report: Report,
+}
+
+#[derive(Clone)]
+pub(super) struct State {
+    pub(super) mode: Mode,
+    pub(super) files: Arc<Files>,
+}
+
+impl ServerTls {
+    /// The TLS metrics in Prometheus' text format.
+    pub(crate) fn metrics_text(&self) -> String {
+        let State { mode, files } = self.state.borrow().clone();
+        self.report.metrics_text(mode, &files)
+    }
+
+    /// The part `tls` of `/status`.
+    pub(crate) fn status(&self) -> serde_json::Value {
+        let State { mode, files } = self.state.borrow().clone();
+        self.report.status(mode, &files)
+    }
+
+    /// Counts a plaintext connection until the entry is dropped.
+    pub(crate) fn record_plaintext(&'static self, address: SocketAddr) -> Entry {
+        self.report.record_plaintext(address)
+    }
+
+    /// Runs `work` on the TLS thread.
+    pub(super) fn spawn<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Task<T> {
+        Task(self.runtime.spawn(work))
+    }
+
+    /// Resolves when the mode changes from another one to `require`.
+    pub(super) fn until_required(&self) -> Task<()> {
+        let mut states = self.state.subscribe();
+        let was_required = states.borrow().mode == Mode::Require;
+        self.spawn(async move {
+            // The sender is never dropped.
+            if was_required {
+                let _ = states.wait_for(|state| state.mode != Mode::Require).await;
+            }
+            let _ = states.wait_for(|state| state.mode == Mode::Require).await;
+        })
+    }
+
+    async fn keep_reloading(&'static self, mut hangups: Signal) {
+        let mut warned_at: Option<Instant> = None;
+        loop {
+            if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) && self.warn_of_expiry()
+            {
+                warned_at = Some(Instant::now());
+            }
+            let is_hangup = tokio::time::timeout(RELOAD_INTERVAL, hangups.recv()).await.is_ok();
+            let reloaded = tokio::task::spawn_blocking(|| self.reload()).await;
+            let reloaded = reloaded.unwrap_or_else(|error| Err(error.to_string()));
+            if is_hangup && reloaded == Ok(false) {
+                tracing::info!("the TLS files are unchanged");
+            }
+            let is_new = self.report.record_reload(&reloaded);
+            if let Some(reason) = reloaded.err().filter(|_| is_new || is_hangup) {
+                tracing::warn!(reason, "the old TLS files and the old mode stay in use");
+            }
+        }
+    }
+
+    /// Returns whether the mode or the files have changed.
+    fn reload(&self) -> Result<bool, String> {
+        let old = self.state.borrow().clone();
+        let (mode, files) = self.settings.read(&self.dir, Some(&old.files))?;
+        let has_new_files = !Arc::ptr_eq(&files, &old.files);
+        if mode == old.mode && !has_new_files {
+            return Ok(false);
+        }
+        let dials_tls = mode >= Mode::Dial;
+        let redial = dials_tls != (old.mode >= Mode::Dial) || (dials_tls && has_new_files);
+        self.apply(State { mode, files }, redial).map(|()| true)
+    }
+
+    /// With `redial`, all outgoing connections are replaced.
+    fn apply(&self, state: State, redial: bool) -> Result<(), String> {
+        let State { mode, files } = state.clone();
+        // The listener comes first, because a server also dials itself.
+        MODE.store(mode as usize, Ordering::Relaxed);
+        self.state.send_replace(state);
+        if redial {
+            let pem = (mode >= Mode::Dial).then_some(&files.pem);
+            self.credentials.replace(pem, self.settings.node_name())?;
+        }
+        tracing::info!(
+            mode = mode.name(),
+            expires = %humantime::format_rfc3339_seconds(files.own.not_after),
+            issuer = files.own.issuer,
+            authorities = files.authorities.len(),
+            "TLS files loaded"
+        );
+        Ok(())
+    }
+
+    /// Returns whether it has logged a warning.
+    fn warn_of_expiry(&self) -> bool {
+        let files = Arc::clone(&self.state.borrow().files);
+        let soon = SystemTime::now() + EXPIRY_WARNING;
+        let all = files.authorities.iter().chain([&files.own]);
+        let expiring: Vec<_> = all.filter(|certificate| certificate.not_after < soon).collect();
+        for certificate in &expiring {
+            tracing::warn!(
+                subject = certificate.subject,
+                expires = %humantime::format_rfc3339_seconds(certificate.not_after),
+                "a TLS certificate expires within 30 days: renew it"
+            );
+        }
+        !expiring.is_empty()
+    }
+}
+
+/// Work on the TLS thread. It is aborted when this is dropped. Its output is `None` if it was
+/// aborted through another handle.
+pub(super) struct Task<T>(pub(super) JoinHandle<T>);
+
+impl<T> Future for Task<T> {
+    type Output = Option<T>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
+        Pin::new(&mut self.0).poll(context).map(Result::ok)
+    }
+}
+
+impl<T> Drop for Task<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}

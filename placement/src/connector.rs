@@ -1,0 +1,29 @@
+//! Lets the Raft transport dial with the TLS files of this process.
+
+use flotilla_client::Credentials;
+use flotilla_client::dial::Dialer;
+use flotilla_raftstore::transport::grpc::{Connector, GrpcTransport};
+use futures::future::BoxFuture;
+use std::time::Duration;
+use tonic::transport::{Channel, Endpoint, Error};
+
+/// Call it before the transport gets an address. Without a TLS directory it has no effect.
+pub fn use_process_tls(transport: &GrpcTransport) {
+    if flotilla_server::tls::server().is_some() {
+        transport.set_connector(ProcessTls);
+    }
+}
+
+struct ProcessTls;
+
+impl Connector for ProcessTls {
+    fn connect(&self, endpoint: Endpoint) -> BoxFuture<'static, Result<Channel, Error>> {
+        // The transport sets this limit in every endpoint.
+        let dialer = Dialer::new(endpoint.get_connect_timeout().unwrap_or(Duration::from_secs(2)));
+        Box::pin(async move { endpoint.connect_with_connector(dialer).await })
+    }
+
+    fn outdated(&self) -> BoxFuture<'static, ()> {
+        Box::pin(Credentials::process_default().changed())
+    }
+}
