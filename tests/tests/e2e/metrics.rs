@@ -1,5 +1,6 @@
 //! Checks that `docs/reference/metrics.md` lists every metric of the running processes, with its type.
 
+use flotilla_client::authority::Authority;
 use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::playground::http_get;
 use flotilla_harness::process::free_ports;
@@ -32,7 +33,11 @@ fn page() -> BTreeMap<String, String> {
 
 #[tokio::test]
 async fn documented_metrics_match_the_processes() {
-    let settings = format!("[mq]\nrocketmq_addr = '127.0.0.1:{}'", free_ports(1)).leak();
+    let certificates = tempfile::tempdir().unwrap();
+    let node =
+        Authority::create(certificates.path()).unwrap().add_node("store", &["host"]).unwrap();
+    let tls = format!("tls_dir = '{}'\ntls_mode = 'accept'", node.display());
+    let settings = format!("{tls}\n[mq]\nrocketmq_addr = '127.0.0.1:{}'", free_ports(1)).leak();
     let options = Options { stores: 1, regions: 2, settings, ..Options::default() };
     let cluster = Cluster::start(options).await;
     // Its answer shows that the services run.

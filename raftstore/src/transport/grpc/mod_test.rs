@@ -5,6 +5,7 @@ use crate::transport::Payload;
 use crate::types::{GroupId, ReplicaId};
 use bytes::Bytes;
 use crossbeam::channel::{Receiver, Sender, unbounded};
+use futures::future::BoxFuture;
 use std::net::SocketAddr;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -379,4 +380,45 @@ fn each_address_of_a_name_is_tried_until_the_store_answers() {
     let _stream = runtime.block_on(peer::open(&peer, &sender.transport.shared, addresses)).unwrap();
     peer.connected.store(true, Ordering::Relaxed);
     assert_eq!(peer.socket_address(), Some(wanted.address.to_string()));
+}
+
+/// Connects in plaintext. Each value that it receives makes the present connection outdated.
+struct Replacing {
+    changes: watch::Receiver<()>,
+    connected: Sender<()>,
+}
+
+impl Connector for Replacing {
+    fn connect(
+        &self,
+        endpoint: tonic::transport::Endpoint,
+    ) -> BoxFuture<'static, Result<tonic::transport::Channel, tonic::transport::Error>> {
+        self.connected.send(()).unwrap();
+        connector::Tcp.connect(endpoint)
+    }
+
+    fn outdated(&self) -> BoxFuture<'static, ()> {
+        let mut changes = self.changes.clone();
+        changes.mark_unchanged();
+        Box::pin(async move { _ = changes.changed().await })
+    }
+}
+
+#[test]
+fn an_outdated_connection_is_replaced_without_a_lost_message() {
+    let runtime = runtime();
+    let config = GrpcConfig { handshake_timeout_ms: 10_000, ..GrpcConfig::default() };
+    let [a, b] = [1, 2].map(|store| Node::start(&runtime, CLUSTER, store, config.clone()));
+    let ((change, changes), (connected, connections)) = (watch::channel(()), unbounded());
+    a.transport.set_connector(Replacing { changes, connected });
+    a.knows(&b, 2);
+    let sent: Vec<Envelope> = (0..5_000).map(|i| raft(1, i, 10)).collect();
+    for round in sent.chunks(1_000) {
+        round.chunks(10).for_each(|batch| a.transport.send(StoreId(2), batch.to_vec()));
+        connections.recv_timeout(LONG).expect("a new connection");
+        change.send_replace(());
+    }
+    assert_eq!(b.receive(sent.len()), sent);
+    connections.recv_timeout(LONG).expect("a new connection");
+    assert!(a.events.is_empty(), "the other store was never unreachable");
 }
