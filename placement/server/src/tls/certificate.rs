@@ -1,6 +1,7 @@
 //! The names and dates in a certificate. This module verifies nothing.
 
 use crate::peer::Certified;
+use flotilla_client::auth::check_user_name;
 use flotilla_client::security::USER_URI_PREFIX;
 use rustls::pki_types::CertificateDer;
 use std::time::SystemTime;
@@ -46,15 +47,10 @@ impl Certificate {
             }
         }
         match users[..] {
-            [user] if is_user_name(user) => Some(Certified::User(user.into())),
+            [user] if check_user_name(user).is_ok() => Some(Certified::User(user.into())),
             _ => None,
         }
     }
-}
-
-fn is_user_name(name: &str) -> bool {
-    name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && name.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 #[cfg(test)]
