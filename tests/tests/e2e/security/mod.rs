@@ -2,3 +2,4 @@
 
 mod budget;
 mod hygiene;
+mod tls;
