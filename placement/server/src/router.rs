@@ -4,6 +4,7 @@
 //! [`ServerRouter::set_routes`] adds the rest, also for connections that are open already. A call
 //! ends at its deadline, and its connection counts as busy until the last byte of the response.
 
+use super::access::door;
 use super::budget::{self, Account, Meter};
 use super::connections::{ActiveCall, Connection, ConnectionHandle};
 use super::gateway::{self, Answer};
@@ -13,7 +14,7 @@ use super::health::Health;
 use super::hosts::AllowedHosts;
 use super::quota;
 use axum::extract::Request as HttpRequest;
-use axum::http::{StatusCode, Version, header};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response as HttpResponse};
 use bytes::Bytes;
 use flotilla_base::http2;
@@ -209,11 +210,9 @@ fn refuse(health: &Health, request: &HttpRequest) -> HttpResponse {
 }
 
 /// Browsers name the page's origin in every POST. None of ours sends one, and any other page could
-/// otherwise write to a server that only its visitor reaches: as JSON, or as gRPC over HTTP/1.1.
+/// otherwise write to a server that only its visitor reaches: as JSON, or as gRPC.
 fn is_from_web_page(request: &Request<Body>) -> bool {
-    request.headers().contains_key(header::ORIGIN)
-        && !request.method().is_safe()
-        && !(request.version() == Version::HTTP_2 && is_grpc(request.headers()))
+    request.headers().contains_key(header::ORIGIN) && !request.method().is_safe()
 }
 
 /// The answer to a request that reaches no route.
@@ -263,7 +262,7 @@ impl Service<Request<Body>> for ServerRouter {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let connection = request.extensions().get::<ConnectionHandle>();
         if let Some(refusal) =
             turn_away(&request, connection).or_else(|| self.refuse_invalid(&request))
@@ -271,6 +270,13 @@ impl Service<Request<Body>> for ServerRouter {
             return Box::pin(std::future::ready(Ok(refusal.map(Body::new))));
         }
         let call = connection.map(ConnectionHandle::call);
+        let audited = match door::admit(&mut request) {
+            Ok(audited) => audited,
+            Err(refusal) => {
+                let refusal = refusal.into_response(is_grpc(request.headers()));
+                return Box::pin(std::future::ready(Ok(refusal)));
+            }
+        };
         let limit = grpc_timeout(request.headers());
         let response = self.route(request);
         Box::pin(async move {
@@ -281,6 +287,9 @@ impl Service<Request<Body>> for ServerRouter {
                     Err(_) => Status::deadline_exceeded("no answer in the time given").into_http(),
                 },
             };
+            if let Some(audited) = audited {
+                audited.answered(&response);
+            }
             Ok(response.map(|body| Body::new(CountedBody { body, _call: call })))
         })
     }

@@ -4,6 +4,7 @@ use super::denial::Denial;
 use super::grants::{Allowed, Grants};
 use crate::audit::Action;
 use crate::peer::{Certified, Peer};
+use crate::tls;
 use crate::users::{Account, State, users};
 use axum::http::{Extensions, HeaderMap, HeaderValue, header};
 use flotilla_client::USER_METADATA;
@@ -157,7 +158,7 @@ impl Caller {
     }
 
     /// Checks a method between servers. If TLS is required, that does not depend on the roles' mode.
-    pub fn check_node(&self, tls_required: bool) -> Result<(), Denial> {
+    pub(super) fn check_node(&self, tls_required: bool) -> Result<(), Denial> {
         if self.is_node() {
             return Ok(());
         }
@@ -308,6 +309,9 @@ impl Credential {
         match (self, users().state()) {
             (Credential::Node, _) | (_, State::Off) => Rights::All,
             (Credential::User(name), _) if **name == *ROOT => Rights::All,
+            // Roles can be on only where TLS is required. During the move to TLS the servers
+            // themselves are anonymous, and must be served to load their copies.
+            (_, State::Unknown) if !tls::is_required() && !users().was_loaded() => Rights::All,
             (_, State::Unknown) => Rights::Of { account: Err(USERS_UNKNOWN), enforced: true },
             (_, state) => Rights::Of { account: self.account(), enforced: state == State::On },
         }

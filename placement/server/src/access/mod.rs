@@ -12,6 +12,7 @@
 
 mod caller;
 mod denial;
+pub(crate) mod door;
 mod grants;
 mod table;
 
