@@ -89,10 +89,14 @@ impl Client {
         deleted: &mut Deleted,
     ) -> KvResult<()> {
         let reader = self.with_consistency(Consistency::Linearizable);
+        // A delete of the users turns roles off. A store refuses that for a wider range, but not key by key.
+        let is_user = |key: &[u8]| key.starts_with(crate::auth::PREFIX.as_bytes());
+        let keeps_users = !is_user(&range.start);
         let mut scanner = reader.scanner(range.start, range.end).keys_only();
         while let Some(page) = scanner.page().await? {
             let keys = page.records.into_iter().map(|record| record.key);
-            let keys: Vec<Bytes> = keys.filter(|key| !keep.keeps(key)).collect();
+            let keys: Vec<Bytes> =
+                keys.filter(|key| !(keep.keeps(key) || keeps_users && is_user(key))).collect();
             for keys in keys.chunks(DELETE_PAGE as usize) {
                 let ops = keys.iter().map(|key| Op::delete(key.clone()).previous().keys_only());
                 self.write_each(ops.collect(), |result| deleted.count(result)).await?;
