@@ -1,5 +1,6 @@
 //! Security: TLS, users and roles, limits, and the handling of files and text.
 
 mod budget;
+mod doors;
 mod hygiene;
 mod tls;

@@ -40,7 +40,10 @@ impl Peers {
                 format!("--dir={}", dir.path().join(&name).display()),
                 format!("--addr={}", address(3 * index)),
                 format!("--peers={}", stores.join(",")),
-                format!("--tls-dir={}", authority.add_node(&name, &["127.0.0.1"]).unwrap().display()),
+                format!(
+                    "--tls-dir={}",
+                    authority.add_node(&name, &["127.0.0.1"]).unwrap().display()
+                ),
                 format!("--rocketmq-addr={}", address(3 * index + 2)),
                 format!("--rocketmq-network-grants={}", NETWORK_GRANTS[usize::from(index)]),
             ];
@@ -76,7 +79,8 @@ impl Peers {
         let set = async || self.root.auth().set_mode(mode).await;
         wait::until_async(WAIT_MAX, set).await.expect("the mode is set");
         let with_status = |index| async move {
-            let status = http(&self.channel(&self.store(index), &self.anonymous()), "/status", None);
+            let status =
+                http(&self.channel(&self.store(index), &self.anonymous()), "/status", None);
             status.await.0 == if mode == AuthMode::On { 401 } else { 200 }
         };
         for index in 0..3 {

@@ -53,7 +53,8 @@ fn check_kv_program(peers: &Peers, token: &str) {
     let (ca, file) = (peers.authority.bundle(), write_file(peers.dir.path(), "token", token));
     let flags = format!("--timeout=60s --tls-ca={} --token-file={}", ca.display(), file.display());
     for (command, grant) in [("put other/a 1", "write:other/a"), ("store drain 1", "monitor")] {
-        let run = kv(&peers.store(0), &flags.split(' ').chain(command.split(' ')).collect::<Vec<_>>());
+        let run =
+            kv(&peers.store(0), &flags.split(' ').chain(command.split(' ')).collect::<Vec<_>>());
         assert!(run.code == 3 && run.err.contains("denied"), "{run:?}");
         assert!(run.err.contains(grant) || run.err.contains("the grant admin"), "{run:?}");
     }
@@ -101,7 +102,10 @@ async fn check_keys(peers: &Peers, app: &Credentials) {
         assert_needs(client.get("inbox/a").await, "read:inbox/a");
         assert_needs(client.put_if_absent("inbox/a", "").await, "read:inbox/a");
         client.txn(Op::put("inbox/b", "")).await.unwrap();
-        assert_needs(client.txn(Txn::from(Op::get("app/a")).otherwise(Op::delete("other/a"))).await, "write:other/a");
+        assert_needs(
+            client.txn(Txn::from(Op::get("app/a")).otherwise(Op::delete("other/a"))).await,
+            "write:other/a",
+        );
         assert_eq!(client.scan("app/", "app0", 9).await.unwrap().len(), 1);
         assert_needs(client.scan("app/", "", 9).await, "read:");
         assert_needs(client.get("/mq-auth/key").await, "admin");
@@ -121,7 +125,12 @@ async fn check_recipes(peers: &Peers, client: &Client) {
     let (first, second) = (client.lock("app/lock"), client.lock("app/lock"));
     let guard = first.acquire().await.unwrap();
     let release = async {
-        let has_waiter = async || client.scan("app/lock#lock#", "app/lock#lock$", 1).await.is_ok_and(|found| !found.is_empty());
+        let has_waiter = async || {
+            client
+                .scan("app/lock#lock#", "app/lock#lock$", 1)
+                .await
+                .is_ok_and(|found| !found.is_empty())
+        };
         flotilla_harness::wait::until_async(WAIT_MAX, has_waiter).await.unwrap();
         guard.release().await.unwrap();
     };
@@ -135,7 +144,12 @@ async fn check_recipes(peers: &Peers, client: &Client) {
 
     // The session also joins a region in which the user has no key.
     peers.root.scheduling().split_at(["m"]).await.unwrap();
-    let has_split = async || client.routes().await.is_ok_and(|routes| routes.regions.iter().any(|region| region.start == "m"));
+    let has_split = async || {
+        client
+            .routes()
+            .await
+            .is_ok_and(|routes| routes.regions.iter().any(|region| region.start == "m"))
+    };
     flotilla_harness::wait::until_async(WAIT_MAX, has_split).await.unwrap();
     peers.wait_for_log(&["audit", "root", "Scheduling/Submit", "SplitAt"]);
     let session = client.session(Duration::from_secs(60)).unwrap();
@@ -168,31 +182,67 @@ fn mq_client(peers: &Peers, credentials: Credentials) -> MqClient {
 
 async fn check_queue_clusters(peers: &Peers, app: &Credentials) {
     let (app, root) = (mq_client(peers, app.clone()), mq_client(peers, peers.as_root()));
-    let offsets = |cluster: &str| mq::GetOffsetsRequest { cluster: cluster.into(), group: "g".into(), ..Default::default() };
+    let offsets = |cluster: &str| mq::GetOffsetsRequest {
+        cluster: cluster.into(),
+        group: "g".into(),
+        ..Default::default()
+    };
     app.get_offsets(offsets("prod")).await.unwrap();
     let denial = app.get_offsets(offsets("")).await.unwrap_err();
-    assert_eq!((denial.kind, &*denial.message), (ErrorKind::Denied, "user app needs the grant mq-read:default"));
+    assert_eq!(
+        (denial.kind, &*denial.message),
+        (ErrorKind::Denied, "user app needs the grant mq-read:default")
+    );
 
     // These requests name only a broker. Its queue cluster is looked up.
     for (cluster, is_allowed) in [("prod", true), ("test", false)] {
         let (name, address) = (format!("{cluster}-a"), "127.0.0.1:1".to_owned());
-        let broker = mq::RegisteredBroker { cluster: cluster.into(), name: name.clone(), address: address.clone(), ..Default::default() };
-        root.register_broker(mq::RegisterBrokerRequest { broker: Some(broker), ..Default::default() }).await.unwrap();
-        let claim = mq::ClaimBrokerIdRequest { cluster: cluster.into(), set: name.clone(), check_code: "c".into(), id: 0 };
+        let broker = mq::RegisteredBroker {
+            cluster: cluster.into(),
+            name: name.clone(),
+            address: address.clone(),
+            ..Default::default()
+        };
+        root.register_broker(mq::RegisterBrokerRequest {
+            broker: Some(broker),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+        let claim = mq::ClaimBrokerIdRequest {
+            cluster: cluster.into(),
+            set: name.clone(),
+            check_code: "c".into(),
+            id: 0,
+        };
         root.claim_broker_id(claim).await.unwrap();
         let denied = (!is_allowed).then_some(ErrorKind::Denied);
         let set = app.get_broker_set(mq::GetBrokerSetRequest { set: name.clone() }).await;
         assert_eq!(set.err().map(|error| error.kind), denied);
-        let renewal = app.renew_broker(mq::RenewBrokerRequest { name: name.clone(), address: address.clone() }).await;
+        let renewal = app
+            .renew_broker(mq::RenewBrokerRequest { name: name.clone(), address: address.clone() })
+            .await;
         assert_eq!(renewal.err().map(|error| error.kind), denied);
-        let unregister = Command::new(code::UNREGISTER_BROKER).with("clusterName", "prod").with("brokerName", name).with("brokerAddr", address);
+        let unregister = Command::new(code::UNREGISTER_BROKER)
+            .with("clusterName", "prod")
+            .with("brokerName", name)
+            .with("brokerAddr", address);
         let response = remoting::call(&peers.rocketmq(1), unregister, WAIT_MAX).await.unwrap();
         assert_eq!(response.code, if is_allowed { code::SUCCESS } else { code::NO_PERMISSION });
     }
 
-    let topic = mq::PutTopicRequest { cluster: "prod".into(), name: "orders".into(), patch_json: "{}".into(), actor: "somebody else".into(), ..Default::default() };
+    let topic = mq::PutTopicRequest {
+        cluster: "prod".into(),
+        name: "orders".into(),
+        patch_json: "{}".into(),
+        actor: "somebody else".into(),
+        ..Default::default()
+    };
     root.put_topic(topic).await.unwrap();
-    let mut audit = app.read_audit(mq::ReadAuditRequest { cluster: "prod".into(), ..Default::default() }).await.unwrap();
+    let mut audit = app
+        .read_audit(mq::ReadAuditRequest { cluster: "prod".into(), ..Default::default() })
+        .await
+        .unwrap();
     let entry = format!("{:?}", audit.next().await.unwrap().unwrap());
     assert!(entry.contains(r#"actor: "root""#), "{entry}");
     peers.wait_for_log(&["audit", "root", "Catalog/PutTopic", "orders"]);
@@ -200,12 +250,14 @@ async fn check_queue_clusters(peers: &Peers, app: &Credentials) {
 
 async fn check_revocation(peers: &Peers, app: &Credentials) {
     peers.root.auth().grant("app", &parse("read:news/")).await.unwrap();
-    let (client, channel) = (connect(peers, app.clone()).await, peers.channel(&peers.store(1), app));
+    let (client, channel) =
+        (connect(peers, app.clone()).await, peers.channel(&peers.store(1), app));
     let mut kept = client.watch(Keys::prefix("app/")).await.unwrap();
     let mut lost = client.watch(Keys::prefix("news/")).await.unwrap();
     let lines = open(&channel, "/v1/watch", Some(r#"{"prefix":"news/"}"#)).await;
     assert_eq!(lines.status(), 200);
-    let follow = mq::ReadAuditRequest { cluster: "prod".into(), follow: true, ..Default::default() };
+    let follow =
+        mq::ReadAuditRequest { cluster: "prod".into(), follow: true, ..Default::default() };
     let audit = mq_client(peers, app.clone()).read_audit(follow).await.unwrap();
     let frames = stream::pending::<pb::RequestFrame>();
     let mut idle = KvClient::new(channel).stream(frames).await.unwrap().into_inner();

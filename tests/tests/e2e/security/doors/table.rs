@@ -66,7 +66,8 @@ fn the_table_has_each_http_route_of_the_servers() {
             }
         }
     }
-    let (pattern, mut routes) = (regex::Regex::new(r#"\.route\(\s*"(/[^"{]*)""#).unwrap(), BTreeSet::new());
+    let (pattern, mut routes) =
+        (regex::Regex::new(r#"\.route\(\s*"(/[^"{]*)""#).unwrap(), BTreeSet::new());
     for dir in ["placement/src", "placement/server/src", "kvserver/src", "kvserver/mq/src"] {
         collect(&Path::new(ROOT).join(dir), &pattern, &mut routes);
     }
@@ -78,8 +79,13 @@ fn the_manual_has_the_same_tables() {
     let quoted = |name: &dyn std::fmt::Display| format!("`{name}`");
     let mut paths = "| path | role | names |\n|---|---|---|\n".to_owned();
     for (start, role, names) in table() {
-        let names = names.iter().map(|name| if name.is_empty() { "(none)".into() } else { quoted(name) });
-        paths += &format!("| `{start}` | {} | {} |\n", role.name(), names.collect::<Vec<_>>().join(", "));
+        let names =
+            names.iter().map(|name| if name.is_empty() { "(none)".into() } else { quoted(name) });
+        paths += &format!(
+            "| `{start}` | {} | {} |\n",
+            role.name(),
+            names.collect::<Vec<_>>().join(", ")
+        );
     }
     let mut codes = "| role | request codes |\n|---|---|\n".to_owned();
     for (role, listed) in ROCKETMQ_ROLES {

@@ -74,7 +74,10 @@ async fn walk_methods(caller: &Caller, channel: &Channel) -> BTreeSet<String> {
         } else {
             let is_known = caller.roles.contains(&User);
             let expected = if is_known { Code::PermissionDenied } else { Code::Unauthenticated };
-            assert!(status.is_some_and(|it| it.code() == expected && was_not_accepted(&it)), "{what}");
+            assert!(
+                status.is_some_and(|it| it.code() == expected && was_not_accepted(&it)),
+                "{what}"
+            );
         }
     }
     let unlisted = call(channel, "/flotilla.mq.v1.Catalog/Other").await;
@@ -124,7 +127,8 @@ async fn walk_json_api(nobody: &Channel, without_keys: &Channel, with_keys: &Cha
     assert!(list.contains(&format!("these are: {names}\"")), "{list}");
     for (name, fields, needs_grant) in OPERATIONS {
         let (path, json) = (format!("/v1/{name}"), format!("{{{fields},\"timeout_ms\":60000}}"));
-        let status = async |channel| super::cluster::open(channel, &path, Some(&json)).await.status();
+        let status =
+            async |channel| super::cluster::open(channel, &path, Some(&json)).await.status();
         assert_eq!(status(nobody).await, 401, "{name}");
         assert_eq!(status(without_keys).await == 403, needs_grant, "{name}");
         let allowed = status(with_keys).await.as_u16();
