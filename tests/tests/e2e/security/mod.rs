@@ -3,4 +3,5 @@
 mod budget;
 mod doors;
 mod hygiene;
+mod shares;
 mod tls;

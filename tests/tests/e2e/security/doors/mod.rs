@@ -1,7 +1,7 @@
 //! Roles on real servers. `walk` tries every method, route and request code. `requests` covers keys,
 //! requests that are passed on, queue clusters and revocation. `table` needs no server.
 
-mod cluster;
+pub(super) mod cluster;
 mod requests;
 mod table;
 mod walk;
