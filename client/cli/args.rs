@@ -8,6 +8,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use flotilla_client::settings::{all_given, given};
 
 use crate::admin::GroupCommand;
+use crate::auth::AuthCommand;
 use crate::backup::{dump, load};
 use crate::cert::CertCommand;
 use crate::cluster::RegionsArgs;
@@ -149,6 +150,9 @@ pub enum Command {
     /// Create, renew and inspect the certificates for TLS
     #[command(subcommand, after_help = "Example:\n  kv cert init certs --hosts 10.0.0.1,10.0.0.2")]
     Cert(CertCommand),
+    /// Users, their grants, tokens and quotas, and whether servers check them
+    #[command(subcommand, after_help = "Example:\n  kv auth user add billing")]
+    Auth(AuthCommand),
     /// Low-level administration: inspect and change a Raft group's replicas and leader
     #[command(subcommand, after_help = "Example:\n  kv admin group describe 1")]
     Admin(AdminCommand),

@@ -57,6 +57,7 @@ async fn dispatch(command: &Command, cx: &mut Context<'_>) -> Result<(), Failure
         Command::Store(command) => store::execute(&connect().await?, command, out).await,
         Command::Placement(command) => placement::execute(&connect().await?, command, out).await,
         Command::Cert(command) => command.run(out),
+        Command::Auth(command) => command.run(&connect().await?, out).await,
         Command::Admin(AdminCommand::Group(command)) => {
             admin::execute(&connect().await?, command, out).await
         }

@@ -7,6 +7,7 @@
 
 mod admin;
 mod args;
+mod auth;
 mod backup;
 mod cert;
 mod cluster;

@@ -17,7 +17,7 @@ pub struct Cells {
 }
 
 impl Cells {
-    fn new<const N: usize>(
+    pub fn new<const N: usize>(
         header: &'static [&'static str; N],
         rows: impl Iterator<Item = [String; N]>,
     ) -> Self {

@@ -45,6 +45,8 @@ use flotilla_server::hosts::AllowedHosts;
 use flotilla_server::http_pages;
 use flotilla_server::reflection;
 use flotilla_server::router::ServerRouter;
+use flotilla_server::user_service::user_service;
+use flotilla_server::users::{self, users};
 use parking_lot::Mutex;
 use std::io;
 use std::net::TcpListener;
@@ -376,6 +378,14 @@ fn routes(settings: &Settings, health: &Health, shared: &Arc<MemberState>) -> Ro
     let pages = http_pages(health, move || status::json(&status), move || metrics.metrics_text());
     let members = MembersService(Arc::clone(shared));
     let addresses = settings.members.iter().chain([&settings.advertise_addr]);
+    // With `--peers` the store of this process has the copy.
+    if !settings.in_stores {
+        users().start(users::Server {
+            address: settings.advertise_addr.to_string(),
+            cluster: Some(shared.cluster.to_string()),
+            seeds: addresses.clone().map(ToString::to_string).collect(),
+        });
+    }
     crate::console::routes(pages, shared)
         .add_service(health.service())
         .add_service(placement)
@@ -387,6 +397,7 @@ fn routes(settings: &Settings, health: &Health, shared: &Arc<MemberState>) -> Ro
         .add_service(shared.peers.transport.service())
         .into_axum_router()
         .route_layer(axum::middleware::from_fn_with_state(Arc::clone(shared), to_leader))
+        .merge(Routes::new(user_service()).into_axum_router().reset_fallback())
         .merge(crate::console::queues::routes(settings.advertise_addr.to_string()))
         .merge(gateway::routes(health, shared.cluster.to_string(), addresses))
         .into()

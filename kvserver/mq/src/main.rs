@@ -9,6 +9,7 @@ use flotilla_server::health::{Health, Phase};
 use flotilla_server::hosts::AllowedHosts;
 use flotilla_server::process::{self, Program, Stop};
 use flotilla_server::router::ServerRouter;
+use flotilla_server::users::{self, users};
 use flotilla_server::{http_pages, reflection};
 use prometheus::TextEncoder;
 use serde_json::json;
@@ -53,7 +54,9 @@ async fn run(cli: GateArgs, name: String) -> Result<(), String> {
     flotilla_server::tls::start(&cli.tls)?;
     let stop = process::ignore_hangups().and_then(|()| Stop::listen());
     let stop = stop.map_err(|error| format!("cannot listen to signals: {error}"))?;
-    let addresses = cli.placement.iter().flatten().map(Address::to_string).collect();
+    let addresses: Vec<_> = cli.placement.iter().flatten().map(Address::to_string).collect();
+    let (cluster, seeds) = (cli.cluster_id.clone(), addresses.clone());
+    users().start(users::Server { address: name.clone(), cluster, seeds });
     let own = cli.placement.iter().flatten().chain(&cli.addr).chain(&cli.advertise_addr);
     let hosts = AllowedHosts::new(own, &cli.allowed_hosts);
     let host = Host::bind(name.clone(), cli.settings, addresses).map_err(|error| error.message)?;

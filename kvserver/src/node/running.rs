@@ -15,6 +15,8 @@ use crate::service::{self, ClientStreams, KvService, WatchService};
 use crate::status::StatusSource;
 use flotilla_raftstore::transport::grpc::GrpcTransport;
 use flotilla_raftstore::{DiskGauge, SnapshotDir, Store, StoreBuilder, SystemClock};
+use flotilla_server::user_service::user_service;
+use flotilla_server::users::{self, users};
 use flotilla_server::{gateway, http_pages};
 use prometheus::Registry;
 use std::sync::Arc;
@@ -164,6 +166,11 @@ impl RunningStore {
         let status = self.status(server);
         let pages = http_pages(&server.health, move || status.json(), move || metrics.text());
         let addresses = self.settings.placement.iter().chain([&self.settings.advertise]);
+        users().start(users::Server {
+            address: self.settings.advertise.to_string(),
+            cluster: Some(self.member.cluster.clone()),
+            seeds: addresses.clone().map(ToString::to_string).collect(),
+        });
         let pages =
             pages.merge(gateway::routes(&server.health, self.member.cluster.clone(), addresses));
         let pages = pages.merge(server.mq.routes(Some(self.member.cluster.clone())));
@@ -183,6 +190,7 @@ impl RunningStore {
         self.with_reflection(routes)
             .add_service(server.identity_service.service())
             .add_service(server.witness.service())
+            .add_service(user_service())
             .add_service(recovery)
             .add_service(self.watch.server())
             .add_service(admin)

@@ -28,6 +28,7 @@ pub mod reflection;
 pub mod router;
 pub mod tls;
 pub mod units;
+pub mod user_service;
 pub mod users;
 
 use axum::Router;

@@ -22,14 +22,20 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 /// How long after the end of a lease open streams learn of it.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) async fn run(
-    users: &'static Users,
-    name: String,
-    addresses: Vec<String>,
-    tls_required: fn() -> bool,
-) {
+/// The server that holds the copy.
+pub struct Server {
+    /// The address that the cluster knows it by.
+    pub address: String,
+    /// The id of its cluster. The addresses may lead to another one, in which roles are off.
+    pub cluster: Option<String>,
+    /// Addresses of placement members or stores.
+    pub seeds: Vec<String>,
+}
+
+pub(super) async fn run(users: &'static Users, Server { address, cluster, seeds }: Server) {
+    let builder = cluster.iter().fold(Client::builder(), |builder, id| builder.cluster(id));
     let kv = loop {
-        match Client::connect(&addresses).await {
+        match builder.clone().connect(&seeds).await {
             Ok(kv) => break kv,
             Err(error) => tracing::debug!(%error, "the users wait for the cluster"),
         }
@@ -41,7 +47,7 @@ pub(super) async fn run(
     let follow = async {
         let mut failing = false;
         loop {
-            let result = follower.step(&name, tls_required()).await;
+            let result = follower.step(&address, crate::tls::is_required()).await;
             match &result {
                 Err(error) if !failing => tracing::warn!(%error, "the users cannot be read"),
                 Ok(()) if failing => tracing::info!("the users can be read again"),
@@ -72,7 +78,7 @@ struct Follower {
 }
 
 impl Follower {
-    async fn step(&mut self, name: &str, tls_required: bool) -> Result<()> {
+    async fn step(&mut self, address: &str, tls_required: bool) -> Result<()> {
         let (head, version) = Head::read(&self.kv).await?;
         if self.loaded.is_none_or(|(old, time)| old != version || now() >= time + RELOAD_INTERVAL) {
             // The users are read after the head, so they have all changes up to its version.
@@ -80,7 +86,7 @@ impl Follower {
             self.users.replace(head.mode(), Accounts::new(all));
             self.loaded = Some((version, now()));
         }
-        let record = pb::UsersServer { address: name.to_owned(), version, tls_required };
+        let record = pb::UsersServer { address: address.to_owned(), version, tls_required };
         let is_current = |(old, time): &(_, _)| *old == record && now() < *time + RENEW_INTERVAL;
         if version == 0 || self.recorded.as_ref().is_some_and(is_current) {
             return Ok(());

@@ -15,6 +15,7 @@ pub use accounts::{Account, Accounts};
 use flotilla_base::{Clock, SystemClock};
 use flotilla_client::auth::AuthMode;
 use flotilla_client::{Client, Error, Result};
+pub use follow::Server;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -46,7 +47,7 @@ pub struct Users {
     generation: AtomicU64,
     changes: watch::Sender<u64>,
     copy: Mutex<Option<Copy>>,
-    /// Set by [`Users::start`]; the inner value once the cluster is found.
+    /// Set by [`Users::enable`]; the inner value once the cluster is found.
     client: OnceLock<OnceLock<Client>>,
 }
 
@@ -74,12 +75,17 @@ fn now() -> Duration {
 }
 
 impl Users {
-    /// Keeps the copy current from now on, in a task of the current runtime. `name` is this server's
-    /// address, and `addresses` lead to its cluster. A second call has no effect.
-    pub fn start(&'static self, name: String, addresses: Vec<String>, tls_required: fn() -> bool) {
+    /// Serves no user until the copy is loaded. A server with TLS calls it before it opens its port.
+    pub fn enable(&self) {
         if self.client.set(OnceLock::new()).is_ok() {
             self.publish(State::Unknown);
-            tokio::spawn(follow::run(self, name, addresses, tls_required));
+        }
+    }
+
+    /// If the copy is enabled, keeps it current from now on, in a task of the current runtime.
+    pub fn start(&'static self, server: Server) {
+        if self.client.get().is_some() {
+            tokio::spawn(follow::run(self, server));
         }
     }
 
