@@ -89,7 +89,7 @@ fn trust(dir: &Path) -> ! {
 fn run(settings: &Settings) -> Result<(), Box<dyn std::error::Error>> {
     start_logging(&settings.log_level, settings.log_format)?;
     flotilla_server::budget::configure(settings.memory_budget_mib);
-    flotilla_server::tls::start(&settings.tls)?;
+    flotilla_server::start_security(&settings.tls)?;
     // The port comes first: nothing is touched when another process has it.
     let listener = node::bind(&settings.addr)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()

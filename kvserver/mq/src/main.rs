@@ -51,7 +51,7 @@ async fn run(cli: GateArgs, name: String) -> Result<(), String> {
     let log_level = cli.log_level.as_deref().unwrap_or("info");
     process::start_logging(log_level, cli.log_format.unwrap_or_default())?;
     flotilla_server::budget::configure(cli.memory_budget_mib);
-    flotilla_server::tls::start(&cli.tls)?;
+    flotilla_server::start_security(&cli.tls)?;
     let stop = process::ignore_hangups().and_then(|()| Stop::listen());
     let stop = stop.map_err(|error| format!("cannot listen to signals: {error}"))?;
     let addresses: Vec<_> = cli.placement.iter().flatten().map(Address::to_string).collect();

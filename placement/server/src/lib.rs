@@ -37,6 +37,19 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use health::Health;
 
+/// Starts TLS, if it is configured. The server then serves no user until it has read the users. Call it
+/// once, before the process serves a port or dials a server.
+///
+/// # Errors
+/// The TLS directory cannot be used.
+pub fn start_security(settings: &tls::TlsSettings) -> Result<(), String> {
+    tls::start(settings)?;
+    if tls::server().is_some() {
+        users::users().enable();
+    }
+    Ok(())
+}
+
 /// HTTP/1.1 beside gRPC: the pages of `health`, `/status` and `/metrics`; anything else is answered 404. `status` and
 /// `metrics` may block: they never run on a network thread. `/metrics` also has the [`build_info`].
 pub fn http_pages(
