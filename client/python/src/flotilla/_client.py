@@ -8,6 +8,7 @@ from dataclasses import replace
 from itertools import islice
 
 from . import op, when
+from ._credentials import Credentials, FilePath
 from ._delete import delete_range
 from ._key_groups import KeyGroup, KeyGroups
 from ._lock import Lock
@@ -43,12 +44,30 @@ class Client:
         addresses: HOST:PORT of placement members or stores, in a list or separated by commas.
         cluster_id: Servers of other clusters are never used. By default that of the addresses.
         timeout: Seconds for a call with all its retries, unless it has a `timeout` of its own.
+        tls_dir: Use TLS with ca.pem, cert.pem and key.pem of this directory. The certificate names
+            the user. By default $FLOTILLA_TLS_DIR.
+        tls_ca: Use TLS with the CAs in this file, without a client certificate. By default
+            $FLOTILLA_TLS_CA.
+        token: A user's token. It needs TLS. By default $FLOTILLA_TOKEN.
+        token_file: A file with the token. By default $FLOTILLA_TOKEN_FILE.
+        tls_node_name: The name in the servers' certificates. By default $FLOTILLA_TLS_NODE_NAME,
+            or node.flotilla.
     """
 
     def __init__(
-        self, addresses: str | Sequence[str], *, cluster_id: str | None = None, timeout: float = 5.0
+        self,
+        addresses: str | Sequence[str],
+        *,
+        cluster_id: str | None = None,
+        timeout: float = 5.0,
+        tls_dir: FilePath | None = None,
+        tls_ca: FilePath | None = None,
+        token: str | None = None,
+        token_file: FilePath | None = None,
+        tls_node_name: str | None = None,
     ) -> None:
-        self._router = Router(split_addresses(addresses), cluster_id)
+        credentials = Credentials(tls_dir, tls_ca, token, token_file, tls_node_name)
+        self._router = Router(split_addresses(addresses), cluster_id, credentials)
         self._executor = Executor(self._router, timeout)
         self._key_groups = KeyGroups(self._router, timeout)
 

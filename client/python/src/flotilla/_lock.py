@@ -16,6 +16,7 @@ from ._watch import Watch
 from .errors import (
     CompactedError,
     CrossRegionError,
+    DeniedError,
     FlotillaError,
     ForkError,
     InvalidError,
@@ -205,6 +206,8 @@ class Lock:
                         while (left := self._safe_for(session)) > 0:
                             if watch.poll(min(left, _CHECK_SECONDS)):
                                 break
+        except DeniedError:
+            pass  # the user's rights were revoked, so the lock cannot be watched
         finally:
             with self._telling:
                 if self.token == token:

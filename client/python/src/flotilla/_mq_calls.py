@@ -12,6 +12,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -282,12 +283,14 @@ class Calls:
             repeatable = not in_doubt or effect is Effect.IDEMPOTENT
             if all_failed and repeatable:
                 if not self._fixed:
-                    self._discover(Deadline(min(_DISCOVERY_SECONDS, deadline.left())))
+                    # The next attempt reports a denial, with the outcome of earlier attempts.
+                    with suppress(errors.DeniedError):
+                        self._discover(Deadline(min(_DISCOVERY_SECONDS, deadline.left())))
                 time.sleep(min(_PAUSE_SECONDS, deadline.left()))
             # An attempt without time for its answer would only make the outcome unknown.
             if not repeatable or deadline.left() <= _PAUSE_SECONDS:
                 kind = errors.UnknownOutcomeError if in_doubt else errors.UnavailableError
-                raise kind(f"{server}: {why}")
+                raise kind(f"{server}: {self._router.credentials.explain(why)}")
 
     def _pass_over(self, server: str) -> int:
         """Turns to the next server, unless another caller has. Returns how many there are."""

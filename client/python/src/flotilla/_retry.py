@@ -7,7 +7,7 @@ import grpc
 
 from . import errors
 from ._deadline import Deadline
-from ._router import Route, Router, trailers
+from ._router import Route, Router, is_denial, trailers
 from .proto import kv_pb2 as pb
 from .proto.kv_pb2_grpc import KvStub
 from .records import Range
@@ -62,7 +62,8 @@ def call(
                 return route.keys, response
             error = answer.error
             why = error.message
-            if response.results and error.kind == pb.Error.REFUSED and error.reason:
+            remembered = error.reason and error.reason != pb.Error.DENIED
+            if response.results and error.kind == pb.Error.REFUSED and remembered:
                 in_doubt = False  # such a refusal is remembered, so it holds for all attempts
             raise_if_final(error)
             if error.kind == pb.Error.UNKNOWN or error.kind not in pb.Error.Kind.values():
@@ -110,10 +111,12 @@ def _attempt(
         with router.rpc(address) as channel, router.health.observe(address):
             response = KvStub(channel).Call(request, timeout=timeout, metadata=router.metadata())
     except grpc.RpcError as failure:
+        if is_denial(failure):
+            raise errors.DeniedError(failure.details()) from None
         if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             deadline.attempt_timed_out()
         kind = pb.Error.CLOSED if not_accepted(failure) else pb.Error.UNKNOWN
-        return _failed(kind, f"{address}: {failure.details()}")
+        return _failed(kind, f"{address}: {router.credentials.explain(failure.details())}")
     if response.error.kind == pb.Error.CLOSED:
         router.health.failed(address)
     skipped = len(response.results) != len(request.txns) or response.reverse != request.scan.reverse
@@ -144,6 +147,8 @@ def raise_if_final(error: pb.Error) -> None:
             raise errors.CrossRegionError(error.message, tuple(error.keys))
         case pb.Error.REFUSED, pb.Error.SESSION_EXPIRED:
             raise errors.SessionExpiredError(error.message)
+        case pb.Error.REFUSED, pb.Error.DENIED:
+            raise errors.DeniedError(error.message)
         case pb.Error.REFUSED, _:
             raise errors.RefusedError(error.message)
         case pb.Error.UNKNOWN, pb.Error.SESSION_EXPIRED | pb.Error.SEQUENCE_FORGOTTEN:

@@ -10,13 +10,15 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from queue import Empty, SimpleQueue
+from weakref import WeakSet
 
 import grpc
 
 from . import _fork
+from ._credentials import Credentials
 from ._deadline import Deadline
 from ._health import Health
-from .errors import InvalidError, UnavailableError
+from .errors import DeniedError, InvalidError, UnavailableError
 from .proto import kv_pb2 as pb
 from .proto.kv_pb2_grpc import KvStub
 from .records import Range
@@ -63,6 +65,11 @@ def trailers(failure: grpc.RpcError) -> dict[str, str]:
     return {entry.key: str(entry.value) for entry in failure.trailing_metadata() or ()}
 
 
+def is_denial(failure: grpc.RpcError) -> bool:
+    """Whether the server has rejected the caller's identity or grants. Nothing was applied."""
+    return trailers(failure).get("flotilla-kind") == "denied"
+
+
 def split_addresses(addresses: str | Sequence[str]) -> list[str]:
     given = addresses.split(",") if isinstance(addresses, str) else addresses
     return [address.strip() for address in given]
@@ -100,7 +107,7 @@ def _receive(answers: _Answers, seconds: float) -> tuple[str, pb.RoutesResponse 
 class Router:
     """Shared by all threads of a client. Its lock is never held across a call."""
 
-    def __init__(self, seeds: Sequence[str], cluster: str | None) -> None:
+    def __init__(self, seeds: Sequence[str], cluster: str | None, credentials: Credentials) -> None:
         for address in seeds or [""]:
             if not re.fullmatch(r"[^/\s]+:\d{1,5}", address):
                 raise InvalidError(f"address: {address!r}, must be HOST:PORT")
@@ -110,23 +117,27 @@ class Router:
         self.addresses: dict[int, str] = {}
         self.stores: Sequence[pb.Store] = ()  # as the last server has named them
         self.seeds = seeds
+        self.credentials = credentials
         self.health = Health()
         self._referrals: list[str] = []
         self._routes: list[Route] = []  # sorted and disjoint
         self._channels: dict[str, grpc.Channel] = {}
+        self._tls = credentials.tls  # of these channels
+        # Channels with earlier TLS files. gRPC closes each when its last call has ended.
+        self._retired: WeakSet[grpc.Channel] = WeakSet()
         self._closed = False
         self._lock = threading.Lock()
         _fork.register(self)
 
     def _after_fork(self) -> None:
         self.health = Health()
-        self._channels = {}
+        self._channels, self._retired = {}, WeakSet()
         self._lock = threading.Lock()
 
     def close(self) -> None:
         with self._lock:
             self._closed = True
-        for channel in self._channels.values():
+        for channel in [*self._channels.values(), *self._retired]:
             with _fork.rpc():
                 channel.close()
 
@@ -138,10 +149,14 @@ class Router:
     def rpc(self, address: str) -> Iterator[grpc.Channel]:
         """The channel to a server, for one call or for opening one stream."""
         with _fork.rpc():
+            self.credentials.refresh()
             with self._lock:
                 self.check_open()
+                if self._tls != self.credentials.tls:
+                    self._retired.update(self._channels.values())
+                    self._tls, self._channels = self.credentials.tls, {}
                 if address not in self._channels:
-                    self._channels[address] = grpc.insecure_channel(address, _CHANNEL_OPTIONS)
+                    self._channels[address] = self.credentials.channel(address, _CHANNEL_OPTIONS)
                     _fork.register_channel(self._channels[address])
                 channel = self._channels[address]
             try:
@@ -151,7 +166,7 @@ class Router:
                 raise
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        return ((_CLUSTER, self.cluster),) if self.cluster else ()
+        return (((_CLUSTER, self.cluster),) if self.cluster else ()) + self.credentials.metadata
 
     def is_suspect(self, address: str) -> bool:
         """Whether a server should be avoided. Starts a probe if one is due."""
@@ -269,9 +284,10 @@ class Router:
 
     def _probe(self, address: str, started: float) -> None:
         """A store gives routes only while it serves, and only to clients of its cluster."""
-        with suppress(InvalidError):  # the client was closed
-            answer = self._ask(address, pb.RoutesRequest(limit=1))
-            self.health.end_probe(address, started, not isinstance(answer, str))
+        answered = True  # a denial is an answer too
+        with suppress(InvalidError, DeniedError):  # InvalidError: the client was closed
+            answered = not isinstance(self._ask(address, pb.RoutesRequest(limit=1)), str)
+        self.health.end_probe(address, started, answered)
 
     def _ask(self, address: str, request: pb.RoutesRequest) -> pb.RoutesResponse | str:
         try:
@@ -279,10 +295,12 @@ class Router:
                 stub = KvStub(channel)
                 answer = stub.Routes(request, timeout=_ROUTES_SECONDS, metadata=self.metadata())
         except grpc.RpcError as failure:
+            if is_denial(failure):
+                raise DeniedError(failure.details()) from None
             self.health.failed(address)
             told = trailers(failure)
             if not told.get("flotilla-stores"):
-                return f"{address}: {failure.details()}"
+                return f"{address}: {self.credentials.explain(failure.details())}"
             self._referrals = told["flotilla-stores"].split(",")
             answer = pb.RoutesResponse(cluster=told.get(_CLUSTER, ""))
         if not answer.cluster or self.cluster not in (None, answer.cluster):

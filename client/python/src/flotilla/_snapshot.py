@@ -7,9 +7,9 @@ import grpc
 from . import _fork
 from ._deadline import Deadline
 from ._retry import call, raise_if_final, redirect
-from ._router import Router
+from ._router import Router, is_denial
 from ._token import Token
-from .errors import UnavailableError
+from .errors import DeniedError, UnavailableError
 from .proto import kv_pb2 as pb
 from .proto.watch_pb2 import RangeSnapshotRequest
 from .proto.watch_pb2_grpc import WatchStub
@@ -82,6 +82,8 @@ def _read(
                 if not page.more:
                     return page.revision, records
         except grpc.RpcError as failure:
+            if is_denial(failure):
+                raise DeniedError(failure.details()) from None
             router.health.failed(address)
             return pb.Error(message=f"{address}: {failure.code().name} {failure.details()}")
         finally:

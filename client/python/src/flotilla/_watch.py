@@ -12,7 +12,6 @@ import threading
 import time
 import weakref
 from collections import deque
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count, groupby
 from queue import Empty, SimpleQueue
@@ -22,9 +21,9 @@ import grpc
 from . import _fork
 from ._deadline import Deadline
 from ._retry import redirect
-from ._router import Route, Router
+from ._router import Route, Router, is_denial
 from ._token import Token
-from .errors import CompactedError, InvalidError, RefusedError, UnavailableError
+from .errors import CompactedError, DeniedError, InvalidError, RefusedError, UnavailableError
 from .proto import kv_pb2 as pb
 from .proto.watch_pb2 import Subscribe, WatchRequest, WatchResponse, WatchUpdate
 from .proto.watch_pb2_grpc import WatchStub
@@ -53,6 +52,7 @@ class _Stream:
         self.room = threading.Semaphore(_UNREAD_MAX)
         self.requests: SimpleQueue[WatchRequest | None] = SimpleQueue()
         self.interrupted = False  # by a fork
+        self.denial: DeniedError | None = None
         with router.rpc(router.addresses[store]) as channel:
             requests = iter(self.requests.get, None)
             self._call = WatchStub(channel).Changes(requests, metadata=router.metadata())
@@ -71,13 +71,16 @@ class _Stream:
         self._call.cancel()
 
     def _read(self, inbox: _Inbox) -> None:
-        with suppress(grpc.RpcError):
+        try:
             for response in self._call:
                 if response.updates:
                     self.heard = math.inf  # waiting for the caller is not the store's silence
                     self.room.acquire()
                     inbox.put((self, response))
                 self.heard = time.monotonic()
+        except grpc.RpcError as failure:
+            if is_denial(failure):
+                self.denial = DeniedError(failure.details())
         inbox.put((self, self._call.code()))
 
 
@@ -101,7 +104,8 @@ class Watch:
     """Yields the events of one revision at a time: all, once, and for each key in order.
 
     It outlasts any outage, and ends when it is closed, which any thread may do. It raises
-    CompactedError if the next changes are gone. After a fork each process gets all later events.
+    CompactedError if the next changes are gone, and DeniedError if the user may not read the keys.
+    After a fork each process gets all later events.
     """
 
     def __init__(self, router: Router, token: Token, *, lossy: bool = False) -> None:
@@ -223,10 +227,13 @@ class Watch:
             self._note_refusal(subscription, CompactedError(update.error.message))
         elif update.error.kind == pb.Error.INVALID:
             self._error = InvalidError(update.error.message)
+        elif update.error.reason == pb.Error.DENIED:
+            self._error = DeniedError(update.error.message)
         self._end(update.id, update.error)
 
     def _lose(self, stream: _Stream, code: grpc.StatusCode) -> None:
         self._streams.pop(stream.store).close()
+        self._error = self._error or stream.denial
         if stream.interrupted:
             self._subscriptions = {
                 number: subscription
@@ -271,13 +278,13 @@ class Watch:
 
     def _subscribe_all(self, deadline: Deadline) -> None:
         """Subscribes to all keys that have no subscription."""
-        if self._doubted is not None:
-            self._router.look_up(self._doubted, deadline)
-            self._doubted = None
         self._subscribe_at = math.inf
         ends = {each.keys.start: each.keys.end for each in self._subscriptions.values()}
         rest: Range | None = self._token.keys
         try:
+            if self._doubted is not None:
+                self._router.look_up(self._doubted, deadline)
+                self._doubted = None
             while rest:
                 if rest.start not in ends:
                     route = self._router.route(rest.start, deadline)
@@ -286,6 +293,8 @@ class Watch:
                 rest = rest.after(ends[rest.start])
         except UnavailableError:
             self._subscribe_soon()
+        except DeniedError as denial:
+            self._error = denial
 
     def _subscribe(self, route: Route) -> None:
         keys = route.keys & self._token.keys

@@ -57,7 +57,7 @@ class FencedError(RefusedError):
 
 
 class DeniedError(RefusedError):
-    """The credentials or rules do not allow it."""
+    """The caller's identity or grants, or the rules of a queue's user, do not allow it."""
 
 
 class CrossRegionError(RefusedError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from .._credentials import Credentials, FilePath
 from .._router import Router, split_addresses
 from ..errors import DeniedError, FlotillaError, UnknownOutcomeError
 from ..proto import mq_pb2 as pb
@@ -30,6 +31,14 @@ class MqClient(Methods):
         cluster_id: Servers of other clusters are never used. By default that of the addresses.
         timeout: Seconds for a call with all its retries, or until a stream is open, unless the
             call has a `timeout` of its own.
+        tls_dir: Use TLS with ca.pem, cert.pem and key.pem of this directory. The certificate names
+            the user. By default $FLOTILLA_TLS_DIR.
+        tls_ca: Use TLS with the CAs in this file, without a client certificate. By default
+            $FLOTILLA_TLS_CA.
+        token: A user's token. It needs TLS. By default $FLOTILLA_TOKEN.
+        token_file: A file with the token. By default $FLOTILLA_TOKEN_FILE.
+        tls_node_name: The name in the servers' certificates. By default $FLOTILLA_TLS_NODE_NAME,
+            or node.flotilla.
     """
 
     def __init__(
@@ -38,8 +47,14 @@ class MqClient(Methods):
         *,
         cluster_id: str | None = None,
         timeout: float = _TIMEOUT_SECONDS,
+        tls_dir: FilePath | None = None,
+        tls_ca: FilePath | None = None,
+        token: str | None = None,
+        token_file: FilePath | None = None,
+        tls_node_name: str | None = None,
     ) -> None:
-        super().__init__(Router(split_addresses(addresses), cluster_id), timeout)
+        credentials = Credentials(tls_dir, tls_ca, token, token_file, tls_node_name)
+        super().__init__(Router(split_addresses(addresses), cluster_id, credentials), timeout)
 
     @classmethod
     def at(
@@ -48,9 +63,23 @@ class MqClient(Methods):
         *,
         cluster_id: str | None = None,
         timeout: float = _TIMEOUT_SECONDS,
+        tls_dir: FilePath | None = None,
+        tls_ca: FilePath | None = None,
+        token: str | None = None,
+        token_file: FilePath | None = None,
+        tls_node_name: str | None = None,
     ) -> MqClient:
         """Uses only these stores or mqgates, the first one first; by default of any cluster."""
-        client = cls(servers, cluster_id=cluster_id, timeout=timeout)
+        client = cls(
+            servers,
+            cluster_id=cluster_id,
+            timeout=timeout,
+            tls_dir=tls_dir,
+            tls_ca=tls_ca,
+            token=token,
+            token_file=token_file,
+            tls_node_name=tls_node_name,
+        )
         client._use_only(split_addresses(servers))
         return client
 
