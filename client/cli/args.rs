@@ -14,6 +14,7 @@ use crate::cert::CertCommand;
 use crate::cluster::RegionsArgs;
 use crate::common::Common;
 use crate::connect::ClientArgs;
+use crate::credentials::CredentialArgs;
 use crate::data::DataCommand;
 use crate::key_groups::KeyGroupsCommand;
 use crate::lock::{self, LockArgs};
@@ -34,6 +35,8 @@ pub struct Cli {
     pub common: Common,
     #[command(flatten)]
     pub client: ClientArgs,
+    #[command(flatten)]
+    pub credentials: CredentialArgs,
     #[command(subcommand)]
     pub command: Mode,
 }
@@ -170,6 +173,17 @@ pub struct ShellArgs {
     /// The history file [default: flotilla/history in $XDG_STATE_HOME or ~/.local/state]
     #[arg(long, value_name = "PATH", env = "FLOTILLA_HISTORY")]
     pub history: Option<PathBuf>,
+}
+
+impl Mode {
+    /// `kv cert` must also work while the files that a variable names are missing or invalid.
+    pub fn uses_credentials(&self) -> bool {
+        match self {
+            Mode::Command(command) => !matches!(**command, Command::Cert(_)),
+            Mode::Shell(_) => true,
+            Mode::Completions { .. } => false,
+        }
+    }
 }
 
 impl Command {

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, Subcommand};
 use flotilla_client::authority::{self, Authority, NODE_NAME, Subject, Summary, Validity};
 use flotilla_client::escape::printable;
+use flotilla_client::security::CERT_FILE;
 use serde_json::json;
 
 use crate::common::parse_time;
@@ -222,7 +223,7 @@ fn renew(
 }
 
 fn show_holders(holders: &[PathBuf], out: &mut Output) -> Result<(), Failure> {
-    show(&holders.iter().map(|holder| holder.join("cert.pem")).collect::<Vec<_>>(), out)
+    show(&holders.iter().map(|holder| holder.join(CERT_FILE)).collect::<Vec<_>>(), out)
 }
 
 fn show(files: &[PathBuf], out: &mut Output) -> Result<(), Failure> {

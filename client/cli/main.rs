@@ -15,6 +15,7 @@ mod colour;
 mod common;
 mod completions;
 mod connect;
+mod credentials;
 mod data;
 mod dispatch;
 mod failure;
@@ -94,6 +95,9 @@ fn usage(error: &clap::Error) -> ExitCode {
 }
 
 async fn run(cli: &Cli) -> Result<(), Failure> {
+    if cli.command.uses_credentials() {
+        cli.credentials.install()?;
+    }
     let connector = Connector::new(&cli.client);
     match &cli.command {
         Mode::Command(command) => dispatch::run(command, &cli.common, &connector).await,

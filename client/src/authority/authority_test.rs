@@ -22,14 +22,14 @@ fn init() -> (TempDir, Authority) {
 
 fn roots(holder: &Path) -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
-    for ca in CertificateDer::pem_file_iter(holder.join(BUNDLE)).unwrap() {
+    for ca in CertificateDer::pem_file_iter(holder.join(CA_FILE)).unwrap() {
         roots.add(ca.unwrap()).unwrap();
     }
     roots.into()
 }
 
 fn certificate(holder: &Path) -> CertificateDer<'static> {
-    CertificateDer::from_pem_file(holder.join(CERTIFICATE)).unwrap()
+    CertificateDer::from_pem_file(holder.join(CERT_FILE)).unwrap()
 }
 
 fn accepts_server(client: &Path, server: &Path, name: &str) -> bool {
@@ -47,7 +47,7 @@ fn accepts_client(server: &Path, client: &Path) -> bool {
 
 fn copy(holder: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
-    for file in [BUNDLE, CERTIFICATE, KEY] {
+    for file in [CA_FILE, CERT_FILE, KEY_FILE] {
         fs::copy(holder.join(file), copy.path().join(file)).unwrap();
     }
     copy
@@ -80,7 +80,10 @@ fn keys_are_private_and_no_holder_has_the_key_of_the_ca() {
     for key in ["ca.key", "next-ca.key", "users/root/key.pem", "nodes/::1/key.pem"] {
         assert_eq!(mode(&dir.path().join("ca").join(key)), 0o600, "{key}");
     }
-    assert_eq!(files::list(&node).unwrap(), [BUNDLE, CERTIFICATE, KEY].map(|name| node.join(name)));
+    assert_eq!(
+        files::list(&node).unwrap(),
+        [CA_FILE, CERT_FILE, KEY_FILE].map(|name| node.join(name))
+    );
 }
 
 #[test]
@@ -128,7 +131,7 @@ fn consecutive_steps_of_a_change_of_ca_accept_each_other() {
     authority.switch_ca().unwrap();
     stages.push(copy(&node));
 
-    fs::copy(stages[0].path().join(CERTIFICATE), node.join(CERTIFICATE)).unwrap();
+    fs::copy(stages[0].path().join(CERT_FILE), node.join(CERT_FILE)).unwrap();
     assert!(matches!(authority.drop_old_cas(), Err(Error::Refused(_))));
     authority.renew(&node).unwrap();
     authority.drop_old_cas().unwrap();

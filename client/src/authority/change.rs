@@ -7,7 +7,7 @@ use std::path::Path;
 
 use super::files::{self, Access};
 use super::issue::Ca;
-use super::{Authority, BUNDLE, CA_KEY, Error, Result, Summary};
+use super::{Authority, CA_FILE, CA_KEY, Error, Result, Summary};
 
 const NEXT_CA_KEY: &str = "next-ca.key";
 
@@ -21,7 +21,7 @@ impl Authority {
             bundle = format!("{}\n{}", bundle.trim_end(), next.certificate);
             // The key is last: if it exists, the bundle has its certificate.
             let contents =
-                [(BUNDLE, &*bundle, Access::Everybody), (NEXT_CA_KEY, &*next.key, Access::Owner)];
+                [(CA_FILE, &*bundle, Access::Everybody), (NEXT_CA_KEY, &*next.key, Access::Owner)];
             files::replace(&self.dir, &contents)?;
         }
         self.copy_to_holders(&bundle)
@@ -35,7 +35,7 @@ impl Authority {
         }
         let (next, holders) = (self.ca(NEXT_CA_KEY)?, self.holders()?);
         for holder in &holders {
-            let trusted = Summary::read(&holder.join(BUNDLE))?;
+            let trusted = Summary::read(&holder.join(CA_FILE))?;
             if !trusted.iter().any(|ca| ca.name == next.name()) {
                 return Err(Error::Refused(format!(
                     "{} does not trust the new CA: run `kv cert ca add` again",
@@ -81,5 +81,5 @@ impl Authority {
 }
 
 fn write_bundle(dir: &Path, bundle: &str) -> Result<()> {
-    files::replace(dir, &[(BUNDLE, bundle, Access::Everybody)])
+    files::replace(dir, &[(CA_FILE, bundle, Access::Everybody)])
 }

@@ -14,8 +14,8 @@ use rcgen::{
 use rustls::pki_types::{DnsName, ServerName};
 use time::OffsetDateTime;
 
-use super::summary::USER_URI;
 use super::{Error, Result, Subject, Summary, files};
+use crate::security::USER_URI_PREFIX;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 const CA_YEARS: u32 = 10;
@@ -118,7 +118,7 @@ impl Ca {
                 (hosts.first().unwrap_or(name), names?, vec![ServerAuth, ClientAuth])
             }
             Subject::User(name) => {
-                let uri = SanType::URI(format!("{USER_URI}{name}").try_into()?);
+                let uri = SanType::URI(format!("{USER_URI_PREFIX}{name}").try_into()?);
                 (name, vec![uri], vec![ClientAuth])
             }
             Subject::Ca | Subject::Other => {

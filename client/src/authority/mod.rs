@@ -24,15 +24,11 @@ pub use issue::Validity;
 use issue::{Ca, Issued};
 pub use summary::{Subject, Summary};
 
-/// The name that identifies a node, unless the cluster has configured another.
-pub const NODE_NAME: &str = "node.flotilla";
-/// The user who has all rights.
-pub const ROOT: &str = "root";
+pub use crate::auth::ROOT;
+pub use crate::security::NODE_NAME;
+use crate::security::{CA_FILE, CERT_FILE, KEY_FILE};
 
-const BUNDLE: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
-const CERTIFICATE: &str = "cert.pem";
-const KEY: &str = "key.pem";
 const NODES: &str = "nodes";
 const USERS: &str = "users";
 const NAME_BYTES_MAX: usize = 240;
@@ -81,7 +77,7 @@ impl Authority {
         let ca = Ca::generate()?;
         files::create_directory(dir)?;
         files::create(&dir.join(CA_KEY), &ca.key, Access::Owner)?;
-        files::create(&dir.join(BUNDLE), &ca.certificate, Access::Everybody)?;
+        files::create(&dir.join(CA_FILE), &ca.certificate, Access::Everybody)?;
         files::sync(dir)?;
         Authority::open(dir)
     }
@@ -113,7 +109,13 @@ impl Authority {
                 dir.display()
             )));
         }
-        Ok(Authority { dir: dir.to_owned(), node_name: NODE_NAME.to_owned(), validity: None })
+        Ok(Authority::at(dir))
+    }
+
+    /// The CA in `dir`, which need not exist yet.
+    #[must_use]
+    pub fn at(dir: &Path) -> Authority {
+        Authority { dir: dir.to_owned(), node_name: NODE_NAME.to_owned(), validity: None }
     }
 
     /// The same CA, issuing certificates with this validity. None outlasts the CA's own.
@@ -131,7 +133,7 @@ impl Authority {
     /// The file with the trusted CAs, for `--tls-ca`.
     #[must_use]
     pub fn bundle(&self) -> PathBuf {
-        self.dir.join(BUNDLE)
+        self.dir.join(CA_FILE)
     }
 
     /// The directory that a node has, or would have.
@@ -163,7 +165,7 @@ impl Authority {
 
     /// Issues a user's certificate, and returns its directory.
     pub fn add_user(&self, name: &str) -> Result<PathBuf> {
-        check_directory_name(name)?;
+        crate::auth::check_user_name(name).map_err(|e| Error::Invalid(e.message().to_owned()))?;
         self.add(self.user_dir(name), &Subject::User(name.to_owned()))
     }
 
@@ -176,9 +178,9 @@ impl Authority {
             self.ca(CA_KEY)?.issue(subject, self.validity.unwrap_or_default())?;
         let bundle = files::read(&self.bundle())?;
         let contents = [
-            (BUNDLE, &*bundle, Access::Everybody),
-            (CERTIFICATE, &*certificate, Access::Everybody),
-            (KEY, &*key, Access::Owner),
+            (CA_FILE, &*bundle, Access::Everybody),
+            (CERT_FILE, &*certificate, Access::Everybody),
+            (KEY_FILE, &*key, Access::Owner),
         ];
         files::create_directory_with(&dir, &contents)?;
         Ok(dir)
@@ -194,7 +196,7 @@ impl Authority {
         let subject = Summary::of_holder(holder)?.subject;
         let Issued { certificate, key } = ca.issue(&subject, self.validity.unwrap_or_default())?;
         let contents =
-            [(KEY, &*key, Access::Owner), (CERTIFICATE, &*certificate, Access::Everybody)];
+            [(KEY_FILE, &*key, Access::Owner), (CERT_FILE, &*certificate, Access::Everybody)];
         files::replace(holder, &contents)
     }
 
@@ -209,9 +211,9 @@ pub fn certificate_files(path: &Path) -> Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let own = Some(path.join(CERTIFICATE)).filter(|file| file.exists());
-    let issued = holders(path)?.into_iter().map(|holder| holder.join(CERTIFICATE));
-    Ok([path.join(BUNDLE)].into_iter().chain(own).chain(issued).collect())
+    let own = Some(path.join(CERT_FILE)).filter(|file| file.exists());
+    let issued = holders(path)?.into_iter().map(|holder| holder.join(CERT_FILE));
+    Ok([path.join(CA_FILE)].into_iter().chain(own).chain(issued).collect())
 }
 
 fn holders(dir: &Path) -> Result<Vec<PathBuf>> {

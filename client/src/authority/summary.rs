@@ -12,10 +12,8 @@ use x509_cert::ext::pkix::{BasicConstraints, SubjectAltName};
 use x509_cert::name::Name;
 use x509_cert::{Certificate, TbsCertificate};
 
-use super::{CERTIFICATE, Error, Result, Validity, files};
-
-/// The user's name follows.
-pub const USER_URI: &str = "flotilla://user/";
+use super::{CERT_FILE, Error, Result, Validity, files};
+use crate::security::USER_URI_PREFIX;
 
 /// Whose certificate it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,7 +66,7 @@ impl Summary {
 
     /// The certificate in the directory of a node or user.
     pub fn of_holder(dir: &Path) -> Result<Summary> {
-        Ok(Summary::read(&dir.join(CERTIFICATE))?.swap_remove(0))
+        Ok(Summary::read(&dir.join(CERT_FILE))?.swap_remove(0))
     }
 
     fn parse(der: &[u8]) -> x509_cert::der::Result<Summary> {
@@ -101,7 +99,7 @@ fn subject(fields: &TbsCertificate) -> x509_cert::der::Result<Subject> {
     for name in names {
         match name {
             GeneralName::UniformResourceIdentifier(uri) => {
-                if let Some(user) = uri.as_str().strip_prefix(USER_URI) {
+                if let Some(user) = uri.as_str().strip_prefix(USER_URI_PREFIX) {
                     return Ok(Subject::User(user.to_owned()));
                 }
             }
