@@ -1,17 +1,19 @@
 //! `kvserver playground`: a whole cluster on this machine, as direct child processes.
 //!
 //! 1. `plan.rs` turns the flags, and what an existing folder says, into one command a child.
-//!    `secrets_key.rs` provides the key for the secrets of MQ users.
+//!    `secrets_key.rs` provides the key for the secrets of MQ users, and `secure.rs` the
+//!    certificates and roles of `--secure`.
 //! 2. The ports are checked, then `children.rs` spawns placement and stores, logs in files.
 //! 3. `ready.rs` asks placement and stores until every region has a leader, evenly spread.
-//! 4. The line `ready placement=HOST:PORT[,…][ rocketmq=HOST:PORT]` is printed; from then on a
-//!    child that dies is reported and not restarted.
+//! 4. The line `ready placement=HOST:PORT[,…][ rocketmq=HOST:PORT][ tls-dir=DIR]` is printed;
+//!    from then on a child that dies is reported and not restarted.
 //! 5. SIGTERM, Ctrl-C or the parent's end stops the stores, then the others.
 
 mod children;
 mod plan;
 mod ready;
 mod secrets_key;
+mod secure;
 
 pub use plan::PlaygroundArgs;
 
@@ -38,6 +40,9 @@ pub enum PlaygroundError {
     /// The file given with `--config` cannot be used.
     #[error(transparent)]
     Config(#[from] crate::config::SettingsError),
+    /// The certificates of `--secure` cannot be created or renewed.
+    #[error(transparent)]
+    Certificates(#[from] flotilla_client::authority::Error),
     /// A flag that does not fit.
     #[error("{0}")]
     Invalid(String),
@@ -137,9 +142,18 @@ async fn run_children(
     if !ready.done(plan, &missing)? {
         return Ok(());
     }
+    let root_dir = plan.certificates().map(secure::Certificates::root_dir);
+    if root_dir.is_some() {
+        let enabled = start.step(secure::enable_roles(plan, &mut missing)).await;
+        if !enabled.done(plan, &missing)? {
+            return Ok(());
+        }
+    }
     let gate = plan.rocketmq_address().map(|address| format!(" rocketmq={address}"));
+    // Last, because a path can have spaces.
+    let tls = root_dir.map(|dir| format!(" tls-dir={}", dir.display())).unwrap_or_default();
     let placement = plan.placement_addresses().join(",");
-    print_line(&format!("ready placement={placement}{}", gate.unwrap_or_default()));
+    print_line(&format!("ready placement={placement}{}{tls}", gate.unwrap_or_default()));
     loop {
         tokio::select! {
             ended = children.exited() => {

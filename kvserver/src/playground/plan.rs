@@ -2,6 +2,7 @@
 
 use super::PlaygroundError;
 use super::secrets_key::SecretsKey;
+use super::secure::Certificates;
 use crate::config::{self, Storage};
 use crate::folder;
 use clap::Args;
@@ -70,6 +71,10 @@ pub struct PlaygroundArgs {
     /// Also start mqgate, which acts as RocketMQ's name server and controller, on the base port + 9
     #[arg(long, env = "FLOTILLA_ROCKETMQ")]
     pub rocketmq: bool,
+    /// Require TLS and turn roles on. The certificates are kept in DIR/tls, and the ready line names
+    /// the files of the user root. An existing secure playground stays secure
+    #[arg(long, env = "FLOTILLA_SECURE", value_parser = clap::builder::FalseyValueParser::new())]
+    pub secure: bool,
     /// A TOML file with settings for every store
     #[arg(long, env = "FLOTILLA_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
@@ -93,6 +98,8 @@ struct Manifest {
     /// Folders that do not say it are older than the choice.
     #[serde(default = "folder::first_log_engine")]
     log_engine: LogEngine,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    secure: bool,
 }
 
 fn one() -> u16 {
@@ -145,6 +152,7 @@ pub struct Plan {
     is_new: bool,
     regions_at_least: usize,
     secrets_key: SecretsKey,
+    certificates: Option<Certificates>,
     children: Vec<ChildSpec>,
     _lock: File,
 }
@@ -209,10 +217,26 @@ impl Plan {
                 child.args.extend(["--log-level".to_owned(), level.clone()]);
             }
         }
-        Ok(Plan { files, manifest, is_new, regions_at_least, secrets_key, children, _lock: lock })
+        let certificates = manifest.secure.then(|| Certificates::in_playground(&dir));
+        if let Some(tls_dir) = certificates.as_ref().map(Certificates::node_dir) {
+            for child in &mut children {
+                child.args.extend(["--tls-dir".to_owned(), tls_dir.display().to_string()]);
+            }
+        }
+        Ok(Plan {
+            files,
+            manifest,
+            is_new,
+            regions_at_least,
+            secrets_key,
+            certificates,
+            children,
+            _lock: lock,
+        })
     }
 
-    /// Writes the manifest and the playground's own key. Called after all checks have passed.
+    /// Writes the manifest, the playground's own key and its certificates. Called after all checks
+    /// have passed.
     pub fn record(&self) -> Result<(), PlaygroundError> {
         // The manifest first: a directory that has a key and no manifest would be rejected.
         self.files.write_toml(MANIFEST, &self.manifest)?;
@@ -223,7 +247,12 @@ impl Plan {
                 self.secrets_key.path().display()
             );
         }
-        Ok(())
+        self.certificates().map_or(Ok(()), Certificates::prepare)
+    }
+
+    /// `None` unless the playground is secure.
+    pub fn certificates(&self) -> Option<&Certificates> {
+        self.certificates.as_ref()
     }
 
     /// The file with the keys for the secrets of MQ users.
@@ -354,6 +383,7 @@ fn merge_manifest(
             placements: args.placements.unwrap_or(1),
             storage: args.storage.unwrap_or(Storage::Rocksdb),
             log_engine: log_engine.unwrap_or_default(),
+            secure: args.secure,
         });
     };
     if let Some(stores) = args.stores.filter(|stores| *stores != old.stores) {
@@ -374,7 +404,7 @@ fn merge_manifest(
             old.placements
         )));
     }
-    Ok(Manifest { placements, ..old })
+    Ok(Manifest { placements, secure: old.secure || args.secure, ..old })
 }
 
 fn current_program() -> Result<PathBuf, PlaygroundError> {

@@ -27,6 +27,7 @@ fn old() -> Option<Manifest> {
         placements: 2,
         storage: Storage::Memory,
         log_engine: LogEngine::Rocksdb,
+        secure: true,
     })
 }
 

@@ -5,13 +5,13 @@
 
 use super::plan::{ChildSpec, Plan};
 use crate::folder::Folder;
-use flotilla_client::pb;
 use flotilla_client::pb::kv_client::KvClient;
 use flotilla_client::pb::placement_members_client::PlacementMembersClient;
+use flotilla_client::{Channel, Credentials, pb};
 use flotilla_mq::remoting::{self, Command, code};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REGISTERED_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -113,7 +113,7 @@ fn leaders_by_store(
 
 /// Until all members vote, the loss of one may stop placement.
 async fn check_members(addresses: &[String]) -> Result<(), String> {
-    let mut client = PlacementMembersClient::new(connect(&addresses[0]).await?);
+    let mut client = PlacementMembersClient::new(channel(&addresses[0])?);
     let list = client.list(pb::ListMembersRequest {}).await;
     let members = list.map_err(|status| status.message().to_owned())?.into_inner().members;
     let voters = members.iter().filter(|m| m.role == "voter" && m.state == "up").count();
@@ -123,19 +123,13 @@ async fn check_members(addresses: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-async fn connect(address: &str) -> Result<Channel, String> {
-    Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|e| e.to_string())?
-        .connect_timeout(CALL_TIMEOUT)
-        .timeout(CALL_TIMEOUT)
-        .tcp_nodelay(true)
-        .connect()
-        .await
-        .map_err(|_| format!("does not answer on {address}"))
+fn channel(address: &str) -> Result<Channel, String> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| e.to_string())?;
+    Ok(Channel::new(endpoint.timeout(CALL_TIMEOUT), CALL_TIMEOUT, &Credentials::process_default()))
 }
 
 async fn routes(address: &str) -> Result<pb::RoutesResponse, String> {
-    let answer = KvClient::new(connect(address).await?).routes(pb::RoutesRequest::default()).await;
+    let answer = KvClient::new(channel(address)?).routes(pb::RoutesRequest::default()).await;
     answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
 }
 

@@ -4,6 +4,7 @@
 //! - [`programs`] finds the release programs, and [`child`] runs one.
 //! - [`ports`] reserves ports that no other test gets.
 //! - [`wait`] polls for a condition, and [`http`] sends requests.
+//! - [`secure`] adds users to a cluster with TLS, and sends requests over TLS.
 //!
 //! These modules panic, and are for tests only:
 //! - [`process`] is a server that a test can kill and restart.
@@ -19,6 +20,7 @@ pub mod playground;
 pub mod ports;
 pub mod process;
 pub mod programs;
+pub mod secure;
 pub mod wait;
 
 use std::fmt::{self, Debug, Display};

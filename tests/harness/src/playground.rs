@@ -2,6 +2,7 @@
 
 use crate::process::{Process, command, free_ports, run_within};
 use crate::{http, wait};
+use flotilla_client::{Client, Credentials};
 use serde_json::Value;
 
 use std::path::{Path, PathBuf};
@@ -23,6 +24,7 @@ pub struct Playground {
     process: Process,
     output: PathBuf,
     base_port: u16,
+    tls_dir: Option<PathBuf>,
 }
 
 impl Playground {
@@ -39,7 +41,7 @@ impl Playground {
         words.extend(flags.iter().map(|&flag| flag.to_owned()));
         let output = dir.with_extension(format!("{base_port}.out"));
         let process = Process::new("playground", "kvserver", words, output.clone());
-        let mut playground = Playground { process, output, base_port };
+        let mut playground = Playground { process, output, base_port, tls_dir: None };
         playground.restart();
         playground
     }
@@ -49,7 +51,26 @@ impl Playground {
         std::fs::write(&self.output, "").expect("a file for its output");
         self.process.start();
         let ready = format!("ready placement={}", self.placement());
-        self.wait_line(READY_MAX, |line| line.split(',').next() == Some(&ready));
+        let line = self.wait_line(READY_MAX, |line| {
+            line.strip_prefix(&ready).is_some_and(|rest| !rest.starts_with(char::is_numeric))
+        });
+        self.tls_dir = line.split_once(" tls-dir=").map(|(_, dir)| dir.into());
+    }
+
+    /// The TLS directory of the user root, if the playground was started with `--secure`.
+    #[must_use]
+    pub fn tls_dir(&self) -> Option<&Path> {
+        self.tls_dir.as_deref()
+    }
+
+    /// A new client. In a secure playground it is root.
+    ///
+    /// # Panics
+    /// When it cannot connect.
+    pub async fn client(&self) -> Client {
+        let root = self.tls_dir().map(|dir| Credentials::from_dir(dir).expect("root's files"));
+        let builder = Client::builder().credentials(root.unwrap_or_else(Credentials::plaintext));
+        builder.timeout(KV_MAX).connect(&[self.placement()]).await.expect("a client")
     }
 
     /// `HOST:PORT` of placement.
@@ -84,10 +105,11 @@ impl Playground {
         found.expect("a line of the playground")
     }
 
-    /// Runs `kv` against this cluster.
+    /// Runs `kv` against this cluster. In a secure playground it is root.
     #[must_use]
     pub fn kv(&self, words: &[&str]) -> Kv {
-        kv(&self.placement(), words)
+        let root = self.tls_dir().map(|dir| format!("--tls-dir={}", dir.display()));
+        kv(&self.placement(), &[root.as_deref().as_slice(), words].concat())
     }
 }
 
