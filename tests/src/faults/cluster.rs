@@ -4,6 +4,7 @@
 //! runs only a store, so that a replica always has a store to move to.
 
 use super::network::{self, Network, host};
+use super::security::{Security, Stage};
 use super::{PATIENCE, Result};
 use flotilla_client::scheduling::KeyGroup;
 use flotilla_client::{Client, pb};
@@ -21,6 +22,8 @@ pub(super) enum Deployment {
     Placement,
     /// Only kvserver, with --peers
     Peers,
+    /// The programs placement and kvserver, with TLS and roles
+    Secure,
 }
 
 pub(super) fn store_address(machine: usize) -> String {
@@ -35,26 +38,37 @@ pub(super) struct Cluster<'a> {
     pub network: &'a mut Network,
     /// The number of member machines, and the index of the extra machine.
     pub members: usize,
-    deployment: Deployment,
+    pub deployment: Deployment,
+    pub security: Security,
     directory: PathBuf,
     /// The servers of each machine. A stopped machine has none.
     servers: Vec<Vec<ChildProcess>>,
 }
 
 impl<'a> Cluster<'a> {
-    /// Starts all machines, and waits until the cluster is healthy.
+    /// Starts all machines, and waits until the cluster is healthy. With `secure`, it has TLS and
+    /// roles from the start.
     pub async fn create(
         network: &'a mut Network,
         deployment: Deployment,
+        secure: bool,
         members: usize,
         directory: &Path,
     ) -> Result<Cluster<'a>> {
         fs::create_dir(directory)?;
         let servers = (0..=members).map(|_| Vec::new()).collect();
         let directory = directory.to_owned();
-        let mut cluster = Cluster { network, members, deployment, directory, servers };
+        let mut security = Security::create(&directory, &Vec::from_iter(0..=members))?;
+        if secure {
+            security.stage = Stage::Clients;
+        }
+        let mut cluster = Cluster { network, members, deployment, security, directory, servers };
         cluster.start_all()?;
         cluster.wait_healthy().await?;
+        if secure {
+            cluster.require_tls_and_roles().await?;
+            cluster.add_user().await?;
+        }
         let client = cluster.client(&[]).await?;
         let borders = ["counter/", "lock/", "register/", "set/", "ttl/", "watch/"];
         wait::until_async(PATIENCE, async || client.scheduling().split_at(borders).await).await?;
@@ -81,7 +95,10 @@ impl<'a> Cluster<'a> {
     pub async fn client(&self, avoided: &[usize]) -> Result<Client> {
         let members = (0..self.members).filter(|machine| !avoided.contains(machine));
         let addresses: Vec<_> = members.map(placement_address).collect();
-        Ok(wait::until_async(PATIENCE, async || Client::connect(&addresses).await).await?)
+        let credentials = self.security.administrator()?;
+        let connect =
+            async || Client::builder().credentials(credentials.clone()).connect(&addresses).await;
+        Ok(wait::until_async(PATIENCE, connect).await?)
     }
 
     fn data(&self, machine: usize) -> PathBuf {
@@ -97,7 +114,7 @@ impl<'a> Cluster<'a> {
             |address: fn(usize) -> String| (0..self.members).map(address).collect::<Vec<_>>();
         let (stores, members) = (list(store_address).join(","), list(placement_address).join(","));
         let is_member = machine < self.members;
-        if is_member && self.deployment == Deployment::Placement {
+        if is_member && self.deployment != Deployment::Peers {
             let flags = ["--members", &members, "--regions", "1"];
             self.spawn(machine, "placement", &placement_address(machine), &flags)?;
         }
@@ -115,6 +132,9 @@ impl<'a> Cluster<'a> {
         let log = OpenOptions::new().create(true).append(true).open(log)?;
         let mut command = self.network.command(machine, programs::find(name)?.as_os_str());
         command.args(["run", "--addr", address, "--dir"]).arg(self.data(machine).join(name));
+        if let Some(dir) = self.security.tls_dir(machine) {
+            command.arg("--tls-dir").arg(dir);
+        }
         command.args(flags).stdout(log.try_clone()?).stderr(log);
         tie_to_parent(&mut command);
         self.servers[machine].push(ChildProcess::spawn(name, &mut command)?);

@@ -4,6 +4,7 @@
 //! worker has a connection to it, and exchanges one line of JSON in each direction for a request.
 
 use super::Result;
+use super::cluster::Cluster;
 use flotilla_client::watch::{Event, Keys, WatchError, Watcher};
 use flotilla_client::{Client, Condition, Consistency, KvError, LockGuard, Op, Txn, TxnResult};
 use flotilla_harness::child::ChildProcess;
@@ -89,7 +90,9 @@ pub(super) type Answer = std::result::Result<Reply, Failure>;
 impl From<KvError> for Failure {
     fn from(error: KvError) -> Failure {
         match error.kind() {
-            "invalid" | "cross_region" | "not_a_number" => Failure::Unexpected(error.to_string()),
+            "invalid" | "denied" | "cross_region" | "not_a_number" => {
+                Failure::Unexpected(error.to_string())
+            }
             _ if error.applied().is_none() => Failure::Unknown,
             _ => Failure::NotApplied,
         }
@@ -218,8 +221,9 @@ pub(super) struct Python {
 }
 
 impl Python {
-    pub async fn start(interpreter: &Path, addresses: &[String]) -> Result<Python> {
-        let mut command = Command::new(interpreter);
+    pub async fn start(interpreter: &Path, cluster: &Cluster<'_>) -> Result<Python> {
+        let (mut command, addresses) = (Command::new(interpreter), cluster.addresses());
+        command.envs(cluster.security.user_variables());
         command.args(["-I", "-c", PYTHON_DRIVER, &addresses.join(",")]).stdout(Stdio::piped());
         command.args([TIMEOUT, LEASE, POLL].map(|time| time.as_secs_f64().to_string()));
         let name = format!("{} (`make faults-python` installs it)", interpreter.display());

@@ -1,6 +1,7 @@
 //! The faults. Each one is injected, proves that it had an effect, and is healed.
 
 use super::cluster::{Cluster, store_on};
+use super::security::Stage;
 use super::{PATIENCE, Result};
 use flotilla_client::pb::order_request::Order;
 use flotilla_client::{Client, pb};
@@ -17,6 +18,10 @@ const SNAPSHOT_AGE: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Fault {
+    /// The deployment `secure` starts in plaintext, and moves to TLS and roles in two rounds
+    MoveToTls,
+    /// The deployment `secure` gets a new CA and new certificates
+    ChangeCa,
     /// A minority of the machines is separated from the others
     Partition,
     /// One store is drained, and another one is removed and replaced by an empty one
@@ -114,6 +119,11 @@ impl<'a, 'b> Injection<'a, 'b> {
             Fault::StopStart => self.cluster.stop(&minority)?,
             Fault::Kill => self.cluster.kill(if variant { &all } else { &minority })?,
             Fault::Pause => self.cluster.pause(&minority)?,
+            Fault::MoveToTls if self.cluster.security.stage == Stage::Plaintext => {
+                self.cluster.move_servers_to_tls().await?;
+            }
+            Fault::MoveToTls => self.cluster.require_tls_and_roles().await?,
+            Fault::ChangeCa => self.cluster.change_ca().await?,
             Fault::AddRemove => self.add_and_remove().await?,
             Fault::Rollback => self.roll_back(variant).await?,
         }
@@ -130,6 +140,7 @@ impl<'a, 'b> Injection<'a, 'b> {
                 self.await_new_leader(&minority).await?;
             }
             Fault::Bridge | Fault::Ring | Fault::AddRemove | Fault::Rollback => {}
+            Fault::MoveToTls | Fault::ChangeCa => {}
         }
         self.cluster.network.heal()?;
         self.cluster.signal(&all, Signal::CONT);

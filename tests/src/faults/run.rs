@@ -7,6 +7,7 @@ use super::findings::Findings;
 use super::network::Network;
 use super::reshape::{self, Changes};
 use super::round::{Round, WORKERS_PER_KEY, Workload};
+use super::security::Stage;
 use super::{PATIENCE, Result, workloads};
 use clap::{ValueEnum, value_parser};
 use flotilla_client::Client;
@@ -62,13 +63,37 @@ fn or_all<T: ValueEnum>(chosen: &[T]) -> &[T] {
     if chosen.is_empty() { T::value_variants() } else { chosen }
 }
 
+/// The chosen faults that fit the deployment. The move to TLS is first, and takes two rounds.
+fn faults_of(deployment: Deployment, chosen: &[Fault]) -> Vec<Fault> {
+    let (chosen, is_secure) = (or_all(chosen), deployment == Deployment::Secure);
+    let moves = if is_secure && chosen.contains(&Fault::MoveToTls) { 2 } else { 0 };
+    let fits =
+        |fault: &Fault| *fault != Fault::MoveToTls && (is_secure || *fault != Fault::ChangeCa);
+    std::iter::repeat_n(Fault::MoveToTls, moves)
+        .chain(chosen.iter().copied().filter(fits))
+        .collect()
+}
+
+/// The clients of the workloads, with the credentials that the cluster's users have now.
+async fn connect(cluster: &Cluster<'_>, python: &Path) -> Result<(Python, Vec<Client>)> {
+    let (python, mut clients) = (Python::start(python, cluster).await?, Vec::new());
+    for first in (0..).take(usize::try_from(WORKERS_PER_KEY)?) {
+        let (mut addresses, credentials) = (cluster.addresses(), cluster.security.user()?);
+        addresses.rotate_left(first);
+        let builder = || Client::builder().timeout(TIMEOUT).credentials(credentials.clone());
+        clients
+            .push(wait::until_async(PATIENCE, async || builder().connect(&addresses).await).await?);
+    }
+    Ok((python, clients))
+}
+
 fn name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 fn print_row(deployment: &str, fault: &str, cells: [&dyn std::fmt::Display; 8]) {
     let cells: String = cells.iter().map(|cell| format!(" {cell:>10}")).collect();
-    println!("{deployment:<10} {fault:<10}{cells}");
+    println!("{deployment:<10} {fault:<11}{cells}");
 }
 
 /// Runs all rounds, with data and logs in `directory`. Call it only in a new network namespace.
@@ -101,11 +126,16 @@ pub async fn run(options: &Options, directory: &Path) -> Result<()> {
         &"write gap",
     ];
     print_row("deployment", "fault", header);
-    let deployments = or_all(&options.deployments);
-    for (position, &deployment) in (1..).zip(deployments) {
+    let mut deployments = or_all(&options.deployments).to_vec();
+    deployments.retain(|&deployment| !faults_of(deployment, &options.faults).is_empty());
+    wait::require(!deployments.is_empty(), "these faults need the deployment `secure`")?;
+    for (position, &deployment) in (1..).zip(&deployments) {
         let directory = directory.join(format!("{position}-{}", name(&deployment)));
         run.note("a new cluster starts")?;
-        let cluster = Cluster::create(&mut network, deployment, members, &directory).await?;
+        let moves_later = faults_of(deployment, &options.faults).contains(&Fault::MoveToTls);
+        let secure = deployment == Deployment::Secure && !moves_later;
+        let cluster =
+            Cluster::create(&mut network, deployment, secure, members, &directory).await?;
         let target = options.operations.div_ceil(deployments.len() as u64).saturating_mul(position);
         run.deployment(cluster, &name(&deployment), python, target).await?;
     }
@@ -131,21 +161,20 @@ impl Run<'_> {
         &mut self,
         mut cluster: Cluster<'_>,
         deployment: &str,
-        python: &Path,
+        interpreter: &Path,
         target: u64,
     ) -> Result<()> {
-        let python = Python::start(python, &cluster.addresses()).await?;
-        let mut clients = Vec::new();
-        for first in (0..).take(usize::try_from(WORKERS_PER_KEY)?) {
-            let mut addresses = cluster.addresses();
-            addresses.rotate_left(first);
-            let connect = async || Client::builder().timeout(TIMEOUT).connect(&addresses).await;
-            clients.push(wait::until_async(PATIENCE, connect).await?);
-        }
-        let (faults, changes) = (or_all(&self.options.faults), Arc::<Changes>::default());
-        for (done, &fault) in faults.iter().cycle().enumerate() {
+        let (mut python, mut clients) = connect(&cluster, interpreter).await?;
+        let faults = faults_of(cluster.deployment, &self.options.faults);
+        let repeated = faults.iter().filter(|fault| **fault != Fault::MoveToTls).cycle();
+        let changes = Arc::<Changes>::default();
+        for (done, &fault) in faults.iter().chain(repeated).enumerate() {
             if done >= faults.len() && self.operations >= target {
                 break;
+            }
+            // Between the two rounds of the move, the applications restart with TLS.
+            if cluster.security.stage == Stage::Clients {
+                (python, clients) = connect(&cluster, interpreter).await?;
             }
             self.rounds += 1;
             let slack = Duration::from_secs(self.options.ttl_slack);
@@ -194,7 +223,8 @@ impl Run<'_> {
         fault: Fault,
     ) -> Result<()> {
         let register = round.key(Workload::Register, 0);
-        for injection in 0..self.options.injections {
+        let injections = if fault == Fault::MoveToTls { 1 } else { self.options.injections };
+        for injection in 0..injections {
             tokio::time::sleep(CALM).await;
             let hold = Duration::from_secs(self.options.hold);
             let prepared = Injection::prepare(cluster, &register, hold, &mut self.random).await?;
