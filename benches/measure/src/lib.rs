@@ -10,6 +10,7 @@
 //!
 //! [`program`] runs a command until it finishes or is interrupted. [`files`] writes its files.
 
+mod access;
 pub mod error;
 pub mod files;
 pub mod keys;

@@ -5,13 +5,15 @@
 //! 2. [`Playground::stop`] asks the child to end and waits for it; dropping does the same, but
 //!    ignores errors.
 
+use crate::access::Registration;
 use crate::error::Error;
 use crate::files;
 use crate::processes::{self, Server};
-use flotilla_client::Client;
+use flotilla_client::security::CA_FILE;
+use flotilla_client::{Client, Credentials};
 use flotilla_harness::child::{ChildProcess, clear_settings, tie_to_parent};
 use flotilla_harness::ports::Block;
-use flotilla_harness::programs;
+use flotilla_harness::{programs, secure};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -47,6 +49,8 @@ pub struct Options {
     pub programs: Option<PathBuf>,
     /// With a gate for RocketMQ.
     pub rocketmq: bool,
+    /// With TLS and roles. Loads then send the token of a user who may read and write all keys.
+    pub secure: bool,
     /// Placement's schedulers that are turned off. By default the regions stay as they were cut.
     pub schedulers_off: &'static [&'static str],
 }
@@ -62,6 +66,7 @@ impl Default for Options {
             config: None,
             programs: None,
             rocketmq: false,
+            secure: false,
             schedulers_off: &["split", "load-split"],
         }
     }
@@ -75,6 +80,7 @@ pub struct Playground {
     stores: Vec<(u64, String)>,
     dir: tempfile::TempDir,
     _ports: Block,
+    registration: Option<Registration>,
 }
 
 impl Playground {
@@ -107,6 +113,7 @@ impl Playground {
             command.arg("--split-at").arg(options.split_at.join(","));
         }
         command.args(options.rocketmq.then_some("--rocketmq"));
+        command.args(options.secure.then_some("--secure"));
         if let Some(engine) = &options.log_engine {
             command.env("FLOTILLA_LOG_ENGINE", engine);
         }
@@ -134,15 +141,37 @@ impl Playground {
                 failed(format!("the playground is not ready after {} s", READY_MAX.as_secs()))
             })?
             .ok_or_else(|| failed("the playground ended early".to_owned()))?;
+        let (ready, root_dir) = match ready.split_once(" tls-dir=") {
+            Some((ready, dir)) => (ready.to_owned(), Some(PathBuf::from(dir))),
+            None => (ready, None),
+        };
         let (placement, rocketmq) = match ready.split_once(" rocketmq=") {
             Some((placement, gate)) => (placement.to_owned(), Some(gate.to_owned())),
             None => (ready, None),
         };
         let store = |number| format!("127.0.0.1:{}", base_port + STORE_PORT_OFFSET + number - 1);
         let stores = (1..=options.stores).map(|number| (number.into(), store(number))).collect();
-        let playground = Playground { child, placement, rocketmq, stores, dir, _ports: ports };
+        let mut playground = Playground {
+            child,
+            placement,
+            rocketmq,
+            stores,
+            dir,
+            _ports: ports,
+            registration: None,
+        };
+        let root = root_dir.as_ref().map_or(Ok(Credentials::plaintext()), Credentials::from_dir)?;
+        let administrator = || Client::builder().credentials(root.clone());
+        if let Some(root_dir) = &root_dir {
+            let client = administrator().connect(&[playground.placement()]).await?;
+            let token = secure::add_user(&client, "load", &["read:", "write:", "monitor"]).await?;
+            let user = Credentials::from_ca(root_dir.join(CA_FILE))?.with_token(&token)?;
+            let stores = playground.stores.iter().map(|(_, address)| address.clone());
+            let addresses = stores.chain([playground.placement.clone()]).collect();
+            playground.registration = Some(Registration::new(addresses, &user));
+        }
         for scheduler in options.schedulers_off {
-            let client = Client::connect(&[playground.placement()]).await?;
+            let client = administrator().connect(&[playground.placement()]).await?;
             let switched = client.scheduling().switch(scheduler, false).await;
             // Other programs may be too old to have schedulers.
             if options.programs.is_none() {

@@ -1,6 +1,7 @@
 //! Reads a server's `/status` and `/metrics` .
 
-use flotilla_harness::http;
+use crate::access;
+use flotilla_harness::{http, secure};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -25,9 +26,13 @@ pub async fn metric(address: &str, name: &str) -> Option<f64> {
 }
 
 async fn get(address: &str, path: &'static str) -> Option<String> {
-    let address = address.to_owned();
-    let response =
-        tokio::task::spawn_blocking(move || http::get_within(&address, path, ANSWER_MAX));
-    let (status, body) = response.await.ok()?.ok()?;
+    let response = if let Some(credentials) = access::credentials(address) {
+        secure::get(address, path, &credentials, ANSWER_MAX).await
+    } else {
+        let address = address.to_owned();
+        let request = move || http::get_within(&address, path, ANSWER_MAX);
+        tokio::task::spawn_blocking(request).await.ok()?
+    };
+    let (status, body) = response.ok()?;
     (status == 200).then_some(body)
 }

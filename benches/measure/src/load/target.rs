@@ -1,9 +1,10 @@
 //! The system under load: Flotilla through its public client, or a peer through its own.
 
+use crate::access;
 use crate::error::Error;
 use crate::workload::{BATCH_OPS_MAX, Rpc, Workload};
 use bytes::Bytes;
-use flotilla_client::{Client, Pipeline};
+use flotilla_client::{Client, Credentials, Pipeline};
 
 /// One operation or transaction of a workload.
 #[derive(Clone, Debug)]
@@ -60,8 +61,10 @@ impl Flotilla {
     pub async fn connect(addresses: &[String], workload: &Workload) -> Result<Vec<Client>, Error> {
         workload.validate()?;
         let mut clients = Vec::new();
+        let credentials = addresses.first().and_then(|address| access::credentials(address));
         for _ in 0..workload.clients {
             let client = Client::builder()
+                .credentials(credentials.clone().unwrap_or_else(Credentials::plaintext))
                 .batching(workload.batching)
                 .batch_ops_max(BATCH_OPS_MAX)
                 .in_flight_max(workload.in_flight)

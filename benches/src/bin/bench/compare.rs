@@ -36,6 +36,10 @@ pub struct Cli {
     /// Folder with `kvserver` and `placement` of the other build.
     #[arg(long, value_name = "DIR")]
     old: PathBuf,
+    /// Run the new build with TLS and roles, and its load as a user with a token. To measure what
+    /// they cost, give this build's own directory as --old.
+    #[arg(long)]
+    secure: bool,
     /// Pairs of windows for each row.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pairs: u16,
@@ -91,8 +95,8 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
     for kinds in kinds.chunk_by_mut(|a, b| a.servers == b.servers) {
         // Light rows first: in a full store even their checkpoints are large.
         kinds.sort_by_key(|kind| kind.keys != KeyMode::StartKey);
-        let start = |programs| Cluster::start(&kinds[0], programs);
-        let clusters = [start(Some(&cli.old)).await?, start(None).await?];
+        let start = |programs, secure| Cluster::start(&kinds[0], programs, secure);
+        let clusters = [start(Some(&cli.old), false).await?, start(None, cli.secure).await?];
         for kind in &*kinds {
             let pairs = run_pairs(cli, kind, &clusters, &json).await?;
             println!("| {} | {} | {} |", kind.name, kind.keys, figures(&pairs));
@@ -167,8 +171,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(kind: &RowSpec, programs: Option<&Path>) -> Result<Self, Error> {
-        let options = Options { programs: programs.map(Path::to_owned), ..kind.servers.options() };
+    async fn start(kind: &RowSpec, programs: Option<&Path>, secure: bool) -> Result<Self, Error> {
+        let options =
+            Options { programs: programs.map(Path::to_owned), secure, ..kind.servers.options() };
         let playground = Playground::start(&options).await?;
         let placements = [playground.placement().to_owned()];
         Ok(Cluster { servers: playground.servers()?, placements, playground })
