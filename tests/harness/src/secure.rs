@@ -13,15 +13,16 @@ const CHANGE_MAX: Duration = Duration::from_secs(90);
 
 /// Turns roles on. A new cluster refuses that for some seconds, so the call is repeated.
 pub async fn enable_roles(root: &Client) -> Result<(), Error> {
-    let auth = root.with_timeout(CHANGE_MAX).auth();
+    let root = root.with_timeout(CHANGE_MAX);
+    let auth = root.auth();
     let enabled = wait::until_async(CHANGE_MAX, async || auth.set_mode(AuthMode::On).await).await;
     enabled.map(drop).map_err(Error::about("cannot turn roles on"))
 }
 
 /// Adds a user with grants such as `write:billing/`, and returns a token for it.
 pub async fn add_user(root: &Client, name: &str, grants: &[&str]) -> Result<String, Error> {
-    let (auth, what) =
-        (root.with_timeout(CHANGE_MAX).auth(), format!("cannot add the user {name}"));
+    let root = root.with_timeout(CHANGE_MAX);
+    let (auth, what) = (root.auth(), format!("cannot add the user {name}"));
     let grants: Result<Vec<Grant>, _> = grants.iter().map(|grant| grant.parse()).collect();
     let grants = grants.map_err(Error::about(&what))?;
     auth.add_user(name).await.map_err(Error::about(&what))?;
