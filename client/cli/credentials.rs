@@ -24,8 +24,10 @@ pub struct CredentialArgs {
     #[arg(long, global = true, help_heading = HEADING, value_name = "FILE", env = TLS_CA)]
     tls_ca: Option<PathBuf>,
 
-    /// Send the token in this file, or else the one in $FLOTILLA_TOKEN. A token needs TLS
-    #[arg(long, global = true, help_heading = HEADING, value_name = "FILE", env = TOKEN_FILE)]
+    /// Send the token in this file, or else the one in $FLOTILLA_TOKEN. A token needs TLS. Write this
+    /// flag before the command
+    // It is not global, because `kv watch` has a flag of the same name for its position.
+    #[arg(long, help_heading = HEADING, value_name = "FILE", env = TOKEN_FILE)]
     token_file: Option<PathBuf>,
 
     /// The DNS name in the servers' certificates, if it is not node.flotilla

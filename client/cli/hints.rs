@@ -43,6 +43,7 @@ const FLAGS: &[(&[&str], &[&str], &str)] = &[
         &["--endpoints", "--endpoint"],
         "give the addresses without http://, as in `kv --placement HOST:7100 status`, or set FLOTILLA_PLACEMENT",
     ),
+    (&[], &["--token-file"], "write it before the command: `kv --token-file FILE get KEY`"),
     (&[], &["--write-out", "-w"], "for JSON, use `kv --json get KEY`"),
     (&[], &["--command-timeout", "--dial-timeout"], "use `kv --timeout 5s get KEY`"),
     (&["get"], &["--prefix"], "to read a prefix, use `kv scan --prefix PREFIX`"),

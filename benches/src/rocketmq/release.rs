@@ -15,6 +15,8 @@ pub struct Release {
     home: PathBuf,
     /// Whether hot code is compiled well. That costs seconds of each start.
     optimizing: bool,
+    /// Java system properties, as `NAME=VALUE`.
+    properties: Vec<String>,
 }
 
 impl Release {
@@ -27,7 +29,7 @@ impl Release {
     pub fn find(version: &str) -> Result<Release, Error> {
         let home = programs::directory()?.with_file_name("rocketmq").join(version);
         match home.join("has").exists() {
-            true => Ok(Release { home, optimizing: false }),
+            true => Ok(Release { home, optimizing: false, properties: Vec::new() }),
             false => Err(Error::Cluster(format!(
                 "RocketMQ {version} is not in {}: run `make rocketmq`, which needs Java and Maven",
                 home.display()
@@ -41,6 +43,12 @@ impl Release {
         Release { optimizing: true, ..self.clone() }
     }
 
+    /// The same with these Java system properties, as `NAME=VALUE`.
+    #[must_use]
+    pub fn with_properties(&self, properties: &[String]) -> Release {
+        Release { properties: [&self.properties[..], properties].concat(), ..self.clone() }
+    }
+
     /// Runs the class `main`, which keeps its files and logs in `dir`.
     pub(super) fn java(&self, dir: &Path, main: &str) -> Command {
         let mut java = Command::new("java");
@@ -49,6 +57,7 @@ impl Release {
         java.args((!self.optimizing).then_some("-XX:TieredStopAtLevel=1"));
         java.args(OPENED.map(|package| format!("--add-opens=java.base/{package}=ALL-UNNAMED")));
         java.args(["user.home", "java.io.tmpdir"].map(|it| format!("-D{it}={}", dir.display())));
+        java.args(self.properties.iter().map(|property| format!("-D{property}")));
         java.args(["-cp", &format!("{home}/classes:{home}/lib/*"), main]);
         java.env("ROCKETMQ_HOME", &self.home).current_dir(dir);
         java

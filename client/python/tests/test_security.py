@@ -1,0 +1,172 @@
+"""TLS, tokens and denials, against a secure playground."""
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from cluster import PATIENCE, Cluster, program, read, write
+from test_fork import in_child
+
+from flotilla import Client, DeniedError, InvalidError, UnavailableError, op, prefix
+from flotilla.mq import MqClient
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
+
+# A playground with one store uses its base port and that port + 10.
+PORTS = 11
+
+
+def run_kv(*arguments: object) -> str:
+    command = [program("kv"), *map(str, arguments)]
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+@dataclass
+class Playground:
+    """A running `kvserver playground --secure`."""
+
+    address: str
+    root: Path
+
+    @property
+    def ca(self) -> Path:
+        return self.root / "ca.pem"
+
+    @property
+    def authority(self) -> Path:
+        return self.root.parent.parent
+
+    def auth(self, *arguments: str) -> str:
+        flags = ["--placement", self.address, "--timeout=60s", "--tls-dir", self.root]
+        return run_kv(*flags, "auth", *arguments)
+
+    def add_user(self, name: str, *grants: str) -> str:
+        """Returns its token."""
+        self.auth("user", "add", name)
+        self.auth("grant", name, *grants)
+        return self.auth("token", "create", name).strip()
+
+
+@pytest.fixture(scope="module")
+def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
+    directory = tmp_path_factory.mktemp("secure")
+    reserve = Cluster(directory, stores=0).reserve
+    ports: list[int] = []
+    while len(ports) < PORTS or ports[-1] - ports[-PORTS] != PORTS - 1:
+        ports.append(int(reserve().rpartition(":")[2]))
+    command = [program("kvserver"), "playground", "--secure", "--stores=1", "--regions=1"]
+    command += [f"--base-port={ports[-PORTS]}", f"--dir={directory / 'data'}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout
+            ready = next(line for line in process.stdout if line.startswith("ready "))
+            address, root = ready.strip().removeprefix("ready placement=").split(" tls-dir=")
+            yield Playground(address, Path(root))
+        finally:
+            process.terminate()
+
+
+def test_a_token_has_only_its_grants(secure: Playground) -> None:
+    token = secure.add_user("billing", "read:billing/", "write:billing/")
+    with Client(secure.address, tls_ca=secure.ca, token=token, timeout=PATIENCE) as kv:
+        write(kv, "billing/a", "1")
+        with kv.lock("billing/lock"):
+            assert read(kv, "billing/a") == b"1"
+        assert in_child(lambda: kv.add("billing/a")) == 2
+        for denied in [
+            lambda: kv.put("payroll/a", "1"),
+            lambda: kv.txn(then=[op.put("billing/a", "9"), op.put("payroll/a", "1")]),
+            lambda: list(kv.scan(prefix(""))),
+            lambda: kv.snapshot(prefix("payroll/")),
+            lambda: kv.add_key_group("billing/"),
+        ]:
+            with pytest.raises(DeniedError, match="billing"):
+                denied()
+        assert read(kv, "billing/a") == b"2"
+        with kv.watch(prefix("billing/")) as watch:
+            write(kv, "billing/b")
+            assert [event.key for event in watch.poll(PATIENCE)] == [b"billing/b"]
+            secure.auth("revoke", "billing", "read:billing/")
+            with pytest.raises(DeniedError):
+                watch.poll(PATIENCE)
+
+
+def test_a_caller_without_a_valid_identity_is_denied(secure: Playground) -> None:
+    for token in [None, "unknown"]:
+        kv = Client(secure.address, tls_ca=secure.ca, token=token, timeout=PATIENCE)
+        with kv, pytest.raises(DeniedError):
+            kv.put("a", "1")
+
+
+def test_the_mq_client_takes_variables(secure: Playground, monkeypatch: pytest.MonkeyPatch) -> None:
+    token = secure.add_user("reader", "mq-read:shop")
+    monkeypatch.setenv("FLOTILLA_TLS_DIR", str(secure.root))
+    with MqClient(secure.address, timeout=PATIENCE) as root:
+        store = root.describe_server().name
+    # An argument overrides the variable of its pair.
+    monkeypatch.setenv("FLOTILLA_TOKEN", token)
+    with MqClient.at(store, tls_ca=secure.ca, timeout=PATIENCE) as reader:
+        assert not reader.list_topics(cluster="shop").topics
+        with pytest.raises(DeniedError, match="reader"):
+            reader.list_topics(cluster="bank")
+
+
+def test_changed_files_are_used_and_invalid_ones_are_not(
+    secure: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flotilla._credentials._RELOAD_SECONDS", 0.0)
+    secure.add_user("auditor", "read:")
+    run_kv("cert", "user", secure.authority, "auditor")
+    shutil.copytree(secure.authority / "users/auditor", tmp_path, dirs_exist_ok=True)
+    with Client(secure.address, tls_dir=tmp_path, timeout=PATIENCE) as kv:
+        with kv.watch("reloaded") as watch:
+            # This certificate does not belong to the key.
+            shutil.copy(secure.root / "cert.pem", tmp_path)
+            with pytest.raises(DeniedError, match="auditor"):
+                write(kv, "reloaded")
+            shutil.copy(secure.root / "key.pem", tmp_path)
+            write(kv, "reloaded", "as root")
+            assert watch.poll(PATIENCE)
+        assert in_child(lambda: read(kv, "reloaded")) == b"as root"
+
+
+def test_a_failed_handshake_says_which_side_is_wrong(
+    secure: Playground, cluster: Cluster, tmp_path: Path
+) -> None:
+    run_kv("cert", "init", tmp_path, "--hosts", "localhost")
+    stranger = tmp_path / "users/root"
+    shutil.copy(secure.ca, stranger)
+    address = secure.address
+    for client, reason in [
+        (Client(address), "requires TLS"),
+        (Client(cluster.placement, tls_ca=secure.ca), "does not use TLS"),
+        (Client(address, tls_ca=tmp_path / "ca.pem"), "server's certificate is not from a CA"),
+        (Client(address, tls_ca=secure.ca, tls_node_name="other.name"), "lacks the name other"),
+        (Client(address, tls_dir=stranger), "rejects the client's certificate"),
+    ]:
+        with client:
+            # On a busy machine, a short call can end before the handshake does.
+            for timeout in [0.5, 2, 10, PATIENCE]:
+                with pytest.raises(UnavailableError) as raised:
+                    client.put("a", "1", timeout=timeout)
+                if reason in str(raised.value):
+                    break
+            assert reason in str(raised.value)
+
+
+def test_invalid_settings_are_rejected_at_once(secure: Playground) -> None:
+    address, key = secure.address, secure.root / "key.pem"
+    for create, reason in [
+        (lambda: Client(address, token="secret"), "only over TLS"),
+        (lambda: Client(address, tls_ca=secure.ca, tls_dir=secure.root), "only one"),
+        (lambda: Client(address, tls_ca=key), "key.pem: has no valid certificate"),
+        (lambda: Client(address, tls_dir=secure.authority), "key.pem: No such file"),
+        (lambda: Client(address, tls_ca=secure.ca, token_file=key), "key.pem: not a token"),
+        (lambda: Client(address, tls_ca=secure.ca, token_file=os.devnull), "not a token"),
+    ]:
+        with pytest.raises(InvalidError, match=reason):
+            create()
