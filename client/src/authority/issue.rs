@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,49 +14,15 @@ use rcgen::{
 use rustls::pki_types::{DnsName, ServerName};
 use time::OffsetDateTime;
 
+use super::validity::{CA_LIFETIME, Validity};
 use super::{Error, Result, Subject, Summary, files};
 use crate::security::USER_URI_PREFIX;
 
-const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
-const CA_YEARS: u32 = 10;
-/// A certificate starts this much in the past, so that a host with a slow clock accepts it.
-const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 /// A random number follows, so that the CAs of one bundle have different names.
 const CA_NAME: &str = "Flotilla CA ";
 /// The limit of X.509 for a common name.
 const COMMON_NAME_CHARS_MAX: usize = 64;
 const PEM_LINE_BYTES: usize = 48;
-
-/// When a certificate is valid. The default is one year from now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Validity {
-    /// The start.
-    pub not_before: SystemTime,
-    /// The expiry.
-    pub not_after: SystemTime,
-}
-
-impl Validity {
-    /// From now for `time`, and at most for the lifetime of a CA.
-    #[must_use]
-    pub fn lasting(time: Duration) -> Validity {
-        let now = SystemTime::now();
-        Validity { not_before: now - CLOCK_SKEW, not_after: now + time.min(CA_YEARS * YEAR) }
-    }
-
-    /// A validity that has ended, for tests.
-    #[must_use]
-    pub fn expired() -> Validity {
-        let now = SystemTime::now();
-        Validity { not_before: now - 2 * CLOCK_SKEW, not_after: now - CLOCK_SKEW }
-    }
-}
-
-impl Default for Validity {
-    fn default() -> Self {
-        Validity::lasting(YEAR)
-    }
-}
 
 /// A new certificate and its key, as PEM.
 pub struct Issued {
@@ -171,7 +137,7 @@ fn date(time: SystemTime) -> OffsetDateTime {
 }
 
 fn ca_params(name: &str) -> CertificateParams {
-    let mut params = params(name, Validity::lasting(CA_YEARS * YEAR));
+    let mut params = params(name, Validity::lasting(CA_LIFETIME));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params

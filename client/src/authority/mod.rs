@@ -16,13 +16,14 @@ mod change;
 mod files;
 mod issue;
 mod summary;
+mod validity;
 
 use std::path::{Path, PathBuf};
 
 use files::Access;
-pub use issue::Validity;
 use issue::{Ca, Issued};
 pub use summary::{Subject, Summary};
+pub use validity::Validity;
 
 pub use crate::auth::ROOT;
 pub use crate::security::NODE_NAME;

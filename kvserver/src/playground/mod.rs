@@ -144,7 +144,8 @@ async fn run_children(
     }
     let root_dir = plan.certificates().map(secure::Certificates::root_dir);
     if root_dir.is_some() {
-        let enabled = start.step(secure::enable_roles(plan, &mut missing)).await;
+        let placement = plan.placement_addresses();
+        let enabled = start.step(secure::enable_roles(&placement, &mut missing)).await;
         if !enabled.done(plan, &missing)? {
             return Ok(());
         }

@@ -2,7 +2,6 @@
 //!
 //! `DIR/tls` is a directory as `kv cert init` creates it, so the other `kv cert` commands work on it.
 
-use super::plan::Plan;
 use super::{PlaygroundError, io};
 use flotilla_client::auth::{AuthMode, ROOT};
 use flotilla_client::authority::{self, Authority, Summary};
@@ -71,10 +70,10 @@ fn create(dir: &Path) -> authority::Result<()> {
 
 /// Returns once roles are on. A new cluster refuses them until it has its feature level. `progress`
 /// holds the last refusal.
-pub async fn enable_roles(plan: &Plan, progress: &mut String) {
+pub async fn enable_roles(placement: &[String], progress: &mut String) {
     *progress = "roles are not on yet".to_owned();
     let attempt = async || {
-        let client = Client::connect(&plan.placement_addresses()).await?;
+        let client = Client::connect(placement).await?;
         client.with_timeout(CHANGE_TIMEOUT).auth().set_mode(AuthMode::On).await
     };
     while let Err(error) = attempt().await {

@@ -3,7 +3,7 @@
 //! [`run`] starts a `cluster` for each deployment, on the machines of a [`network`]. It then runs
 //! one `round` for each kind of `fault`. In a round, the `workloads` send requests through a
 //! `driver` for each client library, while `reshape` splits, merges and moves regions. `security`
-//! has the TLS and the roles of one deployment.
+//! has the certificates and credentials, and `tls_changes` changes them under load.
 //!
 //! Each round has keys of its own. Its history is checked and dropped when the round ends, so the
 //! memory does not grow with the length of the run.
@@ -17,6 +17,7 @@ mod reshape;
 mod round;
 pub mod run;
 mod security;
+mod tls_changes;
 mod workloads;
 
 use std::time::Duration;
