@@ -28,6 +28,7 @@ mod memory;
 pub mod metering;
 mod networks;
 pub mod offsets;
+mod port_settings;
 pub mod registry;
 mod rocketmq;
 mod rooms;
@@ -39,6 +40,7 @@ pub mod transact;
 pub mod write_fence;
 
 pub use networks::NetworkGrants;
+pub use port_settings::{Networks, TlsMode};
 pub use rocketmq::remoting;
 #[doc(hidden)]
 pub use rocketmq::roles::ROCKETMQ_ROLES;

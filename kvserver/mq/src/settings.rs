@@ -2,6 +2,7 @@
 //! `[mq]` of a store's file.
 
 use crate::networks::NetworkGrants;
+use crate::port_settings::{self, Networks, TlsMode};
 use clap::Args;
 use flotilla_client::mq::key_file;
 use flotilla_client::mq::rooms::check_room;
@@ -12,6 +13,7 @@ use flotilla_server::process::{self, LogFormat};
 use flotilla_server::tls::TlsSettings;
 use serde::Deserialize;
 use std::path::PathBuf;
+use tokio_rustls::rustls::ClientConfig;
 
 /// What differs from server to server. What holds for all of them is stored in the cluster.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -22,6 +24,26 @@ pub struct Settings {
     #[arg(long, env = "FLOTILLA_ROCKETMQ_ADDR", value_name = "HOST:PORT")]
     #[serde(deserialize_with = "unless_empty")]
     pub rocketmq_addr: Option<Address>,
+    /// Which connections --rocketmq-addr accepts. Without this flag, it accepts TLS and plaintext if
+    /// the server has --tls-dir, and otherwise only plaintext
+    #[arg(long, env = "FLOTILLA_ROCKETMQ_TLS_MODE")]
+    #[serde(deserialize_with = "unless_empty")]
+    pub rocketmq_tls_mode: Option<TlsMode>,
+    /// The load balancers that may name their client with a PROXY header on --rocketmq-addr: IP
+    /// addresses or networks, separated by commas
+    #[arg(long, env = "FLOTILLA_ROCKETMQ_PROXY_NETWORKS", value_name = "NETWORK[,…]")]
+    #[serde(deserialize_with = "unless_empty")]
+    pub rocketmq_proxy_networks: Option<Networks>,
+    /// Connect to RocketMQ's brokers and name servers with TLS, with ca.pem, cert.pem and key.pem of
+    /// this directory
+    #[arg(long, env = "FLOTILLA_ROCKETMQ_BROKER_TLS_DIR", value_name = "DIR")]
+    #[serde(deserialize_with = "unless_empty")]
+    pub rocketmq_broker_tls_dir: Option<PathBuf>,
+    /// Connect to RocketMQ's brokers and name servers with TLS, with the CAs in this file and
+    /// without a client certificate
+    #[arg(long, env = "FLOTILLA_ROCKETMQ_BROKER_TLS_CA", value_name = "FILE")]
+    #[serde(deserialize_with = "unless_empty")]
+    pub rocketmq_broker_tls_ca: Option<PathBuf>,
     /// The address that brokers use to reach this server. Without it, they use --rocketmq-addr
     #[arg(long, env = "FLOTILLA_ROCKETMQ_ADVERTISE_ADDR", value_name = "HOST:PORT")]
     #[serde(deserialize_with = "unless_empty")]
@@ -75,6 +97,10 @@ impl Settings {
     pub fn or(self, file: Settings) -> Settings {
         Settings {
             rocketmq_addr: self.rocketmq_addr.or(file.rocketmq_addr),
+            rocketmq_tls_mode: self.rocketmq_tls_mode.or(file.rocketmq_tls_mode),
+            rocketmq_proxy_networks: self.rocketmq_proxy_networks.or(file.rocketmq_proxy_networks),
+            rocketmq_broker_tls_dir: self.rocketmq_broker_tls_dir.or(file.rocketmq_broker_tls_dir),
+            rocketmq_broker_tls_ca: self.rocketmq_broker_tls_ca.or(file.rocketmq_broker_tls_ca),
             rocketmq_advertise_addr: self.rocketmq_advertise_addr.or(file.rocketmq_advertise_addr),
             rocketmq_network_grants: self.rocketmq_network_grants.or(file.rocketmq_network_grants),
             room: self.room.or(file.room),
@@ -115,6 +141,12 @@ impl Settings {
         Settings { fallback_key_file: None, ..self.clone() } != Settings::default()
     }
 
+    /// Reads the TLS files for connections to brokers. `None` means plaintext.
+    pub(crate) fn broker_tls(&self) -> Result<Option<ClientConfig>, String> {
+        let (dir, ca) = (&self.rocketmq_broker_tls_dir, &self.rocketmq_broker_tls_ca);
+        port_settings::broker_tls(dir.as_deref(), ca.as_deref())
+    }
+
     /// Where brokers reach this server.
     pub fn rocketmq_advertised(&self) -> Option<&Address> {
         self.rocketmq_advertise_addr.as_ref().or(self.rocketmq_addr.as_ref())
@@ -128,6 +160,7 @@ impl Settings {
                  give --rocketmq-advertise-addr HOST:PORT as well"
             ));
         }
+        self.broker_tls().map_err(|why| format!("rocketmq_broker_tls_*: {why}"))?;
         if let Some(room) = &self.room {
             check_room(room).map_err(|error| error.message)?;
         }

@@ -1,6 +1,7 @@
 //! Heartbeats and closed connections of RocketMQ's brokers, and the push of their roles.
 
 use super::{Controller, wire};
+use crate::Settings;
 use crate::election::TIMES_MS;
 use crate::rocketmq::remoting::{self, Command, Peer};
 use flotilla_client::mq::{MqError, MqResult, pb};
@@ -82,11 +83,13 @@ impl Controller {
                 }
             }
         });
-        epochs.for_each_concurrent(SETS_PUSHED_AT_A_TIME, push).await;
+        epochs
+            .for_each_concurrent(SETS_PUSHED_AT_A_TIME, |set| push(&self.context.settings, set))
+            .await;
     }
 }
 
-async fn push(set: Arc<pb::BrokerSet>) {
+async fn push(settings: &Settings, set: Arc<pb::BrokerSet>) {
     if set.master == 0 || set.has_leases() {
         return;
     }
@@ -94,7 +97,7 @@ async fn push(set: Arc<pb::BrokerSet>) {
     for pb::SetMember { address, .. } in set.members.iter().filter(|member| member.alive) {
         let roles = wire::roles(wire::ROLE_CHANGED, &set);
         pushes.push(async move {
-            if let Err(error) = remoting::send_oneway(address, roles, DIAL_TIMEOUT).await {
+            if let Err(error) = remoting::notify(settings, address, roles, DIAL_TIMEOUT).await {
                 tracing::warn!(address, %error, "a broker is not told its role");
             }
         });

@@ -1,5 +1,6 @@
 //! Reads a running broker with the requests of `mqadmin`, which answer with nearly its files.
 
+use crate::Settings;
 use crate::rocketmq::remoting::{Command, Connection};
 use flotilla_client::mq::{MqError, MqResult, pb};
 use serde_json::{Map, Value, json};
@@ -58,8 +59,9 @@ struct Broker {
 }
 
 /// Fails unless topics, groups and offsets have come whole.
-pub async fn read(address: &str) -> MqResult<Metadata> {
-    let mut broker = Broker { connection: Connection::open(address, TIMEOUT).await?, bytes: 0 };
+pub async fn read(address: &str, settings: &Settings) -> MqResult<Metadata> {
+    let mut broker =
+        Broker { connection: Connection::open_with(address, TIMEOUT, settings).await?, bytes: 0 };
     let mut topics = broker.pages(&TOPICS).await?;
     let groups = broker.pages(&GROUPS).await?;
     let (offsets, _) = broker.ask(Command::new(GET_ALL_CONSUMER_OFFSETS), "offsetTable").await?;

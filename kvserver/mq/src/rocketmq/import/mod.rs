@@ -9,11 +9,12 @@
 mod broker;
 mod periodic;
 
+use crate::Settings;
 use crate::catalog::Catalog;
 use crate::context::Context;
 use crate::offsets::Offsets;
 use crate::registry::Registry;
-use crate::rocketmq::remoting::{self, Command, code};
+use crate::rocketmq::remoting::{Command, Connection, code};
 use crate::rpc::Methods;
 use crate::{jobs, keys};
 use flotilla_client::mq::{MqError, MqResult, MqStream, pb};
@@ -108,7 +109,7 @@ impl Imports {
         // A task of its own, so that a caller who goes away leaves no broker half written.
         self.context.clone().spawn(async move {
             let _permit = permit;
-            let masters = match masters(&name_servers, &cluster).await {
+            let masters = match masters(&name_servers, &cluster, &self.context.settings).await {
                 Ok(masters) => masters,
                 Err(error) => return drop(caller.send(Err(error)).await),
             };
@@ -155,7 +156,8 @@ impl Imports {
             return Err(MqError::refused("it has no master, and a slave's metadata may be old"));
         }
         let (kv, cluster, broker) = (&self.context.kv, &report.cluster, &report.broker);
-        let broker::Metadata { documents, ends, notes } = broker::read(&report.address).await?;
+        let broker::Metadata { documents, ends, notes } =
+            broker::read(&report.address, &self.context.settings).await?;
         let stored = Stored::read(kv, cluster, Some(broker)).await.map_err(not_stored)?;
         let (name, mut contents) = (broker.clone(), Folder::default().contents);
         contents.documents = documents;
@@ -187,9 +189,13 @@ impl Imports {
 }
 
 /// Every broker set that the name server knows; one without a master has no address.
-async fn masters(name_servers: &[String], cluster: &str) -> MqResult<Vec<pb::BrokerImport>> {
+async fn masters(
+    name_servers: &[String],
+    cluster: &str,
+    settings: &Settings,
+) -> MqResult<Vec<pb::BrokerImport>> {
     let mut masters = Vec::new();
-    for (broker, mut data) in cluster_info(name_servers).await?.broker_addr_table {
+    for (broker, mut data) in cluster_info(name_servers, settings).await?.broker_addr_table {
         if cluster.is_empty() || data.cluster == cluster {
             let address = data.broker_addrs.remove("0").unwrap_or_default();
             masters.push(pb::BrokerImport {
@@ -209,13 +215,14 @@ async fn masters(name_servers: &[String], cluster: &str) -> MqResult<Vec<pb::Bro
     Ok(masters)
 }
 
-async fn cluster_info(name_servers: &[String]) -> MqResult<ClusterInfo> {
+async fn cluster_info(name_servers: &[String], settings: &Settings) -> MqResult<ClusterInfo> {
     let mut failures = Vec::new();
     for address in name_servers {
-        let response =
-            remoting::call(address, Command::new(code::GET_CLUSTER_INFO), NAME_SERVER_TIMEOUT)
-                .await;
-        match response.and_then(|response| response.ok()?.json()) {
+        let response = async {
+            let connection = Connection::open_with(address, NAME_SERVER_TIMEOUT, settings);
+            connection.await?.call(Command::new(code::GET_CLUSTER_INFO)).await
+        };
+        match response.await.and_then(|response| response.ok()?.json()) {
             Ok(info) => return Ok(info),
             Err(error) => failures.push(error.message),
         }

@@ -157,7 +157,8 @@ impl NameServer {
             }
             for address in addresses {
                 if let Err(error) =
-                    remoting::send_oneway(&address, notice.clone(), DIAL_TIMEOUT).await
+                    remoting::notify(&self.context.settings, &address, notice.clone(), DIAL_TIMEOUT)
+                        .await
                 {
                     tracing::warn!(%error, "a broker is not told of the lowest id");
                 }

@@ -1,16 +1,17 @@
 //! Calls a broker, a name server or a controller.
 
 use super::command::{Command, ONEWAY_FLAG, RESPONSE_FLAG};
+use super::dial::{self, Socket};
 use super::frame::{BODY_BYTES_MAX, PREFIX_BYTES, Prefix};
+use crate::Settings;
 use flotilla_client::mq::{MqError, MqResult};
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 
 /// Every error is *unavailable*, though the peer may have acted, and makes the connection useless.
 pub struct Connection {
-    socket: BufReader<TcpStream>,
+    socket: BufReader<Box<dyn Socket>>,
     address: String,
     timeout: Duration,
     opaque: i32,
@@ -26,11 +27,40 @@ pub async fn send_oneway(address: &str, request: Command, timeout: Duration) -> 
     Connection::open(address, timeout).await?.send_oneway(request).await
 }
 
+/// Sends a broker one request that gets no response, with the TLS of `settings`.
+pub(crate) async fn notify(
+    settings: &Settings,
+    address: &str,
+    request: Command,
+    timeout: Duration,
+) -> MqResult<()> {
+    let mut connection = Connection::open_with(address, timeout, settings).await?;
+    connection.send_oneway(request).await?;
+    // A TLS server sends session tickets. If they are unread at the close, the connection is reset,
+    // and the broker can lose the request.
+    if settings.rocketmq_broker_tls_dir.is_some() || settings.rocketmq_broker_tls_ca.is_some() {
+        let closed = async {
+            connection.socket.shutdown().await?;
+            tokio::io::copy_buf(&mut connection.socket, &mut tokio::io::sink()).await
+        };
+        let _ = tokio::time::timeout(timeout, closed).await;
+    }
+    Ok(())
+}
+
 impl Connection {
     /// `timeout` is for connecting, and later for each request and each response.
     pub async fn open(address: &str, timeout: Duration) -> MqResult<Connection> {
-        let socket = within(address, timeout, TcpStream::connect(address)).await?;
-        let _ = socket.set_nodelay(true);
+        Connection::open_with(address, timeout, &Settings::default()).await
+    }
+
+    /// The same with TLS, if `settings` have files for the connections to brokers.
+    pub async fn open_with(
+        address: &str,
+        timeout: Duration,
+        settings: &Settings,
+    ) -> MqResult<Connection> {
+        let socket = within(address, timeout, dial::connect(address, settings)).await?;
         let (socket, address) = (BufReader::new(socket), address.to_owned());
         Ok(Connection { socket, address, timeout, opaque: 0 })
     }
@@ -49,7 +79,11 @@ impl Connection {
     pub async fn send(&mut self, request: Command) -> MqResult<i32> {
         self.opaque = self.opaque.wrapping_add(1);
         let frame = Command { opaque: self.opaque, ..request }.encode();
-        within(&self.address, self.timeout, self.socket.write_all(&frame)).await?;
+        let sent = async {
+            self.socket.write_all(&frame).await?;
+            self.socket.flush().await
+        };
+        within(&self.address, self.timeout, sent).await?;
         Ok(self.opaque)
     }
 

@@ -1,21 +1,26 @@
 //! RocketMQ's protocol over TCP, without what its requests mean.
 //!
 //! 1. `server` accepts a connection, and `incoming` reads its frames within the process's memory budget.
+//!    Before that, `transport` handles a `proxy` header and TLS.
 //! 2. `frame` makes a [`Command`] of each; `json` reads and writes their bodies.
 //! 3. `dispatch` gives it to the [`Handler`]s of its code. Responses leave as they become ready.
 //!
-//! `connection` is the other side: it calls brokers and name servers.
+//! `connection` is the other side: it calls brokers and name servers, through `dial`.
 
 pub mod code;
 mod command;
 mod connection;
+mod dial;
 mod dispatch;
 mod frame;
 mod incoming;
 pub mod json;
+mod proxy;
 mod server;
+mod transport;
 
 pub use command::Command;
+pub(crate) use connection::notify;
 pub use connection::{Connection, call, send_oneway};
 pub(crate) use dispatch::Guard;
 pub use dispatch::{Handler, Peer};
