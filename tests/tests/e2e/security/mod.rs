@@ -2,6 +2,7 @@
 
 mod budget;
 mod doors;
+mod certs;
 mod hygiene;
 mod shares;
 mod tls;

@@ -8,22 +8,23 @@ use crate::memory;
 use flotilla_client::mq::{MqError, MqResult};
 use flotilla_server::budget::{Account, Charge};
 use std::time::Duration;
-use tokio::io::{self, AsyncBufReadExt, AsyncReadExt, BufReader};
-use tokio::net::tcp::OwnedReadHalf;
+use tokio::io::{self, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::time::timeout;
 
 /// As in RocketMQ, whose clients ask for routes every 30 s.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// For a frame from its first byte to its last, in either direction.
 pub const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
+pub const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Of every request but a registration.
 const PLAIN_BODY_BYTES_MAX: usize = 1 << 20;
 /// What a request counts beside its bytes: its fields and its task.
 const REQUEST_BYTES: usize = 4 << 10;
 const CHUNK_BYTES: usize = 8 << 10;
 
-pub struct Incoming(BufReader<OwnedReadHalf>);
+pub type Reader = Box<dyn AsyncRead + Send + Sync + Unpin>;
+
+pub struct Incoming(BufReader<Reader>);
 
 pub struct Request {
     pub command: Command,
@@ -32,7 +33,7 @@ pub struct Request {
 }
 
 impl Incoming {
-    pub fn new(socket: OwnedReadHalf) -> Incoming {
+    pub fn new(socket: Reader) -> Incoming {
         Incoming(BufReader::new(socket))
     }
 

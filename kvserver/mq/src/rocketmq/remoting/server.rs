@@ -1,7 +1,8 @@
 //! The port, and a task for each of its connections.
 
 use super::dispatch::{Dispatcher, Guard, Handler, Peer, Response};
-use super::incoming::{FRAME_TIMEOUT, Incoming};
+use super::incoming::{FRAME_TIMEOUT, Incoming, LINGER_TIMEOUT};
+use super::transport::{Admission, Opened, Transport, Writer};
 use crate::context::Context;
 use flotilla_client::mq::{MqError, MqResult};
 use flotilla_server::budget::budget;
@@ -13,7 +14,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncWriteExt, BufWriter};
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -43,6 +43,7 @@ pub(crate) fn serve_guarded(
     handlers: Vec<Arc<dyn Handler>>,
     guard: Option<Box<dyn Guard>>,
 ) -> MqResult<()> {
+    let transport = Arc::new(Transport::new(&context.settings)?);
     let socket = TcpSocket::from_std_stream(std::os::fd::OwnedFd::from(listener).into());
     let listener = socket
         .listen(BACKLOG)
@@ -52,11 +53,21 @@ pub(crate) fn serve_guarded(
     let mut dispatcher = Dispatcher::new(handlers, context);
     dispatcher.guard = guard;
     let dispatcher = Arc::new(dispatcher);
-    context.spawn(accept(listener, dispatcher, open.expect("the name is valid and new")));
+    context.spawn(accept(
+        listener,
+        transport,
+        dispatcher,
+        open.expect("the name is valid and new"),
+    ));
     Ok(())
 }
 
-async fn accept(listener: TcpListener, dispatcher: Arc<Dispatcher>, open: IntGauge) {
+async fn accept(
+    listener: TcpListener,
+    transport: Arc<Transport>,
+    dispatcher: Arc<Dispatcher>,
+    open: IntGauge,
+) {
     let limit = CONNECTIONS_MAX.min(descriptors::raise() / DESCRIPTORS_SHARE);
     let mut connections = JoinSet::new();
     for id in 1..u64::MAX {
@@ -68,7 +79,12 @@ async fn accept(listener: TcpListener, dispatcher: Arc<Dispatcher>, open: IntGau
         };
         match accepted.map(|(socket, address)| (socket, Peer { id, address })) {
             Ok((socket, peer)) if connections.len() < limit => {
-                connections.spawn(converse(Arc::clone(&dispatcher), peer, socket));
+                connections.spawn(converse(
+                    Arc::clone(&transport),
+                    Arc::clone(&dispatcher),
+                    peer,
+                    socket,
+                ));
             }
             Ok((socket, peer)) => {
                 let busy =
@@ -86,11 +102,20 @@ async fn accept(listener: TcpListener, dispatcher: Arc<Dispatcher>, open: IntGau
     }
 }
 
-async fn converse(dispatcher: Arc<Dispatcher>, peer: Peer, socket: TcpStream) {
-    let _ = socket.set_nodelay(true);
-    let (reader, writer) = socket.into_split();
+async fn converse(
+    transport: Arc<Transport>,
+    dispatcher: Arc<Dispatcher>,
+    peer: Peer,
+    socket: TcpStream,
+) {
+    // Boxed, so that an open connection does not keep the memory of the handshake.
+    let opened = Box::pin(transport.open(socket, peer.address)).await;
+    let Some(Opened { reader, writer, admission }) = opened else { return };
+    let peer = Peer { address: admission.identity.address, ..peer };
     let (mut incoming, mut running) = (Incoming::new(reader), JoinSet::new());
-    if let Err(error) = exchange(&dispatcher, peer, &mut incoming, writer, &mut running).await {
+    if let Err(error) =
+        exchange(&dispatcher, peer, admission, &mut incoming, writer, &mut running).await
+    {
         tracing::info!(peer = %peer.address, %error, "a RocketMQ connection takes no responses");
     }
     while running.join_next().await.is_some() {}
@@ -104,8 +129,9 @@ async fn converse(dispatcher: Arc<Dispatcher>, peer: Peer, socket: TcpStream) {
 async fn exchange(
     dispatcher: &Arc<Dispatcher>,
     peer: Peer,
+    mut admission: Admission,
     incoming: &mut Incoming,
-    writer: OwnedWriteHalf,
+    writer: Writer,
     running: &mut JoinSet<Option<Response>>,
 ) -> io::Result<()> {
     let account = &budget().connection(peer.address.ip());
@@ -113,18 +139,22 @@ async fn exchange(
     let mut requests = pin!(stream::try_unfold(incoming, |incoming| async move {
         MqResult::Ok(incoming.next(account).await?.map(|request| (request, incoming)))
     }));
-    let (mut writer, mut reading) = (BufWriter::new(writer), true);
+    let (mut writer, mut reading, mut unsent) = (BufWriter::new(writer), true, false);
     loop {
         // Frames that are buffered already would never yield to other connections.
         tokio::task::consume_budget().await;
-        let (has_room, unsent) = (running.len() < IN_FLIGHT_MAX, !writer.buffer().is_empty());
+        let has_room = running.len() < IN_FLIGHT_MAX;
         let response = tokio::select! {
             biased;
             Some(ended) = running.join_next() => ended?,
+            error = &mut admission.ended, if reading => {
+                reading = false;
+                Some(dispatcher.respond(peer, account, 0, dispatcher.refuse(peer, None, error)))
+            }
             request = requests.try_next(), if reading && has_room => match request {
                 Ok(Some(request)) => {
                     // Most requests are answered from memory, and need no task.
-                    let identity = flotilla_server::peer::Peer { address: peer.address, tls: false, certified: None };
+                    let identity = admission.identity.clone();
                     let mut answer = Arc::clone(dispatcher).answer(peer, identity, account.clone(), request).boxed();
                     (&mut answer).now_or_never().unwrap_or_else(|| {
                         running.spawn(answer);
@@ -139,12 +169,17 @@ async fn exchange(
             },
             () = async {}, if unsent => {
                 timeout(FRAME_TIMEOUT, writer.flush()).await??;
+                unsent = false;
                 None
             }
-            else => return Ok(()),
+            else => break,
         };
         if let Some(response) = response {
             timeout(FRAME_TIMEOUT, writer.write_all(&response.frame)).await??;
+            unsent = true;
         }
     }
+    // The client may be gone already.
+    let _ = timeout(LINGER_TIMEOUT, writer.shutdown()).await;
+    Ok(())
 }

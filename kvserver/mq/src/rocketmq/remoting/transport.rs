@@ -1,7 +1,7 @@
 //! What precedes the first frame of an accepted connection: a PROXY header, and a TLS handshake.
 //! The first byte tells them from a frame, as in RocketMQ's own servers.
 
-use super::incoming::{FRAME_TIMEOUT, IDLE_TIMEOUT};
+use super::incoming::{FRAME_TIMEOUT, IDLE_TIMEOUT, Reader};
 use super::proxy;
 use crate::Settings;
 use crate::port_settings::{Networks, TlsMode};
@@ -9,16 +9,15 @@ use flotilla_client::mq::{MqError, MqResult};
 use flotilla_server::peer::Peer;
 use flotilla_server::tls::{self, ServerTls};
 use futures::FutureExt;
-use futures::future::{BoxFuture, pending};
+use futures::future::{BoxFuture, pending, ready};
 use std::net::SocketAddr;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-pub type Reader = Box<dyn AsyncRead + Send + Sync + Unpin>;
 /// With TLS, bytes can stay buffered until a flush.
 pub type Writer = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 
@@ -33,9 +32,15 @@ pub struct Transport {
 pub struct Opened {
     pub reader: Reader,
     pub writer: Writer,
-    pub peer: Peer,
-    /// Resolves when the client's certificate has expired, or its CA is not trusted any more.
-    pub untrusted: BoxFuture<'static, ()>,
+    pub admission: Admission,
+}
+
+/// Who the client is, and how long it is served.
+pub struct Admission {
+    pub identity: Peer,
+    /// Resolves when no further request may be read: at once for a refused connection, or when the
+    /// client's certificate has expired or lost its CA.
+    pub ended: BoxFuture<'static, MqError>,
 }
 
 impl Transport {
@@ -51,39 +56,42 @@ impl Transport {
         Ok(Transport { tls, requires_tls: mode == Some(TlsMode::Require), proxies })
     }
 
-    /// `None` if the client closes the connection or stays idle, as a health check does.
-    pub async fn open(
-        &self,
-        mut socket: TcpStream,
-        mut address: SocketAddr,
-    ) -> MqResult<Option<Opened>> {
+    /// `None` if the handshake fails, or if the client sends nothing, as a health check does.
+    pub async fn open(&self, mut socket: TcpStream, mut address: SocketAddr) -> Option<Opened> {
         let _ = socket.set_nodelay(true);
-        let Some(mut first) = first_byte(&socket).await else { return Ok(None) };
+        let mut first = first_byte(&socket).await?;
         let is_proxy = self.proxies.as_ref().is_some_and(|proxies| proxies.contains(address.ip()));
         if is_proxy && proxy::starts_header(first) {
-            let client = timeout(FRAME_TIMEOUT, proxy::read(&mut socket)).await;
-            let client = client.map_err(|_| MqError::invalid("the PROXY header is incomplete"))?;
-            let client = client.map_err(|error| MqError::invalid(error.to_string()))?;
-            address = client.unwrap_or(address);
-            let Some(next) = first_byte(&socket).await else { return Ok(None) };
-            first = next;
+            match timeout(FRAME_TIMEOUT, proxy::read(&mut socket)).await.ok()? {
+                Ok(client) => address = client.unwrap_or(address),
+                Err(error) => {
+                    let refusal = MqError::invalid(error.to_string());
+                    return Some(plaintext(socket, address, Some(refusal)));
+                }
+            }
+            first = first_byte(&socket).await?;
         }
-        if let Some(tls) = self.tls.filter(|_| first == TLS_HANDSHAKE) {
-            // The handshake logs and counts its own failures.
-            let Ok((stream, peer)) = tls.handshake(socket, address).await else { return Ok(None) };
-            let untrusted = tls.until_untrusted(&stream).boxed();
-            let (reader, writer) = tokio::io::split(stream);
-            let (reader, writer) = (Box::new(reader), Box::new(writer));
-            return Ok(Some(Opened { reader, writer, peer, untrusted }));
-        }
-        if self.requires_tls {
-            return Err(MqError::refused("this port requires TLS: set tls.enable=true"));
-        }
-        let (reader, writer) = socket.into_split();
-        let (reader, writer) = (Box::new(reader), Box::new(writer));
-        let peer = Peer { address, tls: false, certified: None };
-        Ok(Some(Opened { reader, writer, peer, untrusted: pending().boxed() }))
+        let Some(tls) = self.tls.filter(|_| first == TLS_HANDSHAKE) else {
+            let refusal = || MqError::refused("this port requires TLS: set tls.enable=true");
+            return Some(plaintext(socket, address, self.requires_tls.then(refusal)));
+        };
+        // The handshake logs and counts its own failures.
+        let (stream, identity) = tls.handshake(socket, address).await.ok()?;
+        let ended = tls.until_untrusted(&stream).map(|()| {
+            MqError::refused("the client's certificate has expired, or its CA is no longer trusted")
+        });
+        let admission = Admission { identity, ended: ended.boxed() };
+        let (reader, writer) = tokio::io::split(stream);
+        Some(Opened { reader: Box::new(reader), writer: Box::new(writer), admission })
     }
+}
+
+fn plaintext(socket: TcpStream, address: SocketAddr, refusal: Option<MqError>) -> Opened {
+    let identity = Peer { address, tls: false, certified: None };
+    let ended = refusal.map_or_else(|| pending().boxed(), |refusal| ready(refusal).boxed());
+    let (reader, writer) = socket.into_split();
+    let admission = Admission { identity, ended };
+    Opened { reader: Box::new(reader), writer: Box::new(writer), admission }
 }
 
 async fn first_byte(socket: &TcpStream) -> Option<u8> {
