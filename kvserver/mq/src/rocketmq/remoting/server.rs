@@ -6,6 +6,7 @@ use super::transport::{Admission, Opened, Transport, Writer};
 use crate::context::Context;
 use flotilla_client::mq::{MqError, MqResult};
 use flotilla_server::budget::budget;
+use flotilla_server::peer::Certified;
 use flotilla_server::process::descriptors;
 use futures::{FutureExt, TryStreamExt, stream};
 use prometheus::IntGauge;
@@ -134,7 +135,10 @@ async fn exchange(
     writer: Writer,
     running: &mut JoinSet<Option<Response>>,
 ) -> io::Result<()> {
-    let account = &budget().connection(peer.address.ip());
+    let account = &match &admission.identity.certified {
+        Some(Certified::User(name)) => budget().user(name),
+        _ => budget().connection(peer.address.ip()),
+    };
     // The stream keeps a half-read frame while responses are sent.
     let mut requests = pin!(stream::try_unfold(incoming, |incoming| async move {
         MqResult::Ok(incoming.next(account).await?.map(|request| (request, incoming)))

@@ -37,10 +37,15 @@ fn a_user_gets_a_token_and_keeps_it_across_a_restart() {
 
     // The same flag after `watch` names another file.
     expect("kv --tls-dir $DIR auth grant billing read:billing/", 0, "");
-    expect(&format!("{billing} watch billing/a --snapshot --count 1 --token-file at; cat at"), 0, "");
+    expect(
+        &format!("{billing} watch billing/a --snapshot --count 1 --token-file at; cat at"),
+        0,
+        "",
+    );
 
     if shell(dir.path(), &[], "command -v curl").code == 0 {
-        let curl = r#"curl -sS -w ' %{http_code}' --cacert $DIR/ca.pem https://$FLOTILLA_PLACEMENT"#;
+        let curl =
+            r#"curl -sS -w ' %{http_code}' --cacert $DIR/ca.pem https://$FLOTILLA_PLACEMENT"#;
         let token = r#"-H "Authorization: Bearer $(cat billing.token)""#;
         expect(&format!("{curl}/status"), 0, " 401");
         expect(&format!("{curl}/status {token}"), 0, " 403");
