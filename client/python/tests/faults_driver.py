@@ -43,7 +43,11 @@ class Worker(socketserver.StreamRequestHandler):
             reply: Reply = (0, [])
             try:
                 reply = getattr(self, method)(*arguments)
-            except (flotilla.InvalidError, flotilla.CrossRegionError, flotilla.DeniedError) as error:
+            except (
+                flotilla.InvalidError,
+                flotilla.CrossRegionError,
+                flotilla.DeniedError,
+            ) as error:
                 outcome = repr(error)
             except flotilla.CompactedError:
                 outcome = "compacted"

@@ -3,7 +3,7 @@
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -77,13 +77,14 @@ def test_a_token_has_only_its_grants(secure: Playground) -> None:
         with kv.lock("billing/lock"):
             assert read(kv, "billing/a") == b"1"
         assert in_child(lambda: kv.add("billing/a")) == 2
-        for denied in [
+        calls: list[Callable[[], object]] = [
             lambda: kv.put("payroll/a", "1"),
             lambda: kv.txn(then=[op.put("billing/a", "9"), op.put("payroll/a", "1")]),
             lambda: list(kv.scan(prefix(""))),
             lambda: kv.snapshot(prefix("payroll/")),
             lambda: kv.add_key_group("billing/"),
-        ]:
+        ]
+        for denied in calls:
             with pytest.raises(DeniedError, match="billing"):
                 denied()
         assert read(kv, "billing/a") == b"2"
@@ -110,9 +111,9 @@ def test_the_mq_client_takes_variables(secure: Playground, monkeypatch: pytest.M
     # An argument overrides the variable of its pair.
     monkeypatch.setenv("FLOTILLA_TOKEN", token)
     with MqClient.at(store, tls_ca=secure.ca, timeout=PATIENCE) as reader:
-        assert not reader.list_topics(cluster="shop").topics
+        assert not reader.get_offsets(cluster="shop", group="billing").offsets
         with pytest.raises(DeniedError, match="reader"):
-            reader.list_topics(cluster="bank")
+            reader.list_configs(cluster="bank", kind="topic")
 
 
 def test_changed_files_are_used_and_invalid_ones_are_not(
@@ -160,13 +161,14 @@ def test_a_failed_handshake_says_which_side_is_wrong(
 
 def test_invalid_settings_are_rejected_at_once(secure: Playground) -> None:
     address, key = secure.address, secure.root / "key.pem"
-    for create, reason in [
+    cases: list[tuple[Callable[[], Client], str]] = [
         (lambda: Client(address, token="secret"), "only over TLS"),
         (lambda: Client(address, tls_ca=secure.ca, tls_dir=secure.root), "only one"),
         (lambda: Client(address, tls_ca=key), "key.pem: has no valid certificate"),
         (lambda: Client(address, tls_dir=secure.authority), "key.pem: No such file"),
         (lambda: Client(address, tls_ca=secure.ca, token_file=key), "key.pem: not a token"),
         (lambda: Client(address, tls_ca=secure.ca, token_file=os.devnull), "not a token"),
-    ]:
+    ]
+    for create, reason in cases:
         with pytest.raises(InvalidError, match=reason):
             create()

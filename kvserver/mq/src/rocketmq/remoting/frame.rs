@@ -65,7 +65,8 @@ impl Prefix {
         let header_bytes = rest.get_uint(3) as usize;
         if form > 1 || length < 4 + header_bytes || bytes.starts_with(TLS_HANDSHAKE) {
             return Err(MqError::invalid(format!(
-                "\"{}\" begins no frame: this port speaks RocketMQ's remoting protocol, without TLS",
+                "\"{}\" begins no frame: this port speaks RocketMQ's remoting protocol; TLS and a \
+                 PROXY header need settings of the gate",
                 bytes.escape_ascii()
             )));
         }

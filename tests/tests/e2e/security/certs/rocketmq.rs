@@ -9,14 +9,11 @@ use flotilla_harness::playground::Playground;
 use flotilla_harness::process::{Process, free_ports};
 use flotilla_harness::{http, not_run, secure, wait};
 use flotilla_mq::Settings;
+use flotilla_mq::remoting::code::{GET_KV_CONFIG, PUT_KV_CONFIG};
 use flotilla_mq::remoting::{Command, Connection, code};
 use std::path::Path;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpSocket;
-
-/// It needs the role `admin`.
-const PUT_KV_CONFIG: i32 = 100;
-const GET_KV_CONFIG: i32 = 101;
 
 struct Gate {
     _process: Process,
