@@ -33,14 +33,14 @@ fn certificate(holder: &Path) -> CertificateDer<'static> {
 }
 
 fn accepts_server(client: &Path, server: &Path, name: &str) -> bool {
-    let provider = rustls::crypto::ring::default_provider().into();
+    let provider = crate::security::provider();
     let verifier = WebPkiServerVerifier::builder_with_provider(roots(client), provider);
     let (verifier, name) = (verifier.build().unwrap(), name.try_into().unwrap());
     verifier.verify_server_cert(&certificate(server), &[], &name, &[], UnixTime::now()).is_ok()
 }
 
 fn accepts_client(server: &Path, client: &Path) -> bool {
-    let provider = rustls::crypto::ring::default_provider().into();
+    let provider = crate::security::provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(server), provider);
     verifier.build().unwrap().verify_client_cert(&certificate(client), &[], UnixTime::now()).is_ok()
 }

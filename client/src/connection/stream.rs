@@ -331,7 +331,8 @@ async fn open_stream(
     address: String,
     context: Arc<ClientContext>,
 ) -> Result<OpenStream, OpenError> {
-    let mut client = context.connect(&address).await.map_err(OpenError::Failed)?;
+    let mut client =
+        context.connect(&address).await.map_err(|error| OpenError::Failed(error.text))?;
     let queued = if context.ops_max > 1 { FRAMES_QUEUED_BATCHED } else { FRAMES_QUEUED_SINGLE };
     let (frames, outgoing) = mpsc::channel(queued);
     let answers = client

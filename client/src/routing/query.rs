@@ -179,7 +179,7 @@ impl<'a> RouteQueries<'a> {
                 QueryStep::Denied(denial) => {
                     let text = denial.message().to_owned();
                     self.denial = Some(denial);
-                    return Some(Err(RouteError { text, other_cluster: false }));
+                    return Some(Err(RouteError { text, cause: Cause::Other }));
                 }
                 QueryStep::Referral(error, mut stores) => {
                     stores.retain(|(address, _)| self.addresses.insert(address.clone()));

@@ -18,6 +18,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The cryptography of all connections. It does not depend on the process's default provider.
 #[must_use]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange; aws-lc-rs is a long C build")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -69,7 +69,7 @@ pub fn broker_tls(dir: Option<&Path>, ca: Option<&Path>) -> Result<Option<Client
     for certificate in certificates(&ca)? {
         roots.add(certificate).map_err(about(&ca))?;
     }
-    let builder = ClientConfig::builder_with_provider(crypto::ring::default_provider().into());
+    let builder = ClientConfig::builder_with_provider(flotilla_client::security::provider());
     let builder = builder.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;
     let builder = builder.with_root_certificates(roots);
     let Some(dir) = dir else { return Ok(Some(builder.with_no_client_auth())) };

@@ -1,8 +1,8 @@
 //! Security: TLS, users and roles, limits, and the handling of files and text.
 
 mod budget;
-mod doors;
 mod certs;
+mod doors;
 mod hygiene;
 mod shares;
 mod tls;
