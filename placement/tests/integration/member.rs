@@ -32,6 +32,7 @@ impl Member {
     async fn start_with(dir: &Path, store_down_after_ms: u64) -> Member {
         let address = free_address();
         let settings = Settings {
+            memory_budget_mib: None,
             dir: dir.to_path_buf(),
             addr: address.parse().unwrap(),
             advertise_addr: address.parse().unwrap(),

@@ -2,8 +2,8 @@
 
 use super::cluster::{Peers, WAIT_MAX, http, send};
 use super::table::{methods, pages};
+use flotilla_client::Channel;
 use flotilla_client::auth::AuthMode;
-use flotilla_client::dial::Channel;
 use flotilla_client::{Credentials, was_not_accepted};
 use flotilla_mq::ROCKETMQ_ROLES;
 use flotilla_mq::remoting::{Command, Connection, code};
