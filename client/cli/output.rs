@@ -114,6 +114,12 @@ impl Table {
     }
 }
 
+impl std::fmt::Display for Table {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(formatter)
+    }
+}
+
 /// A table with only spaces between its columns.
 pub fn table(header: &[&str]) -> Table {
     let mut table = comfy_table::Table::new();

@@ -209,7 +209,6 @@ impl Account {
     }
 
     /// A charge of no bytes, which can grow.
-    #[must_use]
     #[inline]
     pub fn empty(&self) -> Charge {
         Charge { account: self.clone(), bytes: 0 }
