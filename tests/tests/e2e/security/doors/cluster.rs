@@ -63,6 +63,10 @@ impl Peers {
         Peers { processes, first_port, authority, root, dir }
     }
 
+    pub fn process(&self, index: usize) -> &Process {
+        &self.processes[index]
+    }
+
     pub fn store(&self, index: u16) -> String {
         format!("127.0.0.1:{}", self.first_port + 3 * index)
     }

@@ -4,4 +4,5 @@
 pub(super) mod cluster;
 mod requests;
 mod table;
+mod users;
 mod walk;
