@@ -1,0 +1,96 @@
+//! `kv auth`, and how changes of users reach the servers.
+
+use super::cluster::{Peers, WAIT_MAX, http, parse};
+use flotilla_client::auth::{AuthMode, REVOCATION_BOUND};
+use flotilla_harness::playground::{Playground, kv};
+use flotilla_harness::wait;
+use serde_json::json;
+use std::time::Instant;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_administrator_manages_users_with_kv_auth() {
+    let peers = Peers::start().await;
+    let root = format!("--tls-dir={}", peers.authority.user_dir("root").display());
+    let anonymous = format!("--tls-ca={}", peers.authority.bundle().display());
+    let run = |identity: &str, line: &str| {
+        let words = ["--timeout=60s", "--json"].into_iter().chain(identity.split(' '));
+        kv(&peers.member(1), &Vec::from_iter(words.chain(line.split(' '))))
+    };
+    let ok = |identity: &str, line: &str| {
+        let done = run(identity, line);
+        assert!(done.code == 0 && done.err.is_empty(), "{line}: {done:?}");
+        done.json()
+    };
+    let fails = |identity: &str, line: &str, code: i32, words: &str| {
+        let done = run(identity, line);
+        assert!(done.code == code && done.err.contains(words), "{line}: {done:?}");
+    };
+    assert_eq!(ok(&anonymous, "auth mode")[0]["mode"], "off");
+    fails(&anonymous, "auth user add intruder", 3, "only root and administrators");
+    ok(&root, "auth user add ops");
+    ok(&root, "auth grant ops admin");
+    fails(&root, "auth user add ops", 3, "exists");
+    fails(&root, "auth grant nobody monitor", 3, "there is no user nobody");
+    fails(&root, "auth grant ops write:a/*", 2, "no wildcard");
+    let created = ok(&root, "auth token create ops").remove(0);
+    let (token, id) = (created["token"].as_str().unwrap(), created["id"].as_str().unwrap());
+    let file = peers.dir.path().join("ops.token");
+    std::fs::write(&file, format!("{token}\n")).unwrap();
+    let ops = format!("{anonymous} --token-file={}", file.display());
+
+    ok(&root, "auth mode on");
+    assert_eq!(
+        ok(&ops, "auth whoami"),
+        [json!({"user": "ops", "grants": ["admin"], "mode": "on"})]
+    );
+    ok(&ops, "auth user add billing");
+    ok(&ops, "auth quota billing --bytes 1MiB --connections 7");
+    let quotas = &ok(&ops, "auth quota billing --connections 0")[0]["quotas"];
+    assert!(quotas["bytes"] == 1 << 20 && quotas["connections"] == 0, "{quotas}");
+    let users = ok(&ops, "auth user list");
+    assert!(users.len() == 2 && users[1]["tokens"][0]["id"] == id, "{users:?}");
+    let newest = &ok(&ops, "auth history --limit 1")[0];
+    assert!(newest["actor"] == "ops" && newest["change"] == "quota billing bytes=1048576");
+    peers.wait_for_log(&["audit", "ops", "user add billing"]);
+    assert!(!run(&root, "scan --prefix /flotilla-auth/").out.contains(token));
+
+    ok(&root, &format!("auth token remove ops {id}"));
+    fails(&ops, "auth user list", 3, "the token is not valid");
+}
+
+#[test]
+fn users_need_tls() {
+    let dir = tempfile::tempdir().unwrap();
+    let playground = Playground::start(dir.path(), &["--stores", "1"]);
+    let done = playground.kv(&["auth", "user", "add", "billing"]);
+    assert!(done.code == 3 && done.err.contains("--tls-dir"), "{done:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_misses_a_revocation_serves_no_user_after_the_bound_long() {
+    let peers = Peers::start().await;
+    let token = peers.add_user("watcher", "monitor").await;
+    peers.set_mode(AuthMode::On).await;
+    let late = peers.channel(&peers.store(2), &peers.with_token(&token));
+    assert_eq!(http(&late, "/status", None).await.0, 200);
+
+    peers.process(2).pause();
+    // The others have elected leaders when a write succeeds.
+    let serves = async || peers.root.add("/flotilla-auth/test", 1).await;
+    wait::until_async(WAIT_MAX, serves).await.unwrap();
+    let begun = Instant::now();
+    let revoked = peers.root.auth().revoke("watcher", &parse("monitor")).await.unwrap();
+    assert!(begun.elapsed() > REVOCATION_BOUND / 2, "{revoked:?}");
+
+    // Without the others it cannot learn of the change.
+    (0..2).for_each(|peer| peers.process(peer).pause());
+    peers.process(2).resume();
+    let late = peers.channel(&peers.store(2), &peers.with_token(&token));
+    assert_eq!(http(&late, "/status", None).await.0, 503);
+    let as_root = peers.channel(&peers.store(2), &peers.as_root());
+    assert_eq!(http(&as_root, "/status", None).await.0, 200);
+
+    (0..2).for_each(|peer| peers.process(peer).resume());
+    let is_denied = async || http(&late, "/status", None).await.0 == 403;
+    wait::until_async(WAIT_MAX, is_denied).await.unwrap();
+}
