@@ -3,7 +3,7 @@
 //! A service that builds large answers should charge them itself before that, and wait for memory.
 //! This layer can only drop an answer for which the budget has no space.
 
-use super::account::Charge;
+use super::account::{Charge, GUARANTEED_BYTES};
 use super::intake::Intake;
 use super::items::Method;
 use super::link::{Blocked, Meter, Paused, SMALL_ANSWER_BYTES};
@@ -92,7 +92,7 @@ pub(crate) fn serve<F: Future<Output = Response<Body>>, R: FnOnce(Request<Body>)
                 is_prepaid,
                 blocked: None,
                 paused: None,
-                _call: call,
+                call,
             })
         })
     })
@@ -149,7 +149,8 @@ struct Answers {
     blocked: Option<Blocked>,
     /// A service usually reads a stream of requests only while its response is polled.
     paused: Option<Paused>,
-    _call: Charge,
+    /// For a stream, it includes the encoder's buffer, which keeps the size of the largest answer.
+    call: Charge,
 }
 
 impl Answers {
@@ -180,13 +181,22 @@ impl http_body::Body for Answers {
         let Some(Ok(frame)) = frame else { return Poll::Ready(frame) };
         let bytes = frame.data_ref().map_or(0, Bytes::len);
         let account = self.meter.account();
-        if bytes > SMALL_ANSWER_BYTES && !self.is_prepaid && account.check(bytes).is_err() {
+        let must_end = if bytes > SMALL_ANSWER_BYTES {
+            !self.is_prepaid && account.check(bytes).is_err()
+        } else {
+            // Only the end of a stream frees its buffer. The client then opens a new stream.
+            frame.is_data() && self.call.bytes() > GUARANTEED_BYTES && account.budget().is_tight()
+        };
+        if must_end {
             account.budget().rejections.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             return Poll::Ready(Some(self.abort()));
         }
         self.blocked = Some(self.meter.block(CALL_BYTES));
-        if self.method.is_some_and(|method| method.is_streaming) {
+        if let Some(method) = self.method.filter(|method| method.is_streaming) {
             self.paused = Some(self.meter.pause());
+            if !method.is_between_servers && CALL_BYTES + bytes > self.call.bytes() {
+                self.call.set(CALL_BYTES + bytes);
+            }
         }
         Poll::Ready(Some(Ok(frame.map_data(|data| self.meter.send(data)))))
     }
@@ -197,5 +207,56 @@ impl http_body::Body for Answers {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::budget::{Budget, Link};
+    use http_body::Body as _;
+    use std::convert::Infallible;
+    use std::future::poll_fn;
+    use tonic::Code;
+
+    const MIB: usize = 1 << 20;
+
+    /// The response of a watch whose service sends frames of these `sizes`.
+    async fn watch(budget: &'static Budget, sizes: [usize; 3]) -> Body {
+        let meter = Meter::new(&Link::new(budget, [192, 0, 2, 1].into()), None);
+        let request = Request::post("/flotilla.kv.v1.Watch/Changes").body(Body::empty()).unwrap();
+        let frames = futures::stream::iter(sizes.map(|size| Ok::<_, Infallible>(vec![0u8; size])));
+        let response = Response::new(Body::new(axum::body::Body::from_stream(frames)));
+        serve(request, meter, |_| std::future::ready(response)).unwrap().await.into_body()
+    }
+
+    /// The size of the next frame, or the status.
+    async fn next(body: &mut Body) -> Result<usize, Code> {
+        let frame = poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await;
+        let status = |frame: Frame<Bytes>| Status::from_header_map(frame.trailers_ref()?);
+        let data = frame.unwrap().unwrap().into_data();
+        data.map(|data| data.len()).map_err(|frame| status(frame).unwrap().code())
+    }
+
+    #[tokio::test]
+    async fn an_answer_without_memory_ends_its_call() {
+        static BUDGET: Budget = Budget::new(256 * MIB);
+        let mut body = watch(&BUDGET, [10, 20 * MIB, 10]).await;
+        let _others = BUDGET.user("other").charge(150 * MIB).unwrap();
+        assert_eq!(next(&mut body).await, Ok(10));
+        assert_eq!(next(&mut body).await, Err(Code::Unavailable));
+        assert!(body.is_end_stream());
+    }
+
+    #[tokio::test]
+    async fn a_stream_pays_for_its_buffer_and_ends_when_memory_is_short() {
+        static BUDGET: Budget = Budget::new(256 * MIB);
+        let mut body = watch(&BUDGET, [MIB, 10, 10]).await;
+        assert_eq!((next(&mut body).await, next(&mut body).await), (Ok(MIB), Ok(10)));
+        assert_eq!(BUDGET.used(), CALL_BYTES + MIB);
+        let others = BUDGET.user("other").charge(150 * MIB).unwrap();
+        assert_eq!(next(&mut body).await, Err(Code::Unavailable));
+        drop((body, others));
+        assert_eq!(BUDGET.used(), 0);
     }
 }
