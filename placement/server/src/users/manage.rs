@@ -107,7 +107,8 @@ async fn wait_for_tls(kv: &Client) -> Result<()> {
     loop {
         let (servers, stores) = (records::servers(kv).await?, kv.routes().await?.stores);
         let plain = servers.iter().filter(|server| !server.tls_required).map(|it| &it.address);
-        let silent = stores.iter().map(|store| &store.address);
+        // A store that was given up stays in the routes, and never reports again.
+        let silent = stores.iter().filter(|store| store.state != "lost").map(|it| &it.address);
         let silent = silent.filter(|address| servers.iter().all(|it| it.address != **address));
         let missing: Vec<&str> = plain.chain(silent).map(String::as_str).collect();
         if missing.is_empty() {
