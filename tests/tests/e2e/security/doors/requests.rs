@@ -231,6 +231,17 @@ async fn check_queue_clusters(peers: &Peers, app: &Credentials) {
         assert_eq!(response.code, if is_allowed { code::SUCCESS } else { code::NO_PERMISSION });
     }
 
+    // The network of the first peer has no grant, so the certificate decides.
+    let mut settings = flotilla_mq::Settings::default();
+    settings.rocketmq_broker_tls_dir = Some(peers.authority.user_dir("app"));
+    let mut connection =
+        remoting::Connection::open_with(&peers.rocketmq(0), WAIT_MAX, &settings).await.unwrap();
+    for (cluster, expected) in [("prod", code::SUCCESS), ("test", code::NO_PERMISSION)] {
+        let heartbeat = Command::new(code::BROKER_HEARTBEAT).with("clusterName", cluster);
+        let heartbeat = heartbeat.with("brokerName", "new").with("brokerAddr", "127.0.0.1:1");
+        assert_eq!(connection.call(heartbeat).await.unwrap().code, expected);
+    }
+
     let topic = mq::PutTopicRequest {
         cluster: "prod".into(),
         name: "orders".into(),
