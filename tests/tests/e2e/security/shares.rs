@@ -162,7 +162,9 @@ async fn check_quotas(peers: &Peers, ann: &Credentials, bob: &Credentials) {
         busy.map_or(Ok(()), |error| Err(error.message))
     };
     assert_rejected("quota requests_per_second = 2", flood).await;
-    let get = |channel| http(channel, "/v1/get", Some(r#"{"key":"app/short"}"#));
+    let get = |channel: &flotilla_client::Channel| {
+        http(channel, "/v1/get", Some(r#"{"key":"app/short"}"#))
+    };
     let rejected = async || {
         let answers = join_all((0..8).map(|_| get(&channel))).await;
         answers.iter().any(|(status, body)| *status == 429 && body.contains("requests_per_second"))
