@@ -47,8 +47,8 @@ async fn a_client_that_leaks_watches_and_sessions_does_not_stop_another() {
     };
     let mut leaker = KvClient::connect(address).await.unwrap();
     let mut refusal = None;
-    for batch in 0..28 {
-        let txns = (1..=128).map(|id| join(batch * 128 + id)).collect();
+    for batch in 0..110 {
+        let txns = (1..=32).map(|id| join(batch * 32 + id)).collect();
         let response = leaker.call(pb::Request { region, epoch, txns, ..Default::default() });
         let response = response.await.unwrap().into_inner();
         assert_eq!(response.error, None);
