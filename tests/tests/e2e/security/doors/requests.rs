@@ -136,7 +136,7 @@ async fn check_recipes(peers: &Peers, client: &Client) {
     };
     tokio::join!(second.acquire_within(WAIT_MAX), release).0.unwrap().release().await.unwrap();
     assert_needs(client.lock("other/lock").acquire_within(WAIT_MAX).await, "read:other/lock#lock");
-    client.election("app/election").campaign("me", WAIT_MAX).await.unwrap();
+    let _leader = client.election("app/election").campaign("me", WAIT_MAX).await.unwrap();
     client.queue("app/queue").push("item").await.unwrap();
     assert_eq!(client.queue("app/queue").pop(WAIT_MAX).await.unwrap().unwrap(), "item");
     assert_eq!(client.next_sequence("app/numbers", 2).await.unwrap(), 0..2);

@@ -67,7 +67,7 @@ fn the_table_has_each_http_route_of_the_servers() {
         }
     }
     let (pattern, mut routes) =
-        (regex::Regex::new(r#"\.route\(\s*"(/[^"{]*)""#).unwrap(), BTreeSet::new());
+        (regex::Regex::new(r#"\.route\([ \n]*"(/[^"{]*)""#).unwrap(), BTreeSet::new());
     for dir in ["placement/src", "placement/server/src", "kvserver/src", "kvserver/mq/src"] {
         collect(&Path::new(ROOT).join(dir), &pattern, &mut routes);
     }
