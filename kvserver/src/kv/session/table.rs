@@ -11,10 +11,11 @@
 //! write that replaces the record leaves the noted key, so a noted key is only the place to look. In a
 //! region with a clock, every such write releases the noted key.
 
+mod counts;
 mod holders;
 mod time;
 
-use super::shares::{SHARES_ID, Shares};
+use super::shares::SHARES_ID;
 use super::{
     Actor, Event, KEYS_MAX, REGION_BYTES_MAX, REGION_KEY_BYTES_MAX, RESULT_BYTES_MAX, SessionState,
     Use, Uses,
@@ -23,6 +24,7 @@ use crate::engine::{Change, Column, GROUP_BYTES, KeyRange, Pair, View};
 use crate::kv::keys;
 use crate::kv::overlay::{self, Current, Overlay};
 use bytes::Bytes;
+use counts::Shares;
 use flotilla_client::pb;
 use flotilla_raftstore::{Fatal, GroupId, planted};
 use prost::Message;
