@@ -217,8 +217,8 @@ fn a_peer_that_was_off_during_a_restore_is_rebuilt() {
     peers.wait_admitted(2);
     assert!(peers.processes[2].log().contains("restored without it"));
     assert_eq!(peers.kv(&["get", "k"]), "new");
-    peers.processes[0].kill();
     peers.put("newer");
+    assert!(peers.processes.iter_mut().all(Process::is_running));
 }
 
 #[test]
