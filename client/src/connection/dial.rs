@@ -38,6 +38,10 @@ use crate::security::{Credentials, Handshake, PREFACE, Socket};
 
 /// Delay between the attempts at two addresses.
 const HEDGE_DELAY: Duration = Duration::from_millis(100);
+/// Is added to the time limit for a TLS handshake. The kernel accepts a TCP connection, but a
+/// handshake needs several turns of the server. If clients gave up early, they would add to the load
+/// of a busy server with one handshake after the other.
+pub(super) const TLS_EXTRA_TIME: Duration = Duration::from_secs(2);
 
 /// A connector for
 /// [`Endpoint::connect_with_connector`](tonic::transport::Endpoint::connect_with_connector) and its
@@ -53,7 +57,7 @@ pub struct Dialer {
 impl Dialer {
     /// Creates a connector that gives up `limit` after the name is resolved, over all of its
     /// addresses. The resolver has its own limits, of seconds; callers that wait for less need a
-    /// timeout of their own.
+    /// timeout of their own. A TLS handshake may take 2 s longer.
     #[must_use]
     pub fn new(limit: Duration) -> Self {
         Dialer { limit }
@@ -123,14 +127,14 @@ async fn connect(
     tls: Option<&dyn Handshake>,
     deadline: Instant,
 ) -> io::Result<Link> {
-    let [only] = addresses else { return first_to_answer(addresses, tls, deadline).await };
-    let link = async {
-        match tls {
-            Some(_) => connect_http2(*only, tls).await.1,
-            None => Ok(Link { stream: Box::new(open(*only).await?), preface_bytes_sent: 0 }),
-        }
+    let answered_by = if tls.is_some() { deadline + TLS_EXTRA_TIME } else { deadline };
+    let [only] = addresses else { return first_to_answer(addresses, tls, answered_by).await };
+    let stream = timeout_at(deadline, open(*only)).await.map_err(|_| timed_out())??;
+    let Some(tls) = tls else {
+        return Ok(Link { stream: Box::new(stream), preface_bytes_sent: 0 });
     };
-    timeout_at(deadline, link).await.unwrap_or_else(|_| Err(timed_out()))
+    let stream = timeout_at(answered_by, tls.run(stream)).await.map_err(|_| timed_out())??;
+    Ok(Link { stream, preface_bytes_sent: PREFACE.len() })
 }
 
 async fn first_to_answer(

@@ -28,6 +28,7 @@ use tonic::Streaming;
 use super::batch::InflightRequests;
 use super::channel::{CONNECT_TIMEOUT, ClientContext, describe};
 use super::denial::denial_in;
+use super::dial::TLS_EXTRA_TIME;
 use super::health::{Health, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
 use super::status::is_settled;
 use super::unary::UnaryClient;
@@ -167,8 +168,9 @@ impl ConnectionTask {
 
     /// Connects while jobs continue to arrive and expire.
     async fn open(&mut self) -> Result<OpenStream, OpenError> {
+        let has_tls = self.context.credentials.has_tls();
         let opening = tokio::time::timeout(
-            CONNECT_TIMEOUT,
+            if has_tls { CONNECT_TIMEOUT + TLS_EXTRA_TIME } else { CONNECT_TIMEOUT },
             open_stream(self.health.address.clone(), self.context.clone()),
         );
         tokio::pin!(opening);

@@ -95,7 +95,12 @@ async fn a_standby_has_its_own_credentials_for_its_primary() {
     primary.connect(primary.as_root()).await;
     let mq = MqClient::of(standby.connect(standby.as_root()).await).await.unwrap();
     let request = pb::FollowPrimaryRequest { primary: primary.addresses(), ..Default::default() };
-    wait::until_async(LONG, async || mq.follow_primary(request.clone()).await).await.unwrap();
+    // The standby can know this only if it has read the primary's records.
+    let has_read = async || {
+        let error = mq.follow_primary(request.clone()).await.unwrap_err();
+        wait::require(error.message.contains("the primary has no queue cluster"), error)
+    };
+    wait::until_async(LONG, has_read).await.unwrap();
 
     // The first cluster has no such setting, and does not use its node's certificate instead.
     let mq = MqClient::of(primary.connect(primary.as_root()).await).await.unwrap();
