@@ -40,7 +40,8 @@ async fn callers(peers: &Peers) -> Vec<Caller> {
     };
     let mut callers = Vec::new();
     for (name, grants, roles) in users {
-        callers.push(user(name, peers.with_token(&peers.add_user(name, grants).await), roles));
+        let token = peers.add_user(name, &format!("{grants} read:s")).await;
+        callers.push(user(name, peers.with_token(&token), roles));
     }
     callers.push(user("root", peers.as_root(), ALL));
     callers.push(user("node", peers.as_node(), &[ALL, &[Node]].concat()));
@@ -50,8 +51,13 @@ async fn callers(peers: &Peers) -> Vec<Caller> {
 
 /// Sends an empty message. Returns the status if the call fails before its first response.
 async fn call(channel: &Channel, path: &str) -> Option<Status> {
+    let message = match path {
+        // An empty request would ask for all keys. This one asks for the prefix `s`.
+        "/flotilla.kv.v1.Watch/Snapshot" => "\0\0\0\0\x06\x1a\x01s\x22\x01t",
+        _ => "\0\0\0\0\0",
+    };
     let request = Request::post(path).header("content-type", "application/grpc");
-    let request = request.header("te", "trailers").body(Body::new("\0".repeat(5))).unwrap();
+    let request = request.header("te", "trailers").body(Body::new(message.to_owned())).unwrap();
     Status::from_header_map(send(channel, request).await.headers())
 }
 
