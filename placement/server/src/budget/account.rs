@@ -252,6 +252,11 @@ impl Account {
         if quota != 0 && client.held.load(Relaxed) >= quota {
             return Err(Busy::Quota);
         }
+        self.check_without_quota(bytes)
+    }
+
+    #[inline]
+    pub(super) fn check_without_quota(&self, bytes: usize) -> Result<(), Busy> {
         if self.held().saturating_add(bytes) <= GUARANTEED_BYTES {
             return Ok(());
         }

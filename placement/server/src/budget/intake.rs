@@ -4,6 +4,9 @@
 //! so a message that has begun can always be completed. When it is complete, the memory of its items
 //! is charged too. If the budget has no space, a unary call is rejected, and a stream waits. A unary
 //! call must not wait: its data would fill the HTTP/2 window that the other calls need.
+//!
+//! A stream does not wait for its user's quota, which may never have space for the message. A connection
+//! can read one message at a time beyond the quota, and the service then answers its requests with `Busy`.
 
 use super::account::{Busy, Charge, Retries};
 use super::items::Method;
@@ -213,7 +216,7 @@ impl Intake {
                 if length - PREFIX_BYTES > method.message_bytes_max {
                     return Err(too_long(length - PREFIX_BYTES, method.message_bytes_max));
                 }
-                match Unfinished::begin(meter, length) {
+                match Unfinished::begin(meter, length, method.is_streaming) {
                     Ok(unfinished) => partial.unfinished = Some(unfinished),
                     Err(busy) => return Ok(Err(busy)),
                 }
@@ -232,7 +235,11 @@ impl Intake {
         if let Some(Received { item_bytes, charge: Some(charge), .. }) = &mut partial.complete
             && *item_bytes > 0
         {
-            if let Err(busy) = charge.account().check(*item_bytes) {
+            let checked = match method.is_streaming {
+                true => charge.account().check_without_quota(*item_bytes),
+                false => charge.account().check(*item_bytes),
+            };
+            if let Err(busy) = checked {
                 return Ok(Err(busy));
             }
             charge.set(charge.bytes() + *item_bytes);
@@ -299,7 +306,7 @@ impl Partial {
 }
 
 impl Unfinished {
-    fn begin(meter: &Meter, length: usize) -> Result<Unfinished, Busy> {
+    fn begin(meter: &Meter, length: usize, is_streaming: bool) -> Result<Unfinished, Busy> {
         let others = meter.link.unfinished.load(Relaxed);
         if others > 0
             && others + length > UNFINISHED_BYTES_MAX
@@ -307,7 +314,10 @@ impl Unfinished {
         {
             return Err(Busy::Budget);
         }
-        meter.account().check(length)?;
+        match is_streaming && others == 0 {
+            true => meter.account().check_without_quota(length)?,
+            false => meter.account().check(length)?,
+        }
         let mut charge = meter.account().empty();
         charge.set(length);
         meter.link.unfinished.fetch_add(length, Relaxed);
