@@ -160,7 +160,11 @@ async function fetchJson(path, signal) {
   const token = byId('token').value.trim();
   const response = await fetch(path, { signal, headers: token ? { Authorization: `Bearer ${token}` } : {} });
   if (response.ok) return response.json();
-  if (response.status === 401 || response.status === 403) byId('login').hidden = false;
+  if (response.status === 401 || response.status === 403) {
+    // Not earlier: browsers warn of a password field outside a form, even of a hidden one.
+    byId('token').type = 'password';
+    byId('login').hidden = false;
+  }
   const isJson = response.headers.get('Content-Type') === 'application/json';
   throw new Error(isJson ? (await response.json()).error.message : await response.text());
 }
