@@ -38,7 +38,7 @@ fn a_user_gets_a_token_and_keeps_it_across_a_restart() {
     // The same flag after `watch` names another file.
     expect("kv --tls-dir $DIR auth grant billing read:billing/", 0, "");
     expect(
-        &format!("{billing} watch billing/a --snapshot --count 1 --token-file at; cat at"),
+        &format!("{billing} watch billing/a --snapshot --count 0 --token-file at; cat at"),
         0,
         "",
     );
