@@ -68,7 +68,9 @@ impl Watch {
             let items = match feed.next().await {
                 Ok(items) => items,
                 Err(WatchError::Failed(error))
-                    if feed.token().is_some() && !matches!(error, Error::Invalid { .. }) =>
+                    if feed.token().is_some()
+                        && !matches!(error, Error::Invalid { .. })
+                        && !error.is_denied() =>
                 {
                     print_note(cx.common.json, &format!("changes are delayed, trying on: {error}"));
                     continue;

@@ -43,6 +43,14 @@ fn a_user_gets_a_token_and_keeps_it_across_a_restart() {
         "",
     );
 
+    let revoked = format!(
+        "timeout 60 {billing} watch billing/a --snapshot > seen & \
+         for _ in $(seq 300); do [ -s seen ] && break; sleep 0.1; done; \
+         kv --tls-dir $DIR auth revoke billing read:billing/; wait $!"
+    );
+    expect(&revoked, 3, "read:billing/a");
+    expect("kv --tls-dir $DIR auth grant billing read:billing/", 0, "");
+
     if shell(dir.path(), &[], "command -v curl").code == 0 {
         let curl =
             r#"curl -sS -w ' %{http_code}' --cacert $DIR/ca.pem https://$FLOTILLA_PLACEMENT"#;
