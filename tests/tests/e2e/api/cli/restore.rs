@@ -27,8 +27,9 @@ fn restore_twice(user: &User, mut servers: Vec<(Process, PathBuf)>) {
     let lock = || user.json("kv lock job --ttl 5m -- printenv FLOTILLA_LOCK_TOKEN").as_u64();
     servers.iter_mut().filter(|(_, dir)| !is_spare(dir)).for_each(|(process, _)| process.start());
     until(|| user.run("kv txn 'put route old'").code == 0);
-    if let Some((spare, _)) = servers.iter_mut().find(|(_, dir)| is_spare(dir)) {
+    if let Some((spare, dir)) = servers.iter_mut().find(|(_, dir)| is_spare(dir)) {
         spare.start();
+        until(|| has_run(dir) && crate::rollbacks::seen_mark(dir, 1).is_some());
     }
     for (_, dir) in &servers {
         let member = dir.join("placement");
