@@ -23,7 +23,8 @@ async fn put_until_it_ends(cluster: &mut Cluster, client: &Client, words: &[&str
         if client.put(key.clone(), vec![b'v'; VALUE_BYTES]).await.is_ok() {
             acknowledged.push(key);
         }
-        if !cluster.store(0).is_running() {
+        // A checkpoint can be due before the first writes. The other two stores then take them.
+        if !cluster.store(0).is_running() && acknowledged.len() > 10 {
             break;
         }
     }

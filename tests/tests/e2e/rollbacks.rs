@@ -137,6 +137,22 @@ impl Peers {
         }
     }
 
+    /// Waits until a new replica has replaced one of the first three. During that change the region
+    /// needs both other peers.
+    fn wait_rebuilt(&self) {
+        let attempt = || {
+            let region: Value = serde_json::from_str(&self.kv(&["--json", "regions"])).unwrap();
+            let replicas = region["replicas"].as_array().unwrap();
+            let is_rebuilt = replicas.len() == 3
+                && replicas.iter().all(|replica| replica["role"] == "voter")
+                && replicas.iter().any(|replica| replica["replica"].as_u64() > Some(3));
+            require(is_rebuilt, &region)
+        };
+        until(WAIT_MAX, attempt).unwrap();
+        // The followers learn from a later entry that the change is committed.
+        self.kv(&["put", "rebuilt", "yes"]);
+    }
+
     fn restored_ms(&self, peer: usize) -> Option<u64> {
         progress(&self.dir(peer))["restore"]["at_ms"].as_u64()
     }
@@ -162,6 +178,7 @@ fn one_restored_peer_waits_for_the_peer_that_has_the_write() {
     peers.processes[0].start();
     assert_eq!(peers.kv(&["get", "k"]), "new");
     peers.wait_admitted(2);
+    peers.wait_rebuilt();
     peers.processes[0].kill();
     assert_eq!(peers.kv(&["get", "k"]), "new");
     assert_eq!(peers.restored_ms(2), None);
@@ -217,8 +234,10 @@ fn a_peer_that_was_off_during_a_restore_is_rebuilt() {
     peers.wait_admitted(2);
     assert!(peers.processes[2].log().contains("restored without it"));
     assert_eq!(peers.kv(&["get", "k"]), "new");
-    peers.put("newer");
+    peers.wait_rebuilt();
     assert!(peers.processes.iter_mut().all(Process::is_running));
+    peers.processes[0].kill();
+    peers.put("newer");
 }
 
 #[test]
@@ -257,7 +276,9 @@ fn a_peer_that_was_rolled_back_in_place_exits_when_a_witness_returns() {
 
     peers.processes[0].start();
     assert_eq!(peers.processes[2].wait_end(WAIT_MAX).code(), Some(1));
-    assert!(peers.processes[2].log_tail().contains("was rolled back"));
+    // The witness is the other store, or placement if that answers first.
+    let log = peers.processes[2].log_tail();
+    assert!(log.contains("was rolled back") || log.contains("not the newest state"), "{log}");
     [1, 2].into_iter().for_each(|peer| peers.processes[peer].start());
     assert_eq!(peers.kv(&["get", "k"]), "new");
     peers.wait_admitted(2);
