@@ -74,7 +74,11 @@ pub async fn enable_roles(placement: &[String], progress: &mut String) {
     *progress = "roles are not on yet".to_owned();
     let attempt = async || {
         let client = Client::connect(placement).await?;
-        client.with_timeout(CHANGE_TIMEOUT).auth().set_mode(AuthMode::On).await
+        // After a restart, a change would wait for the leases of the earlier processes.
+        if client.auth().whoami().await?.mode() == AuthMode::On {
+            return Ok(());
+        }
+        client.with_timeout(CHANGE_TIMEOUT).auth().set_mode(AuthMode::On).await.map(drop)
     };
     while let Err(error) = attempt().await {
         *progress = format!("roles are not on: {error}");
