@@ -274,6 +274,8 @@ impl World {
             (Verdict::Restored(restore), _) if restore.copies.len() == 1 => return false,
             (Verdict::Current, Fate::Intact | Fate::Harmless) => false,
             (Verdict::Outdated(_), Fate::Harmless | Fate::Old) => true,
+            // It is not rebuilt yet, and a further witness has seen a run that it did not know.
+            (Verdict::Outdated(_), Fate::Intact) if progress.rebuilding => true,
             (Verdict::Restored(restore), Fate::Restored) => {
                 self.counts.add("directories admitted after a whole restore");
                 let own = self.witness(directory).running.iter_mut();
