@@ -176,15 +176,34 @@ impl World {
 
     /// Clients must make progress in every key space without help. Two seconds then add some normal
     /// load.
+    ///
+    /// A quorum may need a follower that is far behind, and tiny limits let it catch up with only
+    /// a few entries for each heartbeat. So the wait goes on while the replicas apply entries.
     fn expect_writes(&mut self) {
         let before = self.clients.written.clone();
         self.run_until(self.now + 2 * SECONDS, |_| false);
-        let written = |world: &World| {
-            world.clients.written.iter().zip(&before).all(|(now, before)| now > before)
+        let without_write = |world: &World| -> Vec<GroupId> {
+            let spaces = world.clients.spaces.iter().zip(&world.clients.written).zip(&before);
+            spaces.filter(|((_, now), before)| now == before).map(|((s, _), _)| s.group).collect()
         };
-        if !self.run_until(self.now + 15 * SECONDS, written) && self.violations.is_empty() {
-            let why = "liveness: a group has acknowledged no write since the faults ended";
-            self.violations.push(why.into());
+        let applied = |world: &World, groups: &[GroupId]| -> u64 {
+            let on = |node| groups.iter().map(move |g| world.invariants.applied_index(node, *g));
+            (0..world.nodes.len()).flat_map(on).sum()
+        };
+        let until = self.now + 60 * SECONDS;
+        while self.violations.is_empty() {
+            let waiting = without_write(self);
+            let applied_before = applied(self, &waiting);
+            if self.run_until(self.now + 15 * SECONDS, |world| without_write(world).is_empty()) {
+                return;
+            }
+            let stuck = self.now >= until || applied(self, &waiting) == applied_before;
+            if stuck && self.violations.is_empty() {
+                let why = "liveness: a group has acknowledged no write since the faults ended";
+                let groups: String =
+                    without_write(self).into_iter().map(|group| self.describe(group)).collect();
+                self.violations.push(format!("{why}:{groups}"));
+            }
         }
     }
 
