@@ -7,10 +7,12 @@
 //! - `rocks/`: one RocksDB for all groups, alone or as a base.
 //! - `memory/`: a base in memory, dumped to files.
 //! - `moves.rs`: key ranges that pass from one group to another.
+//! - `frozen.rs`: a key range at one moment, for long reads.
 //! - `histogram.rs`: how many records a range has, and where.
 //! - `empty_ranges.rs`, `tombstones.rs`: key ranges that scans seek past, and what tombstones cost.
 
 pub(crate) mod empty_ranges;
+mod frozen;
 mod histogram;
 mod memory;
 pub mod memtable;
@@ -19,6 +21,7 @@ mod rocks;
 pub(crate) mod tombstones;
 
 pub use flotilla_client::KeyRange;
+pub use frozen::Frozen;
 pub use histogram::{Amount, Histogram};
 pub use memory::MemoryBase;
 #[doc(hidden)]
@@ -247,6 +250,14 @@ pub trait Engine: Send + Sync {
     /// state or an earlier one, but none from before the last `sync` that has returned. Blocks on
     /// the disk.
     fn pin(&self, group: GroupId) -> Result<Box<dyn View + '_>, Fatal>;
+
+    /// The current `Data` records of `group` in `range`. The result blocks nobody. Apply may call
+    /// this: the engines of a store neither copy records nor read the disk. Default: copies them all.
+    fn freeze(&self, group: GroupId, range: &KeyRange) -> Result<Box<dyn Frozen + '_>, Fatal> {
+        let view = self.view(group);
+        let (all, _) = view.scan(Column::Data, &range.start, &range.end, usize::MAX, usize::MAX)?;
+        Ok(Box::new(all))
+    }
 
     /// Deletes every record of `[start, end)` (`end` empty = to the end) in `Data`, also unreadable
     /// ones. The caller sees to it that nobody else uses the group meanwhile. Afterwards another

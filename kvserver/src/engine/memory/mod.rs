@@ -19,7 +19,7 @@ mod dump;
 use crate::engine::memtable::{Base, GroupCheckpoint, Throttle};
 use crate::engine::moves::{RangeMove, is_before, origin, origins};
 use crate::engine::{
-    Column, Histogram, KeyRange, OpenError, Order, PageBuilder, Pair, View, Visitor,
+    Column, Frozen, Histogram, KeyRange, OpenError, Order, PageBuilder, Pair, View, Visitor,
 };
 use bytes::Bytes;
 use content::GroupImage;
@@ -192,10 +192,25 @@ impl Base for MemoryBase {
         Ok(Box::new(ImageView(self.image(group))))
     }
 
+    fn freeze(&self, group: GroupId, range: &KeyRange) -> Result<Box<dyn Frozen + '_>, Fatal> {
+        let images = self.images.read();
+        Ok(Box::new(FrozenImages(images.parts(&images.moves, group, range.clone()))))
+    }
+
     fn groups(&self) -> Result<Vec<GroupId>, Fatal> {
         let images = self.images.read();
         let with_system = images.groups.values().filter(|image| image.has_system());
         Ok(with_system.map(|image| image.group()).collect())
+    }
+}
+
+/// Parts of immutable images, ascending.
+struct FrozenImages(Vec<(Arc<GroupImage>, KeyRange)>);
+
+impl Frozen for FrozenImages {
+    fn visit(&self, take: Visitor<'_>) -> Result<(), Fatal> {
+        Order::Ascending.visit(self.0.iter().flat_map(|(image, range)| image.range(range)), take);
+        Ok(())
     }
 }
 

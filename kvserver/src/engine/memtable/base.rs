@@ -3,7 +3,8 @@
 use super::layers::Layers;
 use super::throttle::Throttle;
 use crate::engine::{
-    Amount, Column, Histogram, KeyRange, Order, RangeMove, RangeStats, RecordIter, View, Visitor,
+    Amount, Column, Frozen, Histogram, KeyRange, Order, RangeMove, RangeStats, RecordIter, View,
+    Visitor,
 };
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId};
@@ -64,6 +65,17 @@ pub trait Base: Send + Sync {
     /// The group as the last checkpoint left it, for as long as it is held. Not called while a
     /// checkpoint is made.
     fn pin(&self, group: GroupId) -> Result<Box<dyn View + '_>, Fatal>;
+
+    /// What `scan` shows of `Column::Data` in `range` at this moment. It may be called while a
+    /// checkpoint is made, and must not wait for it. Default: copies the records.
+    fn freeze(&self, group: GroupId, range: &KeyRange) -> Result<Box<dyn Frozen + '_>, Fatal> {
+        let mut all = Vec::new();
+        self.scan(group, Column::Data, &range.start, &range.end, &mut |key, value| {
+            all.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+            true
+        })?;
+        Ok(Box::new(all))
+    }
 
     /// Deletes every record of `[start, end)` in `Column::Data` without reading them, durable when it
     /// returns. Not called while a checkpoint is made, and only where a read has found damage.

@@ -19,7 +19,7 @@ pub(super) struct Columns<T> {
 #[derive(Default)]
 pub(super) struct GroupMemtable {
     active: Columns<Records>,
-    /// `Some` if a move has named the group since the last seal: its data from before.
+    /// `Some` if a move has named the group since the last seal, or it was frozen: its data from before.
     moved: Option<Layers>,
     /// In the running checkpoint, or in one that failed.
     pub(super) sealed: Columns<Layers>,
@@ -73,6 +73,16 @@ impl GroupMemtable {
         };
         let moved = moved.into_iter().flat_map(Layers::iter);
         std::iter::once((active, &ALL_KEYS)).chain(moved).chain(sealed.iter())
+    }
+
+    /// All of its data, in tables that are not written to any more.
+    pub(super) fn freeze(&mut self) -> Layers {
+        if !self.active.data.is_empty() {
+            self.moved.get_or_insert_default().push(mem::take(&mut self.active.data));
+        }
+        let mut layers = self.moved.clone().unwrap_or_default();
+        layers.append(self.sealed.data.clone());
+        layers
     }
 
     pub(super) fn split_off(&mut self, range: &KeyRange) -> Part {

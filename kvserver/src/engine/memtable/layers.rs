@@ -51,7 +51,7 @@ impl Layers {
         Layers(taken)
     }
 
-    /// Adds layers that have none of the keys of these.
+    /// Adds layers that are older than these, or have none of their keys.
     pub(super) fn append(&mut self, other: Layers) {
         self.0.extend(other.0);
     }

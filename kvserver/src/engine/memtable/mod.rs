@@ -30,6 +30,7 @@
 //! Scans remember long runs of tombstones as empty key ranges, and seek past them (`skip.rs`).
 
 mod base;
+mod frozen;
 mod group;
 mod index;
 mod layers;
@@ -49,8 +50,8 @@ pub use throttle::{IdleDetector, Throttle, ThrottleLevel};
 
 use super::empty_ranges::EmptyRanges;
 use super::{
-    Change, Column, Engine, GroupChanges, Histogram, KeyRange, Order, RangeMove, RangeStats,
-    RecordIter, View, delete_range_by_scan, ingest_by_writing,
+    Change, Column, Engine, Frozen, GroupChanges, Histogram, KeyRange, Order, RangeMove,
+    RangeStats, RecordIter, View, delete_range_by_scan, ingest_by_writing,
 };
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId, planted};
@@ -250,6 +251,10 @@ impl Engine for MemtableEngine {
             self.memtable.checkpoint(&mut state, ThrottleLevel::Light)?;
         }
         self.memtable.base.pin(group)
+    }
+
+    fn freeze(&self, group: GroupId, range: &KeyRange) -> Result<Box<dyn Frozen + '_>, Fatal> {
+        Ok(Box::new(self.memtable.freeze(group, range)?))
     }
 
     fn delete_range(&self, group: GroupId, start: &[u8], end: &[u8]) -> Result<(), Fatal> {

@@ -98,7 +98,7 @@ impl View for MemtableView<'_> {
 }
 
 /// The records of all layers of a range, in order.
-struct Merge<'a> {
+pub(super) struct Merge<'a> {
     layers: Vec<Layer<'a>>,
     cursors: Vec<Cursor<'a>>,
     order: Order,
@@ -125,7 +125,7 @@ impl Cursor<'_> {
 }
 
 impl<'a> Merge<'a> {
-    fn new(layers: Vec<Layer<'a>>, start: &[u8], end: &[u8], order: Order) -> Self {
+    pub(super) fn new(layers: Vec<Layer<'a>>, start: &[u8], end: &[u8], order: Order) -> Self {
         let cursors = layers.iter().flat_map(|&(records, range)| {
             let start = start.max(&range.start);
             let is_inside = move |key| is_before(key, end) && is_before(key, &range.end);
@@ -150,7 +150,7 @@ impl<'a> Merge<'a> {
 
     /// Passes its records to `take`, and between them those of `base` that they do not hide. Returns
     /// whether `take` has refused one.
-    fn over(
+    pub(super) fn over(
         mut self,
         base: impl FnOnce(Visitor<'_>) -> Result<(), Fatal>,
         take: Visitor<'_>,

@@ -19,11 +19,11 @@
 
 use super::LOWEST_KEY;
 use super::options::file_options;
-use super::read::RocksView;
+use super::read::{FrozenRocks, RocksView};
 use crate::engine::memtable::{Base, GroupCheckpoint, Merged, Throttle};
 use crate::engine::{
-    Column, Histogram, KeyRange, OpenError, Order, PageBuilder, Pair, RangeMove, RangeStats,
-    RecordIter, RocksEngine, View, Visitor, group_of, remove_if_exists,
+    Column, Frozen, Histogram, KeyRange, OpenError, Order, PageBuilder, Pair, RangeMove,
+    RangeStats, RecordIter, RocksEngine, View, Visitor, group_of, remove_if_exists,
 };
 use bytes::{Buf, Bytes};
 use flotilla_raftstore::{Fatal, GroupId};
@@ -262,6 +262,10 @@ impl Base for RocksBase {
             .take_while(of_group)
             .map(|(key, value)| (key.clone(), value.clone()));
         Ok(Box::new(PinnedView { system: system.collect(), data: self.engine.pinned() }))
+    }
+
+    fn freeze(&self, _group: GroupId, range: &KeyRange) -> Result<Box<dyn Frozen + '_>, Fatal> {
+        Ok(Box::new(FrozenRocks(self.engine.pinned(), range.clone())))
     }
 
     fn delete_range(&self, start: &[u8], end: &[u8]) -> Result<(), Fatal> {

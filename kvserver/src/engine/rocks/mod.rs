@@ -28,7 +28,7 @@ pub(crate) use options::COMPACTION_BYTES_MAX;
 
 use crate::engine::memtable::{IdleDetector, Throttle};
 use crate::engine::{
-    Column, Engine, GroupChanges, Histogram, KeyRange, RangeStats, RecordIter, View,
+    Column, Engine, Frozen, GroupChanges, Histogram, KeyRange, RangeStats, RecordIter, View,
     delete_range_by_scan, group_of, ingest_by_writing,
 };
 use bytes::Bytes;
@@ -132,6 +132,10 @@ impl Engine for RocksEngine {
 
     fn pin(&self, _group: GroupId) -> Result<Box<dyn View + '_>, Fatal> {
         Ok(Box::new(self.pinned()))
+    }
+
+    fn freeze(&self, _group: GroupId, range: &KeyRange) -> Result<Box<dyn Frozen + '_>, Fatal> {
+        Ok(Box::new(read::FrozenRocks(self.pinned(), range.clone())))
     }
 
     fn delete_range(&self, group: GroupId, start: &[u8], end: &[u8]) -> Result<(), Fatal> {

@@ -1,7 +1,9 @@
 //! Gets and scans, of the current state or of a snapshot. Any thread may call them.
 
 use super::{KEY_AFTER_ALL, LOWEST_KEY, RocksEngine};
-use crate::engine::{Column, Order, PageBuilder, Pair, View, Visitor, tombstones};
+use crate::engine::{
+    Column, Frozen, KeyRange, Order, PageBuilder, Pair, View, Visitor, tombstones,
+};
 use bytes::Bytes;
 use flotilla_raftstore::Fatal;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
@@ -132,6 +134,20 @@ fn up_to(end: &[u8]) -> ReadOptions {
         options.set_iterate_upper_bound(end);
     }
     options
+}
+
+/// A key range in a snapshot of the database.
+pub(super) struct FrozenRocks<'a>(pub(super) RocksView<'a>, pub(super) KeyRange);
+
+impl Frozen for FrozenRocks<'_> {
+    fn visit(&self, take: Visitor<'_>) -> Result<(), Fatal> {
+        let FrozenRocks(view, KeyRange { start, end }) = self;
+        let mut options = up_to(end);
+        options.set_snapshot(&view.snapshot);
+        // A whole region would push the blocks that clients read out of the cache.
+        options.fill_cache(false);
+        view.engine.scan(Column::Data, options, start, take)
+    }
 }
 
 /// A snapshot of the database.
