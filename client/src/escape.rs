@@ -142,6 +142,20 @@ fn hex_pair(high: u8, low: u8) -> Option<u8> {
     u8::try_from(digit(high)? * 16 + digit(low)?).ok()
 }
 
+/// Replaces the quoted part of a message, which may be a key or a value. That part can contain
+/// quotation marks itself, so it reaches from the first mark to the last one. If the message has
+/// only one mark, the part reaches to its end. An apostrophe after a letter opens no quotation.
+pub fn without_quoted(text: &str) -> String {
+    let opens = |(at, mark): &(usize, &str)| {
+        *mark == "\"" || !text[..*at].ends_with(|before: char| before.is_alphanumeric())
+    };
+    let Some((first, _)) = text.match_indices(['\'', '"']).find(opens) else {
+        return text.to_owned();
+    };
+    let last = text.rfind(['\'', '"']).filter(|last| *last > first);
+    format!("{}'...'{}", &text[..first], last.map_or("", |last| &text[last + 1..]))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -183,6 +197,19 @@ mod tests {
         let json = printable_json(&serde_json::to_string(text).unwrap());
         assert!(json.chars().all(is_printable), "{json}");
         assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
+    }
+
+    #[test]
+    fn quoted_text_is_removed() {
+        for (text, left) in [
+            ("the log's disk is slow", "the log's disk is slow"),
+            ("a store's key 'it's a \"key\"' is missing", "a store's key '...' is missing"),
+            ("from 'a' to 'b'", "from '...'"),
+            ("invalid: b\"value\" at 7", "invalid: b'...' at 7"),
+            ("truncated 'ke", "truncated '...'"),
+        ] {
+            assert_eq!(without_quoted(text), left);
+        }
     }
 
     #[test]
