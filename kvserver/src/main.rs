@@ -155,6 +155,7 @@ fn free_in_background() -> Result<(), tikv_jemalloc_ctl::Error> {
 fn run(args: RunArgs) -> Result<(), Failure> {
     let settings = Settings::load(args).map_err(|e| Failure::wrong_usage(&e))?;
     start_logging(&settings.log_level, settings.log_format).map_err(|e| Failure::other(&e))?;
+    flotilla_server::diagnostics::set_settings(&settings);
     flotilla_server::budget::configure(settings.memory_budget_mib);
     if let Err(error) = free_in_background() {
         tracing::warn!(%error, "memory that is free may stay with this process while it rests");

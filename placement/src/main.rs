@@ -88,6 +88,7 @@ fn trust(dir: &Path) -> ! {
 
 fn run(settings: &Settings) -> Result<(), Box<dyn std::error::Error>> {
     start_logging(&settings.log_level, settings.log_format)?;
+    flotilla_server::diagnostics::set_settings(settings);
     flotilla_server::budget::configure(settings.memory_budget_mib);
     flotilla_server::start_security(&settings.tls)?;
     // The port comes first: nothing is touched when another process has it.

@@ -16,6 +16,7 @@ pub mod budget;
 pub mod build_info;
 pub mod connections;
 pub mod describe;
+pub mod diagnostics;
 pub mod folder;
 pub mod gateway;
 mod grpc;
@@ -78,10 +79,14 @@ pub fn http_pages(
 }
 
 /// Adds the key `tls` if the server has TLS. With the query `only=tls` there is no other key.
+/// With `only=diagnostics`, the page is that of [`diagnostics`].
 fn status_with_tls(uri: &Uri, status: impl FnOnce() -> String) -> String {
     let tls = tls::server().map(tls::ServerTls::status);
     if uri.query() == Some("only=tls") {
         return serde_json::json!({ "tls": tls }).to_string();
+    }
+    if uri.query() == Some("only=diagnostics") {
+        return diagnostics::json();
     }
     let status = status();
     // A status can have many MiB, so it is not parsed again.

@@ -6,6 +6,7 @@
 pub mod descriptors;
 pub mod log;
 
+use crate::diagnostics::RecentWarnings;
 use clap::ValueEnum;
 use flotilla_base::Fatal;
 use flotilla_client::escape::{printable, printable_json};
@@ -15,6 +16,8 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 /// Set to `1` by a parent that holds the child's standard input as a pipe: the child stops when
 /// that pipe closes, so that even a parent killed by SIGKILL leaves nothing behind.
@@ -57,8 +60,8 @@ pub fn start_logging(level: &str, format: LogFormat) -> Result<(), String> {
     let writer = move || log::LogWriter { escape };
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
     match format {
-        LogFormat::Text => log.with_ansi(false).try_init(),
-        LogFormat::Json => log.json().flatten_event(true).try_init(),
+        LogFormat::Text => log.with_ansi(false).finish().with(RecentWarnings).try_init(),
+        LogFormat::Json => log.json().flatten_event(true).finish().with(RecentWarnings).try_init(),
     }
     .map_err(|e| format!("logging: {e}"))
 }
