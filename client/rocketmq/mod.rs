@@ -28,6 +28,7 @@ mod join;
 mod journal;
 pub mod json;
 pub mod keys;
+pub mod lag;
 mod legacy;
 mod owner;
 pub mod passwords;

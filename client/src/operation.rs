@@ -54,6 +54,7 @@ pub(crate) struct Range {
     /// How long the scan's previous page took.
     pub(crate) previous_page: Duration,
     pub(crate) consistency: Consistency,
+    pub(crate) background: bool,
 }
 
 impl Operation {

@@ -105,6 +105,7 @@ impl Scanner {
             previous_page: self.previous_page,
             limit,
             consistency: self.client.consistency(),
+            background: crate::background::is_active(),
         };
         let (operation, started) = (Operation::Scan(Box::new(range)), Instant::now());
         let answer = self.client.execute(operation, timeout).await?;

@@ -52,7 +52,12 @@ impl Client {
 
     /// Like [`get`](Self::get), with create revision, version and session.
     pub async fn get_record(&self, key: impl Into<Bytes>) -> KvResult<Option<KeyValue>> {
-        match self.read(key.into()).await? {
+        let key: Bytes = key.into();
+        // Only a transaction can carry the mark.
+        if crate::background::is_active() {
+            return Ok(Box::pin(self.txn(Op::get(key))).await?.record(0).cloned());
+        }
+        match self.read(key).await? {
             OpResponse::Got { record, .. } => Ok(record.found.then(|| record.into())),
             other => Err(unexpected_response(&other).into()),
         }

@@ -67,9 +67,12 @@ enum RequestKind {
     Update,
     Gets,
     Scan,
+    BackgroundScan,
     Txns,
     /// Apart from those that write, with which they would go through the log.
     ReadTxns,
+    /// Apart from other reads, which count as load.
+    BackgroundTxns,
     Renew,
 }
 
@@ -162,11 +165,15 @@ impl InflightRequests {
             gets: (builder.batch.kind == RequestKind::Gets)
                 .then_some(pb::Gets { keys: builder.keys }),
             scan: builder.scan,
+            background: builder.batch.kind == RequestKind::BackgroundScan,
             ..pb::Request::default()
         };
         if matches!(
             builder.batch.kind,
-            RequestKind::Txns | RequestKind::ReadTxns | RequestKind::Renew
+            RequestKind::Txns
+                | RequestKind::ReadTxns
+                | RequestKind::BackgroundTxns
+                | RequestKind::Renew
         ) {
             txn::fill(&mut request, &builder.batch.jobs);
         }
@@ -256,8 +263,13 @@ impl InflightBatch {
     fn has_room(&self) -> bool {
         match self.kind {
             RequestKind::Writes | RequestKind::Gets => true,
-            RequestKind::Txns | RequestKind::ReadTxns => self.jobs.len() < TXNS_MAX,
-            RequestKind::Update | RequestKind::Scan | RequestKind::Renew => false,
+            RequestKind::Txns | RequestKind::ReadTxns | RequestKind::BackgroundTxns => {
+                self.jobs.len() < TXNS_MAX
+            }
+            RequestKind::Update
+            | RequestKind::Scan
+            | RequestKind::BackgroundScan
+            | RequestKind::Renew => false,
         }
     }
 
@@ -326,7 +338,9 @@ impl InflightBatch {
                     }
                 }
             }
-            RequestKind::Txns | RequestKind::ReadTxns => txn::answer(self.jobs, region, response),
+            RequestKind::Txns | RequestKind::ReadTxns | RequestKind::BackgroundTxns => {
+                txn::answer(self.jobs, region, response)
+            }
             RequestKind::Renew => {
                 if let Some(job) = self.jobs.into_iter().flatten().next() {
                     job.finish(|operation| txn::renewed(operation, response));
@@ -340,7 +354,7 @@ impl InflightBatch {
                     }
                 }
             }
-            RequestKind::Scan => {
+            RequestKind::Scan | RequestKind::BackgroundScan => {
                 if let Some(job) = self.jobs.into_iter().flatten().next() {
                     job.done(OpResponse::page(region, response));
                 }
@@ -355,10 +369,12 @@ fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, known: bool, e
     let kind = match job.operation {
         Operation::Put { .. } | Operation::Delete { .. } => RequestKind::Writes,
         Operation::Update(_) => RequestKind::Update,
+        Operation::Txn(ref call) if call.background => RequestKind::BackgroundTxns,
         Operation::Txn(_) if job.operation.is_read() => RequestKind::ReadTxns,
         Operation::Txn(_) => RequestKind::Txns,
         Operation::Renew(_) => RequestKind::Renew,
         Operation::Get { .. } => RequestKind::Gets,
+        Operation::Scan(ref range) if range.background => RequestKind::BackgroundScan,
         Operation::Scan(_) => RequestKind::Scan,
     };
     let consistency = job.operation.consistency();

@@ -58,7 +58,10 @@ pub(super) fn single_request(operation: &Operation, region: u64, epoch: pb::Epoc
         Operation::Update(update) => request.writes = encode_update(update),
         Operation::Txn(_) | Operation::Renew(_) => txn::add(&mut request, operation),
         Operation::Get { key, .. } => request.gets = Some(pb::Gets { keys: vec![key.clone()] }),
-        Operation::Scan(range) => request.scan = Some(scan_request(range)),
+        Operation::Scan(range) => {
+            request.background = range.background;
+            request.scan = Some(scan_request(range));
+        }
     }
     operation.consistency().set_on(&mut request);
     request

@@ -8,7 +8,10 @@ use crate::pb::error::Kind;
 
 pub(super) fn add(request: &mut pb::Request, operation: &Operation) {
     match operation {
-        Operation::Txn(call) => request.txns.push(call.to_pb()),
+        Operation::Txn(call) => {
+            request.background = call.background;
+            request.txns.push(call.to_pb());
+        }
         Operation::Renew(renew) => request.renew = Some(renew.clone()),
         _ => {}
     }

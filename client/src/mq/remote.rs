@@ -17,7 +17,7 @@ use tonic::metadata::AsciiMetadataValue;
 use super::{
     Call, Effect, ErrorKind, MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCodec, Transport,
 };
-use crate::{Channel, Client, Credentials};
+use crate::{Channel, Client, Credentials, background};
 
 /// A call that can be repeated has time for so many silent servers.
 const ATTEMPTS: u32 = 4;
@@ -107,6 +107,10 @@ impl Remote {
         let mut request = Request::new(call.request.clone());
         if let Some(id) = &self.cluster_id {
             request.metadata_mut().insert("flotilla-cluster", id.clone());
+        }
+        if background::is_active() {
+            let mark = AsciiMetadataValue::from_static("1");
+            request.metadata_mut().insert(background::METADATA, mark);
         }
         let path = PathAndQuery::from_static(call.path);
         if call.streams {

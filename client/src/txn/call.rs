@@ -13,6 +13,8 @@ pub(crate) struct TxnCall {
     pub(crate) key: Bytes,
     /// `None` if it goes through the log.
     pub(crate) read: Option<Consistency>,
+    /// It only reads, and stores do not count it as load.
+    pub(crate) background: bool,
     pub(crate) sequence: Option<Sequence>,
     /// How many attempts have got no answer.
     pub(crate) losses: u32,
@@ -38,7 +40,8 @@ impl TxnCall {
             false => Repeat::Never,
         };
         let (key, read) = (txn.first_key(), txn.is_read().then_some(consistency));
-        Box::new(TxnCall { txn, key, read, sequence: None, losses: 0, repeat })
+        let background = read.is_some() && crate::background::is_active();
+        Box::new(TxnCall { txn, key, read, background, sequence: None, losses: 0, repeat })
     }
 
     pub(crate) fn may_repeat(&self) -> bool {

@@ -10,8 +10,8 @@ use crate::{Services, Settings, memory};
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use flotilla_client::Client;
 use flotilla_client::mq::{MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCodec};
+use flotilla_client::{Client, background};
 use flotilla_server::access::Caller;
 use flotilla_server::router::account;
 use futures::future::BoxFuture;
@@ -162,9 +162,10 @@ impl Host {
         let memory = account.charge(bytes).map_err(memory::busy)?;
         let (streams, who) = (handler.streams, Caller::of(request.extensions()));
         let (access, methods) = (services.access.clone(), services.methods.clone());
+        let is_background = only_reads && request.metadata().contains_key(background::METADATA);
         let served = access.serve(methods, who, path.to_owned(), request.into_inner());
         let (mut caller, responses) = oneshot::channel();
-        self.runtime()?.spawn(async move {
+        self.runtime()?.spawn(background::run_if(is_background, async move {
             let _memory = memory;
             let served = tokio::select! {
                 served = served => served,
@@ -181,7 +182,7 @@ impl Host {
                 }
                 served => drop(caller.send(served)),
             }
-        });
+        }));
         Ok(responses.await.map_err(|_| MqError::unknown("the server has given the call up"))??)
     }
 }
