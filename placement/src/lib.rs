@@ -50,6 +50,7 @@ pub mod starts;
 pub mod state;
 pub mod state_machine;
 mod status;
+mod traffic;
 pub mod witness;
 
 pub use members::plan::{MemberView, next_changes};

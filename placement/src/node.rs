@@ -350,6 +350,7 @@ fn member_state(
         layout: settings.layout.clone(),
         format: folder.format_file(),
         witness,
+        traffic: Default::default(),
         has_lost_regions: AtomicBool::new(false),
     })
 }

@@ -17,10 +17,12 @@ use tonic::codegen::Service;
 pub use axum::Router;
 
 /// What a member serves for clients, browsers and further stores, and a store does not.
-const PATHS: [&str; 10] = [
+const PATHS: [&str; 12] = [
     "/",
     "/page.css",
     "/page.js",
+    "/console/{file}",
+    "/api/{report}",
     "/overview",
     "/queues",
     "/oxia",

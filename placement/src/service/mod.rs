@@ -26,6 +26,7 @@ use crate::pb::{HeartbeatRequest, HeartbeatResponse, RegisterRequest, RegisterRe
 use crate::regions::{Layout, REPLICAS};
 use crate::replicated::{ReplicatedMap, Unavailable};
 use crate::state::{ClusterMap, Command, CommandResult};
+use crate::traffic::Traffic;
 use crate::witness::Witness;
 use flotilla_raftstore::{Clock, ClusterId, Nanos, StoreId};
 use levels::level_to_prepare;
@@ -47,6 +48,7 @@ pub(crate) struct MemberState {
     pub(crate) operating: tokio::sync::Mutex<()>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Metrics,
+    pub(crate) traffic: Mutex<Traffic>,
     /// For the initial regions: how many stores must have joined, whether they are peers, and where to split.
     pub(crate) stores: u32,
     pub(crate) in_stores: bool,
@@ -164,6 +166,7 @@ impl MemberState {
         // A region that is refused is logged, and the rest of the heartbeat counts.
         _ = self.replicate(changes).await?;
         self.metrics.heartbeats.inc();
+        self.traffic.lock().record(&request, self.now());
         let answer = self.with_driver(|driver, map, now| {
             let mut answer = driver.heartbeat(map, &request, now);
             stale_replicas::add_to(&mut answer, &request, &driver.observed, map, now);
