@@ -72,6 +72,8 @@ mod api;
 #[doc(hidden)]
 pub mod authority;
 #[doc(hidden)]
+pub mod background;
+#[doc(hidden)]
 pub mod bench;
 pub mod blocking;
 mod compat;

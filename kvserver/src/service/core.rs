@@ -221,7 +221,7 @@ impl Core {
         }
         self.check_raised(&meta)?;
         let mode = read_mode(request.consistency, request.staleness_ms_max).map_err(invalid)?;
-        let pb::Request { writes, gets, scan, txns, renew, .. } = request;
+        let pb::Request { writes, gets, scan, txns, renew, background, .. } = request;
         let set =
             [!writes.is_empty(), gets.is_some(), scan.is_some(), !txns.is_empty(), renew.is_some()];
         if set.into_iter().filter(|set| *set).count() > 1 {
@@ -231,7 +231,9 @@ impl Core {
         }
         let mut answer_bytes = 0;
         let (operation, raft_request, bytes) = match (gets, scan, renew) {
-            _ if !txns.is_empty() => self.prepare_txns(txns, &meta, mode, caller, meter)?,
+            _ if !txns.is_empty() => {
+                self.prepare_txns(txns, &meta, mode, background, caller, meter)?
+            }
             (None, None, _) if mode != ReadMode::Linearizable => {
                 return Err(invalid("consistency is set, and neither gets nor scan".to_owned()));
             }
@@ -257,7 +259,10 @@ impl Core {
             (None, Some(scan), _) => {
                 let bytes = scan.start.len() + scan.end.len();
                 let range = range(scan).map_err(invalid)?;
-                self.machine.load().note(Access::Read, 1, [(&range.start).max(&meta.start)].iter());
+                if !background {
+                    let first = [(&range.start).max(&meta.start)];
+                    self.machine.load().note(Access::Read, 1, first.iter());
+                }
                 (Operation::Scan(range), RaftRequest::ReadBarrier(mode), bytes)
             }
         };

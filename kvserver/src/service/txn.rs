@@ -28,13 +28,16 @@ impl Core {
         txns: Vec<pb::Txn>,
         meta: &RegionMeta,
         mode: ReadMode,
+        background: bool,
         caller: &Caller,
         meter: &Meter,
     ) -> Prepared {
         check_txns(&txns).map_err(|message| error(Kind::Invalid, message))?;
         let keys = txns.iter().map(pb::Txn::first_key);
         if txns.iter().all(pb::Txn::is_read) {
-            self.machine.load().note(Access::Read, txns.len(), keys);
+            if !background {
+                self.machine.load().note(Access::Read, txns.len(), keys);
+            }
             let bytes = txns.iter().map(Message::encoded_len).sum();
             return Ok((Operation::Txns(txns), RaftRequest::ReadBarrier(mode), bytes));
         }
