@@ -1,5 +1,5 @@
 //! When a replica campaigns: after a random timeout without a leader, members of higher priority
-//! first. Whom it votes for is in `vote.rs`.
+//! first. Whom it votes for is in `vote.rs`. The early election of `failover.rs` usually comes first.
 //!
 //! raft-rs draws its timeouts from a thread-local source, which no seed can reproduce. So it is
 //! given a range with a single value, twice the election timeout, which it never reaches by itself.

@@ -11,6 +11,11 @@
 //!    to. The lease is at least a tenth shorter than the promise, because clocks may run at
 //!    different rates.
 //!
+//! A promise delays the election after a leader has died (`failover.rs`). So from feature level 4 on,
+//! a leader stamps its messages only while it serves reads that can use a lease. A message without
+//! a stamp asks for no promise and ends none, and its response does not extend the lease. The first
+//! such read finds no lease, and the heartbeats that confirm it ask for the promises.
+//!
 //! raft-rs has a similar rule (`check_quorum`), but it counts ticks and forgets them in a restart.
 //! It also has a gap: a late rejection of a pre-vote raises a follower's term, and a follower that
 //! knows no leader in its term votes at once. So promises are checked in `vote.rs`, before a
@@ -37,6 +42,9 @@ use raft::eraftpb::MessageType::{
 use raft::eraftpb::{Message, MessageType};
 use smallvec::SmallVec;
 
+/// After a read that can use a lease, a leader asks for promises for this many lease durations.
+const ASKING_LEASES: u64 = 3;
+
 /// The time stamp on a message, from which the lease is computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stamp {
@@ -47,12 +55,13 @@ pub(crate) struct Stamp {
     pub(crate) promise_ms: u64,
 }
 
-/// A follower's promise to help nobody but its leader.
-#[derive(Clone, Copy, Debug)]
+/// A follower's promise to help nobody but its leader. Times are measured by [`Time::behind`].
+#[derive(Clone, Copy, Debug, Default)]
 struct Promise {
     term: u64,
-    /// Measured by [`Time::behind`].
     until: u64,
+    /// When the promise would end if every message of the leader had asked for one.
+    heard_until: u64,
 }
 
 /// The newest stamp that was received from a leader.
@@ -67,7 +76,7 @@ struct ReceivedStamp {
 pub(super) struct Lease {
     promise_ms: u64,
     duration: u64,
-    promise: Option<Promise>,
+    promise: Promise,
     received: Option<ReceivedStamp>,
     /// The term of `returned`.
     term: u64,
@@ -77,13 +86,16 @@ pub(super) struct Lease {
     until: u64,
     /// `returned` has changed since `until` was computed.
     changed: bool,
+    /// Until when a leader asks for promises, by [`Time::ahead`].
+    asks_until: u64,
 }
 
 impl Lease {
     /// `term`: the term that was persisted. If there is one, this replica may have made a promise.
     pub(super) fn new(config: &Config, term: u64) -> Self {
-        let promise = (term > 0).then_some(Promise { term, until: config.promise().0 });
-        crate::planted!("restarted_voter_votes", let promise = None);
+        let until = if term > 0 { config.promise().0 } else { 0 };
+        crate::planted!("restarted_voter_votes", let until = 0);
+        let promise = Promise { term, until, heard_until: until };
         let duration = config.lease().0;
         crate::planted!("lease_outlasts_promise", let duration = 3 * config.promise().0);
         Lease {
@@ -95,12 +107,19 @@ impl Lease {
             returned: SmallVec::new(),
             until: 0,
             changed: false,
+            asks_until: 0,
         }
     }
 
     /// A follower has accepted a message of its leader.
-    fn on_leader_message(&mut self, leader: u64, term: u64, stamp: Option<Stamp>, time: Time) {
-        self.promise = Some(Promise { term, until: time.behind.0 + self.promise_ms * 1_000_000 });
+    fn on_leader_message(&mut self, core: &Core, leader: u64, stamp: Option<Stamp>, time: Time) {
+        let term = core.raw.raft.term;
+        let heard_until = time.behind.0 + self.promise_ms * 1_000_000;
+        let is_asked = stamp.is_some() || !core.has_fast_failover();
+        let earlier = if self.promise.term == term { self.promise.until } else { 0 };
+        crate::planted!("unasked_message_ends_promise", let earlier = 0);
+        let until = if is_asked { heard_until } else { earlier };
+        self.promise = Promise { term, until, heard_until };
         // A leader that relies on a longer promise than ours must not get its stamp back.
         if let Some(stamp) = stamp.filter(|s| s.promise_ms > 0 && s.promise_ms <= self.promise_ms) {
             let before = self.received.filter(|t| (t.leader, t.term) == (leader, term));
@@ -139,9 +158,18 @@ impl Lease {
     /// Whether a promise is in force: the replica gives no vote, and campaigns only when its leader
     /// asks it to.
     pub(super) fn vote_withheld(&self, core: &Core, time: Time) -> bool {
-        let raft = &core.raw.raft;
-        let bound = |p: Promise| p.term == raft.term && time.behind.0 < p.until;
-        raft.state != StateRole::Leader && self.promise.is_some_and(bound)
+        self.has_heard_leader(core, time) && time.behind.0 < self.promise.until
+    }
+
+    /// Whether a leader was heard within the length of a promise, even if it has asked for none.
+    pub(super) fn has_heard_leader(&self, core: &Core, time: Time) -> bool {
+        let is_current = self.promise.term == core.raw.raft.term && !core.is_leader();
+        is_current && time.behind.0 < self.promise.heard_until
+    }
+
+    /// Only a planted bug calls this.
+    pub(super) fn forget_promise(&mut self) {
+        self.promise = Promise::default();
     }
 
     /// raft-rs has processed a message: a follower makes its promise, a leader counts the returned
@@ -160,9 +188,13 @@ impl Lease {
         if raft.term != term {
             return;
         }
+        crate::planted!(
+            "unasked_response_counts",
+            let stamp = stamp.or(core.is_leader().then_some(Stamp { sent: time.ahead.0, promise_ms: 0 }))
+        );
         match (kind, raft.state, stamp) {
             (MsgAppend | MsgHeartbeat, StateRole::Follower, _) if raft.leader_id == from => {
-                self.on_leader_message(from, term, stamp, time);
+                self.on_leader_message(core, from, stamp, time);
             }
             (MsgAppendResponse | MsgHeartbeatResponse, StateRole::Leader, Some(stamp)) => {
                 self.on_stamp_returned(from, term, stamp.sent, time);
@@ -172,10 +204,12 @@ impl Lease {
     }
 
     /// The stamp for an outgoing message.
-    pub(super) fn stamp_for(&self, message: &Message, time: Time) -> Option<Stamp> {
+    pub(super) fn stamp_for(&self, core: &Core, message: &Message, time: Time) -> Option<Stamp> {
         match message.get_msg_type() {
             MsgAppend | MsgHeartbeat => {
-                Some(Stamp { sent: time.ahead.0, promise_ms: self.promise_ms })
+                let asks = !core.has_fast_failover() || time.ahead.0 < self.asks_until;
+                crate::planted!("promises_always_asked", let asks = true);
+                asks.then_some(Stamp { sent: time.ahead.0, promise_ms: self.promise_ms })
             }
             MsgAppendResponse | MsgHeartbeatResponse => {
                 let answered = |t: &ReceivedStamp| (t.leader, t.term) == (message.to, message.term);
@@ -186,8 +220,10 @@ impl Lease {
     }
 
     /// Whether this replica leads, nobody else can lead, and its commit index covers everything
-    /// that was acknowledged before `time`.
+    /// that was acknowledged before `time`. Call it only for a read that can use the lease: the
+    /// leader asks for promises from then on.
     pub(super) fn is_valid(&mut self, core: &Core, time: Time) -> bool {
+        self.asks_until = time.ahead.0 + ASKING_LEASES * self.duration;
         if !may_lease(core) {
             return false;
         }

@@ -9,6 +9,7 @@
 //! | `propose.rs` | which commands become an entry, and what their callers hear |
 //! | `read.rs`, `follower_read.rs`, `lease.rs` | when a read may be served |
 //! | `election.rs`, `vote.rs` | when to campaign; who gets this replica's vote |
+//! | `failover.rs` | the early election after a leader has failed |
 //! | `transfer.rs`, `successor.rs` | when leadership is handed over; to whom |
 //! | `outbox.rs`, `role.rs` | which messages leave; who hears of a new role |
 //! | `truncation.rs` | where the log is cut |
@@ -43,6 +44,7 @@ mod by_member;
 pub(crate) mod codec;
 mod core;
 mod election;
+mod failover;
 mod follower_read;
 mod hibernate;
 mod lease;
@@ -73,11 +75,13 @@ use crate::disk::Shortages;
 use crate::disk::slow::SlowStores;
 use crate::effects::Round;
 use crate::error::Error;
+use crate::feature::FeatureGate;
 use crate::log::terms::Terms;
 use crate::log::{GroupLog, LogStore};
 use crate::types::{HardState, ReplicaId, StoreId};
 use apply::ApplyScheduler;
 use election::ElectionTimer;
+use failover::Suspicion;
 use hibernate::HibernateState;
 use lease::Lease;
 use membership::MembershipState;
@@ -95,6 +99,7 @@ use storage::ReplicaStorage;
 use transfer::LeaderTransfers;
 use truncation::Truncation;
 
+pub(crate) use self::core::FAST_FAILOVER_LEVEL;
 pub(crate) use membership::members_message;
 pub(crate) use snapshot_install::UnfinishedInstall;
 pub(crate) use status::NotifyInterest;
@@ -117,6 +122,7 @@ pub(crate) struct Replica {
     pub(crate) role: KnownRole,
     apply: ApplyScheduler,
     timer: Box<ElectionTimer>,
+    suspicion: Option<Suspicion>,
     lease: Lease,
     members: MembershipState,
     recovery: ForcedRecovery,
@@ -132,6 +138,7 @@ pub(crate) struct ReplicaParts<'a> {
     pub(crate) store: StoreId,
     pub(crate) log: &'a Arc<dyn LogStore>,
     pub(crate) disks: &'a Arc<SlowStores>,
+    pub(crate) features: &'a Arc<FeatureGate>,
     pub(crate) seed: u64,
 }
 
@@ -180,6 +187,7 @@ impl Replica {
             role: KnownRole::new(hard_state.term),
             apply: ApplyScheduler::new(applied),
             timer: Box::new(ElectionTimer::new(parts.config.election_ticks, seed, own_vote)),
+            suspicion: None,
             lease: Lease::new(parts.config, hard_state.term),
             members: MembershipState::default(),
             recovery: ForcedRecovery::default(),
@@ -206,6 +214,7 @@ impl Replica {
         } else {
             let withheld = self.lease.vote_withheld(&self.core, time);
             let able = self.may_campaign();
+            self.tick_failover(withheld);
             self.timer.tick(&mut self.core, able, withheld);
         }
         self.core.ticks += 1;

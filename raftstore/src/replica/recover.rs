@@ -106,8 +106,8 @@ impl Replica {
         {
             return Err(Error::Refused { group, refusal: ChangeRefusal::Led { leader } });
         }
-        // A leader may have a lease that relies on this promise.
-        if self.lease.vote_withheld(&self.core, time) {
+        // The leader may still run, and it may have a lease that relies on a promise.
+        if self.lease.has_heard_leader(&self.core, time) {
             let what = "it has promised to help nobody but its leader for a moment still; if that stays so, \
                         a lost store still runs: stop it";
             return Err(Error::Busy { group, what });

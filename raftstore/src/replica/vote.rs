@@ -2,9 +2,11 @@
 //!
 //! 1. It is dropped while a promise to the leader is in force (`lease.rs`), unless that leader has
 //!    caused it by a transfer.
-//! 2. raft-rs grants it if the candidate's log is at least as up to date as this one, and nobody
+//! 2. In an early election, a pre-vote is dropped if this replica is the better successor
+//!    (`failover.rs`).
+//! 3. raft-rs grants it if the candidate's log is at least as up to date as this one, and nobody
 //!    else has this term's vote (Raft paper, 5.2 and 5.4.1).
-//! 3. The response leaves once term and vote are durable (`ready.rs`).
+//! 4. The response leaves once term and vote are durable (`ready.rs`).
 
 use super::codec;
 use super::core::Core;

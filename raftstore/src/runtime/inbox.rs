@@ -9,6 +9,7 @@ use crate::message::ShardMessage;
 use crate::transport::Envelope;
 use crate::types::StoreId;
 use crate::wake_queue::WakeQueue;
+use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,6 +27,8 @@ struct InboxState {
     messages: WakeQueue<ShardMessage>,
     /// How many messages from peers are waiting.
     from_peers: AtomicUsize,
+    /// The stores that have refused a connection, each at most once.
+    refusals: Mutex<Vec<StoreId>>,
 }
 
 /// The receiving end. It is dropped with the shard, which closes the inbox.
@@ -57,6 +60,16 @@ impl Inbox {
         true
     }
 
+    /// Notes that `store` has refused a connection, and wakes the shard.
+    pub(crate) fn report_refusal(&self, store: StoreId) {
+        let mut refusals = self.state.refusals.lock();
+        if !refusals.contains(&store) {
+            refusals.push(store);
+        }
+        drop(refusals);
+        self.push(ShardMessage::Requests(Vec::new()));
+    }
+
     /// How many messages from peers are waiting.
     pub(crate) fn peers_waiting(&self) -> usize {
         self.state.from_peers.load(Ordering::Relaxed)
@@ -64,6 +77,11 @@ impl Inbox {
 }
 
 impl InboxReceiver {
+    /// The stores that have refused a connection since the last call.
+    pub(crate) fn take_refusals(&self) -> Vec<StoreId> {
+        std::mem::take(&mut *self.0.state.refusals.lock())
+    }
+
     /// Waits for at least one message, and returns all of them in order.
     pub(crate) async fn take(&mut self) -> Vec<ShardMessage> {
         let state = &*self.0.state;

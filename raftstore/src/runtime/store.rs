@@ -320,4 +320,8 @@ impl Inbound for Store {
     fn unreachable(&self, store: StoreId) {
         self.router.broadcast(|| ShardMessage::Unreachable(store));
     }
+
+    fn connection_refused(&self, store: StoreId) {
+        self.router.inboxes.iter().for_each(|inbox| inbox.report_refusal(store));
+    }
 }

@@ -63,6 +63,8 @@ pub(crate) async fn run_shard(
 ) {
     while !shard.stopped() {
         let messages = inbox.take().await;
+        inbox.take_refusals().into_iter().for_each(|store| shard.connection_refused(store));
+        shard.raise_feature_level(shell.transport.feature_level());
         let metrics = &shell.router.metrics;
         metrics.rounds.inc();
         metrics.inbox_messages.inc_by(messages.len() as u64);

@@ -133,7 +133,20 @@ impl Shard {
         let others: Vec<(ReplicaId, u64)> = others.collect();
         self.hibernation.insert(group);
         let ticks_silent = usize::try_from(ticks_silent).unwrap_or(usize::MAX);
-        self.touch(group, |replica| replica.wake(ticks_silent, &others));
+        let is_refusing = store.is_some_and(|store| self.refusals.is_refusing(store));
+        self.touch(group, |replica| {
+            replica.wake(ticks_silent, &others);
+            if is_refusing {
+                replica.suspect_leader();
+            }
+        });
+    }
+
+    /// Wakes as many of `groups` now as one tick would. The others wake in the next ticks.
+    pub(super) fn wake_soon(&mut self, groups: Vec<GroupId>) {
+        let mut groups = groups.into_iter();
+        groups.by_ref().take(WAKES_PER_TICK).for_each(|group| self.wake(group));
+        self.hibernation.waking.extend(groups);
     }
 
     /// Whether a request must wake the group. A follower only answers who leads, for which it need
@@ -150,9 +163,10 @@ impl Shard {
         );
         let leads_here = live.replica.is_leader();
         let leader = live.replica.leader().map(|leader| leader.store);
-        served_here
-            || leads_here
-            || leader.is_none_or(|store| !self.was_heard_recently(store, group))
+        let has_failed = |store: StoreId| {
+            self.refusals.is_refusing(store) || !self.was_heard_recently(store, group)
+        };
+        served_here || leads_here || leader.is_none_or(has_failed)
     }
 
     /// Whether the shard of `store` that owns `group` was heard within an election timeout.

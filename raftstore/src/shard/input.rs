@@ -24,6 +24,7 @@ impl Shard {
                 self.for_each_prefetched(requests, Use::Queue, Request::group, handle);
             }
             ShardMessage::Deliver { from, envelopes } => {
+                self.refusals.note_heard(from);
                 let handle = |shard: &mut Shard, e| shard.deliver(from, e, round);
                 self.for_each_prefetched(envelopes, Use::Step, |e| e.group, handle);
             }

@@ -7,6 +7,7 @@
 //!
 //! What a shard decides across its replicas:
 //! - which of them need no ticks: `hibernate.rs`;
+//! - which of them suspect their leader because its store refuses connections: `failover.rs`;
 //! - what is refused or has to wait: `apply_queue.rs`, `disk_space.rs`, `proposal_scheduler.rs`;
 //! - when all leaderships should leave this store: `leader_eviction.rs`;
 //! - when a replica is created, quarantined or removed: `slot.rs`, `membership.rs`;
@@ -14,6 +15,7 @@
 
 mod apply_queue;
 mod disk_space;
+mod failover;
 mod hibernate;
 mod input;
 mod invite;
@@ -28,6 +30,7 @@ mod slot;
 mod status;
 
 use disk_space::DiskSpace;
+use failover::Refusals;
 use hibernate::Hibernation;
 use invite::Invitations;
 use leader_eviction::LeaderEviction;
@@ -42,6 +45,7 @@ use crate::config::Config;
 use crate::disk::slow::SlowStores;
 use crate::effects::RoundSize;
 use crate::error::{Error, Fatal};
+use crate::feature::FeatureGate;
 use crate::log::{GroupLog, LogStore};
 use crate::members::GroupRecord;
 use crate::recovery::RecoveredGroup;
@@ -92,6 +96,9 @@ pub struct Shard {
     hibernation: Hibernation,
     /// Which stores have slow disks; shared with the replicas.
     disks: Arc<SlowStores>,
+    /// The feature level of the cluster; shared with the replicas.
+    features: Arc<FeatureGate>,
+    refusals: Refusals,
     leader_eviction: LeaderEviction,
     disk_space: DiskSpace,
     reshape: ReshapeState,
@@ -124,6 +131,8 @@ impl Shard {
             proposal_scheduler: ProposalScheduler::new(small_entries_max),
             hibernation: Hibernation::new(incarnation),
             disks: Arc::default(),
+            features: Arc::default(),
+            refusals: Refusals::default(),
             leader_eviction: LeaderEviction::default(),
             disk_space,
             reshape: ReshapeState::default(),
@@ -173,6 +182,7 @@ impl Shard {
             store: self.parts.store,
             log: &self.parts.log,
             disks: &self.disks,
+            features: &self.features,
             seed: self.parts.seed,
         };
         let mut replica = Replica::new(&parts, log, applied, commit)?;

@@ -42,6 +42,7 @@ impl Shard {
                 other => self.handle_message(other, &mut round),
             }
         }
+        self.handle_refusals();
         // 2. Time, after the messages: a follower that was held up first hears from its leader, and
         //    then counts one tick, however many have passed.
         if ticked {
@@ -101,7 +102,9 @@ impl Shard {
 
         // 1. Once a tick: leader transfer, membership change, hibernation. A leader that begins to
         //    transfer its leadership here proposes nothing more: step 2 refuses the commands.
+        //    A follower that suspects its leader asks for pre-votes.
         replica.drive_group(round);
+        replica.drive_failover(time);
 
         // 2. The commands become one entry. Reads that have waited for the same turn are confirmed
         //    by it, since it is proposed after they arrived (I7).

@@ -134,6 +134,12 @@ pub trait Transport: Send + Sync {
     /// here or the stream ends; an error of kind `WouldBlock` means that none has arrived for a
     /// moment and the caller should continue. Damaged blocks are never returned.
     fn fetch(&self, from: StoreId, id: SnapshotId, first: u64) -> io::Result<Blocks>;
+
+    /// The [feature level](crate::feature) that all stores of the cluster are known to have. Shard
+    /// threads call it in every round. From level 4 on, a failed leader is replaced sooner.
+    fn feature_level(&self) -> u32 {
+        0
+    }
 }
 
 /// Blocks of a snapshot, as they arrive.
@@ -152,4 +158,8 @@ pub trait Inbound: Send + Sync {
     /// Reports that `store` cannot be reached at the moment. Call it once for each outage or
     /// dropped frame.
     fn unreachable(&self, store: StoreId);
+
+    /// Reports that `store` has refused a connection, so its process has probably exited. Call it
+    /// for each refusal; it never blocks. A false report is safe.
+    fn connection_refused(&self, _store: StoreId) {}
 }

@@ -412,6 +412,10 @@ impl Transport for GrpcTransport {
             snapshot::SnapshotFetch { from, id, first },
         ))
     }
+
+    fn feature_level(&self) -> u32 {
+        self.shared.features.level()
+    }
 }
 
 impl Drop for GrpcTransport {
@@ -440,6 +444,13 @@ impl TransportInner {
         let inbound = self.inbound.read().clone();
         if let Some(inbound) = inbound {
             inbound.unreachable(store);
+        }
+    }
+
+    fn connection_refused(&self, store: StoreId) {
+        let inbound = self.inbound.read().clone();
+        if let Some(inbound) = inbound {
+            inbound.connection_refused(store);
         }
     }
 

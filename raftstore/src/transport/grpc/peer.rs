@@ -6,7 +6,8 @@
 //!    into one frame, so a wake-up sends many envelopes.
 //! 3. When the stream ends, all waiting messages are dropped and the store is reported unreachable
 //!    once. The next attempt follows after a backoff with jitter, or at once when the address
-//!    changes or that store connects to this one.
+//!    changes or that store connects to this one. After the loss of an open stream, a few quick
+//!    attempts come first. Each refused connection is reported, because it starts a failover.
 //! 4. When the connector calls the connection outdated, the stream is closed in order and opened
 //!    again. Waiting messages stay in the queue, and nothing is reported.
 
@@ -22,6 +23,7 @@ use futures::future::poll_fn;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,6 +34,10 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
+
+/// The waits before the quick attempts. One is not enough: a dying process may still accept a
+/// connection, and its last messages may be delivered after the first refusal.
+const QUICK_WAITS_MS: &[u64] = &[1, 4, 10, 20, 40, 80];
 
 /// The state that senders and the task share.
 #[derive(Debug)]
@@ -90,6 +96,9 @@ impl Peer {
 pub enum StreamError {
     #[error("cannot connect: {0}")]
     Connect(String),
+    /// Nothing listens at the address, or a firewall says so.
+    #[error("cannot connect: {0}")]
+    ConnectionRefused(String),
     #[error("refused: {0}")]
     Refused(String),
     #[error("stream lost: {0}")]
@@ -113,7 +122,9 @@ pub async fn run(peer: Arc<Peer>, shared: Arc<TransportInner>) {
     let mut backoff = Backoff::new(&shared, peer.store);
     let mut outage = Outage::default();
     loop {
-        poll_fn(|cx| peer.queue.poll_filled(cx)).await;
+        if !backoff.is_quick {
+            poll_fn(|cx| peer.queue.poll_filled(cx)).await;
+        }
         let Some(target) = address.borrow_and_update().clone() else {
             if address.changed().await.is_err() {
                 return;
@@ -132,8 +143,17 @@ pub async fn run(peer: Arc<Peer>, shared: Arc<TransportInner>) {
             backoff.reset();
             continue;
         };
-        peer.queue.clear();
+        // The quick attempts follow each other so soon that new messages can wait for them.
+        if !backoff.is_quick || accepted_at.is_some() {
+            peer.queue.clear();
+        }
         outage.report(&peer, &shared, &target, &error);
+        if matches!(error, StreamError::ConnectionRefused(_)) {
+            shared.connection_refused(peer.store);
+        }
+        if accepted_at.is_some() {
+            backoff.begin_quick_attempts();
+        }
         // Keep the backoff if the stream broke soon after it began.
         if accepted_at.is_some_and(|at: Instant| at.elapsed() >= shared.config.backoff_max()) {
             backoff.reset();
@@ -206,7 +226,7 @@ pub(super) async fn open(
                 .connector()
                 .connect(endpoint(&shared.config, &socket_address.to_string())?)
                 .await
-                .map_err(|error| StreamError::Connect(with_causes(&error)))?;
+                .map_err(|error| connect_error(&error))?;
             let packets = Packets::new(Arc::clone(peer), shared);
             let mut answers = PeerClient::new(channel).open(packets).await?.into_inner();
             let Some(accepted) = answers.message().await? else {
@@ -259,6 +279,16 @@ pub fn endpoint(config: &GrpcConfig, address: &str) -> Result<Endpoint, StreamEr
         .http2_keep_alive_interval(config.keepalive_interval())
         .keep_alive_timeout(config.keepalive_timeout())
         .keep_alive_while_idle(true))
+}
+
+fn connect_error(error: &(dyn std::error::Error + 'static)) -> StreamError {
+    let is_refused = std::iter::successors(Some(error), |&error| error.source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+    match is_refused {
+        true => StreamError::ConnectionRefused(with_causes(error)),
+        false => StreamError::Connect(with_causes(error)),
+    }
 }
 
 /// Adds the causes of an error, because "transport error" alone does not say which address refused.
@@ -378,16 +408,43 @@ struct Backoff {
     min: Duration,
     max: Duration,
     current: Duration,
+    /// The waits before the remaining quick attempts.
+    quick_waits_ms: std::slice::Iter<'static, u64>,
+    quick_attempts_began: Option<Instant>,
+    /// The next attempt is a quick one. It is made even if no message is queued.
+    is_quick: bool,
 }
 
 impl Backoff {
     fn new(shared: &TransportInner, to: StoreId) -> Self {
         let (min, max) = (shared.config.backoff_min(), shared.config.backoff_max());
         let seed = shared.store.0.rotate_left(32) ^ to.0;
-        Backoff { rng: SmallRng::seed_from_u64(seed), min, max, current: min }
+        Backoff {
+            rng: SmallRng::seed_from_u64(seed),
+            min,
+            max,
+            current: min,
+            quick_waits_ms: Default::default(),
+            quick_attempts_began: None,
+            is_quick: false,
+        }
+    }
+
+    /// Has an effect at most once in the longest wait, so a stream that always breaks causes no
+    /// busy loop.
+    fn begin_quick_attempts(&mut self) {
+        if self.quick_attempts_began.is_none_or(|began| began.elapsed() >= self.max) {
+            self.quick_attempts_began = Some(Instant::now());
+            self.quick_waits_ms = QUICK_WAITS_MS.iter();
+        }
     }
 
     fn next(&mut self) -> Duration {
+        let quick_wait_ms = self.quick_waits_ms.next();
+        self.is_quick = quick_wait_ms.is_some();
+        if let Some(wait_ms) = quick_wait_ms {
+            return Duration::from_millis(*wait_ms);
+        }
         let wait = self.current.mul_f64(self.rng.random_range(0.75..1.0));
         self.current = (self.current * 2).min(self.max);
         wait
