@@ -125,6 +125,10 @@ pub struct RunArgs {
     /// The format of the log lines on standard error [default: text]
     #[arg(long, env = "FLOTILLA_LOG_FORMAT", value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
+
+    /// Log the requests that take at least this many milliseconds. 0 logs none [default: 500]
+    #[arg(long, env = "FLOTILLA_SLOW_REQUEST_MS", value_name = "MS")]
+    pub slow_request_ms: Option<u64>,
 }
 
 /// The TOML file: every setting of the command line but the file itself, and the engine's own.
@@ -176,6 +180,8 @@ pub struct File {
     /// See [`RunArgs::log_format`].
     #[serde(deserialize_with = "unless_empty")]
     pub log_format: Option<LogFormat>,
+    /// See [`RunArgs::slow_request_ms`].
+    pub slow_request_ms: Option<u64>,
     /// Settings of the engine that replicates the state: the fields of
     /// [`flotilla_raftstore::Config`]; those left out are as in [`raft_defaults`].
     pub raft: toml::Table,
@@ -224,6 +230,8 @@ pub struct Settings {
     pub log_level: String,
     /// Form of log lines.
     pub log_format: LogFormat,
+    /// The threshold of the log of slow requests; `None` = the default.
+    pub slow_request_ms: Option<u64>,
     /// The engine's settings.
     pub raft: RaftConfig,
 }
@@ -275,6 +283,7 @@ impl Settings {
             }),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
+            slow_request_ms: args.slow_request_ms.or(file.slow_request_ms),
             raft: raft(file.raft)?,
         };
         settings.check()?;

@@ -5,6 +5,7 @@ use flotilla_placement::config::{RunArgs, Settings};
 use flotilla_placement::folder;
 use flotilla_placement::node::{self, Node, NodeError};
 use flotilla_server::process::{self, Program, Stop, start_logging};
+use flotilla_server::reload::{self, Common};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -30,8 +31,8 @@ enum Command {
     /// serving while placement is down.
     ///
     /// On SIGTERM or Ctrl-C, the member exits cleanly. On SIGUSR2, it writes describe.json into its
-    /// data directory. On SIGHUP, it reloads its TLS files. It ignores SIGUSR1. It logs to standard
-    /// error, and does not rotate logs itself.
+    /// data directory. On SIGHUP, it reloads its --config file and its TLS files. It ignores SIGUSR1.
+    /// It logs to standard error, and does not rotate logs itself.
     ///
     /// Exit codes: 0 after a clean stop; 1 after an error; 2 for wrong usage; 4 if the member was
     /// removed, and its data directory must never be used again.
@@ -57,11 +58,16 @@ fn main() {
         Command::Run(args) => args,
         Command::Trust { dir } => trust(&dir),
     };
-    let settings = match Settings::load(*args) {
+    let settings = match Settings::load(RunArgs::clone(&args)) {
         Ok(settings) => settings,
         // As clap ends where it finds the mistake itself.
         Err(error) => process::exit_with_message(&format!("error: {error}"), 2),
     };
+    reload::enable(args.config.clone(), &[], move || {
+        let Settings { log_level, slow_request_ms, memory_budget_mib, .. } =
+            Settings::load(RunArgs::clone(&args)).map_err(|error| error.to_string())?;
+        Ok(Common { log_level, slow_request_ms, memory_budget_mib })
+    });
     match run(&settings) {
         Ok(()) => process::exit(0),
         Err(error) => {
@@ -90,6 +96,7 @@ fn run(settings: &Settings) -> Result<(), Box<dyn std::error::Error>> {
     start_logging(&settings.log_level, settings.log_format)?;
     flotilla_server::diagnostics::set_settings(settings);
     flotilla_server::budget::configure(settings.memory_budget_mib);
+    flotilla_server::requests::set_threshold_ms(settings.slow_request_ms);
     flotilla_server::start_security(&settings.tls)?;
     // The port comes first: nothing is touched when another process has it.
     let listener = node::bind(&settings.addr)?;

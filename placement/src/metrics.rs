@@ -1,5 +1,7 @@
 //! `/metrics`: placement's own metrics, and those of `raftstore`. Names are constants here.
 
+use crate::config::Settings;
+use crate::disk_metrics::DiskMetrics;
 use crate::driver::Driver;
 use crate::replicated::ReplicatedMap;
 use crate::state::ClusterMap;
@@ -7,6 +9,7 @@ use flotilla_raftstore::Nanos;
 use prometheus::{
     Gauge, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
 };
+use std::sync::mpsc::Sender;
 
 const STORES: &str = "flotilla_placement_stores";
 const REGIONS: &str = "flotilla_placement_regions";
@@ -26,6 +29,8 @@ pub(crate) struct Metrics {
     registry: Registry,
     /// Those of the process and its port.
     server: Registry,
+    /// Keeps the disk measured. `None` inside a store, which reports the disk and the process.
+    disk: Option<Sender<()>>,
     pub(crate) registrations: IntCounter,
     pub(crate) heartbeats: IntCounter,
     pub(crate) transfers: IntCounter,
@@ -42,9 +47,13 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     /// With those of the `server`, whose names differ.
-    pub(crate) fn new(server: Registry) -> Result<Self, prometheus::Error> {
+    pub(crate) fn new(server: Registry, settings: &Settings) -> Result<Self, prometheus::Error> {
+        let registry = Registry::new();
+        let watch = || DiskMetrics::new(&registry).watch(settings.dir.clone());
+        let disk = (!settings.in_stores).then(watch).transpose()?;
         let metrics = Metrics {
-            registry: Registry::new(),
+            registry,
+            disk,
             server,
             registrations: IntCounter::new(REGISTRATIONS, "New stores.")?,
             heartbeats: IntCounter::new(HEARTBEATS, "Heartbeats of stores.")?,
@@ -90,7 +99,11 @@ impl Metrics {
         families.extend(self.server.gather());
         families.extend(replicated.store().metrics().gather());
         let text = TextEncoder::new().encode_to_string(&families);
-        text.expect("every registered metric has a name and values")
+        let mut text = text.expect("every registered metric has a name and values");
+        if self.disk.is_some() {
+            text += &flotilla_server::metrics::text();
+        }
+        text
     }
 
     /// Brings what the driver knows up to date.

@@ -36,6 +36,7 @@ pub struct ClientBuilder {
     in_flight_max: usize,
     cluster: Option<String>,
     user: Option<String>,
+    internal: bool,
     credentials: Option<Credentials>,
 }
 
@@ -54,6 +55,7 @@ impl Default for ClientBuilder {
             in_flight_max: 1 << 16,
             cluster: None,
             user: None,
+            internal: false,
             credentials: None,
         }
     }
@@ -147,6 +149,13 @@ impl ClientBuilder {
         self
     }
 
+    /// For servers: stores count the requests of this client apart from those of applications.
+    #[doc(hidden)]
+    pub fn internal(mut self) -> Self {
+        self.internal = true;
+        self
+    }
+
     /// Sets the TLS files and the token for all connections of the client. The default is
     /// [`Credentials::process_default`], which is plaintext unless the program has set it.
     pub fn credentials(mut self, credentials: Credentials) -> Self {
@@ -174,6 +183,7 @@ impl ClientBuilder {
         let user = self.user.as_deref().map(str::parse).transpose();
         let context = Arc::new(ClientContext {
             user: user.map_err(|_| Error::invalid("the user's name is not ASCII"))?,
+            internal: self.internal,
             ops_max: if self.batching { self.batch_ops_max } else { 1 },
             rpc: self.rpc,
             exactly_once: self.exactly_once,

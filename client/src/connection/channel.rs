@@ -28,6 +28,9 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// In the metadata of a call: the address of the store that it is to be forwarded to.
 pub const FORWARD_METADATA: &str = "flotilla-forward";
 
+/// In the metadata of a call: the caller is a server. Only metrics depend on it.
+pub const INTERNAL_METADATA: &str = "flotilla-internal";
+
 /// How operations are sent to a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Rpc {
@@ -51,6 +54,8 @@ pub(crate) struct ClientContext {
     pub(crate) relays: Vec<String>,
     /// The user for whom a server makes the calls.
     pub(crate) user: Option<MetadataValue<Ascii>>,
+    /// The client belongs to a server.
+    pub(crate) internal: bool,
     /// The cluster's id, set by the caller or taken from the first routes. It never changes
     /// afterwards.
     pub(crate) cluster: OnceLock<String>,
@@ -77,6 +82,9 @@ impl ClientContext {
         let mut request = Request::new(message);
         if let Some(user) = &self.user {
             request.metadata_mut().insert(super::USER_METADATA, user.clone());
+        }
+        if self.internal {
+            request.metadata_mut().insert(INTERNAL_METADATA, MetadataValue::from_static("1"));
         }
         if let Some(cluster) = self.cluster.get()
             && let Ok(value) = cluster.parse::<MetadataValue<Ascii>>()

@@ -59,17 +59,18 @@ impl Action<'_> {
     }
 }
 
-struct Limiter {
+/// Bounds the rate of one kind of log lines.
+pub(crate) struct Limiter {
     window_start: Option<Instant>,
     logged: u32,
     skipped: u64,
 }
 
 impl Limiter {
-    const NEW: Limiter = Limiter { window_start: None, logged: 0, skipped: 0 };
+    pub(crate) const NEW: Limiter = Limiter { window_start: None, logged: 0, skipped: 0 };
 
     /// If a line may be logged, returns how many were skipped before it.
-    fn admit(&mut self, now: Instant) -> Option<u64> {
+    pub(crate) fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.window_start.is_none_or(|start| now >= start + WINDOW) {
             (self.window_start, self.logged) = (Some(now), 0);
         }

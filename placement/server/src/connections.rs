@@ -65,9 +65,9 @@ const DESCRIPTORS: &str = "process_max_fds";
 /// All incoming connections of a server, and their limits.
 pub struct Connections {
     /// Limit for clients and servers.
-    max: usize,
-    /// Limit once only other servers are accepted.
-    max_with_servers: usize,
+    max: AtomicUsize,
+    /// The limit of open files, on which the limits depend.
+    descriptors: usize,
     open: Mutex<OpenConnections>,
     /// Notified when a connection has ended.
     ended: Notify,
@@ -85,19 +85,19 @@ struct OpenConnections {
 struct ConnectionMetrics {
     registry: Registry,
     open: IntGauge,
+    most: IntGauge,
     closed: IntCounter,
     refused: IntCounter,
 }
 
 impl ConnectionMetrics {
-    fn new(max: usize, descriptors: usize) -> Result<ConnectionMetrics, prometheus::Error> {
+    fn new(descriptors: usize) -> Result<ConnectionMetrics, prometheus::Error> {
         let registry = Registry::new();
         let open = IntGauge::new(OPEN, "Connections that others opened to this server")?;
         let closed = IntCounter::new(CLOSED, "Idle connections closed to make room, or silent")?;
         let refused = IntCounter::new(REFUSED, "Connections refused for want of room")?;
         let most = IntGauge::new(MOST, "The limit of connections")?;
         let files = IntGauge::new(DESCRIPTORS, "The limit of open files")?;
-        most.set(i64::try_from(max).unwrap_or(i64::MAX));
         files.set(i64::try_from(descriptors).unwrap_or(i64::MAX));
         for gauge in [&open, &most, &files] {
             registry.register(Box::new(gauge.clone()))?;
@@ -106,7 +106,7 @@ impl ConnectionMetrics {
             registry.register(Box::new(counter.clone()))?;
         }
         crate::budget::register_metrics(&registry)?;
-        Ok(ConnectionMetrics { registry, open, closed, refused })
+        Ok(ConnectionMetrics { registry, open, most, closed, refused })
     }
 }
 
@@ -119,6 +119,22 @@ impl Connections {
     }
 
     fn with_descriptors(descriptors: usize, wanted: Option<usize>) -> Arc<Connections> {
+        let connections = Connections {
+            max: AtomicUsize::new(0),
+            descriptors,
+            open: Mutex::default(),
+            ended: Notify::new(),
+            rejections: Mutex::default(),
+            metrics: ConnectionMetrics::new(descriptors).expect("names of metrics are valid"),
+        };
+        connections.set_max(wanted);
+        Arc::new(connections)
+    }
+
+    /// Changes the limit. Open connections stay, but each new one first closes idle ones that are
+    /// above the limit.
+    pub fn set_max(&self, wanted: Option<usize>) {
+        let descriptors = self.descriptors;
         let most = descriptors / 4 * 3;
         let max = wanted.unwrap_or(descriptors / CLIENTS_SHARE).min(most).max(CONNECTIONS_MIN);
         if let Some(wanted) = wanted.filter(|wanted| *wanted > max) {
@@ -129,14 +145,23 @@ impl Connections {
                 "fewer connections: raise the limit of open files"
             );
         }
-        Arc::new(Connections {
-            max,
-            max_with_servers: max + (descriptors / SERVERS_SHARE).max(CONNECTIONS_MIN),
-            open: Mutex::default(),
-            ended: Notify::new(),
-            rejections: Mutex::default(),
-            metrics: ConnectionMetrics::new(max, descriptors).expect("names of metrics are valid"),
-        })
+        self.max.store(max, Ordering::Relaxed);
+        self.metrics.most.set(i64::try_from(max).unwrap_or(i64::MAX));
+    }
+
+    fn max(&self) -> usize {
+        self.max.load(Ordering::Relaxed)
+    }
+
+    /// The limit once only other servers are accepted.
+    fn max_with_servers(&self) -> usize {
+        self.max() + (self.descriptors / SERVERS_SHARE).max(CONNECTIONS_MIN)
+    }
+
+    /// The number of open connections, as a gauge that stays current.
+    #[must_use]
+    pub fn open_gauge(&self) -> IntGauge {
+        self.metrics.open.clone()
     }
 
     /// The metrics of the connections, with others that every server has.
@@ -209,7 +234,7 @@ impl Connections {
     async fn free_slot(&self) {
         loop {
             let ended = self.ended.notified();
-            if self.open.lock().connections.len() < self.max || !self.close_longest_idle() {
+            if self.open.lock().connections.len() < self.max() || !self.close_longest_idle() {
                 return;
             }
             // It ends as soon as its task runs. If that takes too long, another one is closed.
@@ -219,7 +244,7 @@ impl Connections {
 
     fn register(self: &Arc<Self>, stream: TcpStream, peer: Peer) -> Option<Connection> {
         let mut open = self.open.lock();
-        if open.connections.len() >= self.max_with_servers {
+        if open.connections.len() >= self.max_with_servers() {
             drop(open);
             self.record_rejection();
             return None;
@@ -230,7 +255,7 @@ impl Connections {
             peer,
             tls_peer: OnceLock::new(),
             plaintext: OnceLock::new(),
-            over_limit: open.connections.len() >= self.max,
+            over_limit: open.connections.len() >= self.max(),
             received: AtomicUsize::new(0),
             calls: AtomicUsize::new(0),
             idle_since: Mutex::new(Instant::now()),
@@ -257,7 +282,7 @@ impl Connections {
         drop(rejections);
         if before.is_none() {
             let open = self.open.lock().connections.len();
-            tracing::warn!(open, max = self.max, "clients are refused: no connection is free");
+            tracing::warn!(open, max = self.max(), "clients are refused: no connection is free");
         }
     }
 
@@ -523,7 +548,7 @@ mod tests {
     #[tokio::test]
     async fn the_quietest_makes_room_and_a_busy_one_does_not() {
         let mut server = Server::new(64).await;
-        assert_eq!((server.connections.max, server.connections.max_with_servers), (16, 24));
+        assert_eq!((server.connections.max(), server.connections.max_with_servers()), (16, 24));
         let (mut busy, handle) = server.connect().await;
         let call = handle.call();
         let mut idle = Vec::new();

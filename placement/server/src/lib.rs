@@ -9,6 +9,7 @@
 //!   `tls` has the certificates, their reloading, and the handshakes.
 //! - `access` identifies the caller of each request, and checks its grants.
 //! - `budget` bounds the memory that requests, answers and subscriptions take. `quota` limits each user.
+//! - `requests` counts requests and logs the slow ones. `reload` applies changed settings. `metrics` reports both.
 
 pub mod access;
 pub mod audit;
@@ -17,15 +18,19 @@ pub mod build_info;
 pub mod connections;
 pub mod describe;
 pub mod diagnostics;
+mod exposition;
 pub mod folder;
 pub mod gateway;
 mod grpc;
 pub mod health;
 pub mod hosts;
+pub mod metrics;
 pub mod peer;
 pub mod process;
 pub mod quota;
 pub mod reflection;
+pub mod reload;
+pub mod requests;
 pub mod router;
 pub mod tls;
 pub mod units;

@@ -1,7 +1,7 @@
 //! The process of a placement member or a store: log lines, signals, the last message.
 //!
 //! SIGTERM and Ctrl-C stop it, SIGUSR2 has it describe itself; SIGHUP and SIGUSR1 do not end it
-//! ([`ignore_hangups`]). With TLS, SIGHUP reloads the TLS files.
+//! ([`ignore_hangups`]). SIGHUP reloads the settings file and the TLS files, if there are any.
 
 pub mod descriptors;
 pub mod log;
@@ -12,12 +12,13 @@ use flotilla_base::Fatal;
 use flotilla_client::escape::{printable, printable_json};
 use serde::{Deserialize, Serialize};
 use std::io::{Read, Write};
+use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
-use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Registry, reload};
 
 /// Set to `1` by a parent that holds the child's standard input as a pipe: the child stops when
 /// that pipe closes, so that even a parent killed by SIGKILL leaves nothing behind.
@@ -25,6 +26,9 @@ pub const PARENT_PIPE: &str = "FLOTILLA_PARENT_PIPE";
 
 /// How long a process that ends waits until its last log lines are written.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+
+static LOG_FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
+static ON_HANGUP: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 
 /// How log lines look.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -58,12 +62,26 @@ pub fn start_logging(level: &str, format: LogFormat) -> Result<(), String> {
         LogFormat::Json => printable_json,
     };
     let writer = move || log::LogWriter { escape };
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
+    let (filter, handle) = reload::Layer::new(filter);
+    LOG_FILTER.get_or_init(|| handle);
+    let log = tracing_subscriber::registry().with(filter).with(RecentWarnings);
+    let lines = tracing_subscriber::fmt::layer().with_writer(writer).with_ansi(false);
     match format {
-        LogFormat::Text => log.with_ansi(false).finish().with(RecentWarnings).try_init(),
-        LogFormat::Json => log.json().flatten_event(true).finish().with(RecentWarnings).try_init(),
+        LogFormat::Text => log.with(lines).try_init(),
+        LogFormat::Json => log.with(lines.json().flatten_event(true)).try_init(),
     }
     .map_err(|e| format!("logging: {e}"))
+}
+
+/// Replaces the filter that [`start_logging`] has set.
+pub(crate) fn set_log_level(level: &str) -> Result<(), String> {
+    let handle = LOG_FILTER.get().ok_or("logging has not started")?;
+    handle.reload(filter(level)?).map_err(|error| error.to_string())
+}
+
+/// Sets what SIGHUP does after [`ignore_hangups`]. `action` may block, and never runs twice at once.
+pub(crate) fn on_hangup(action: Box<dyn Fn() + Send + Sync>) {
+    ON_HANGUP.get_or_init(|| action);
 }
 
 /// Ends the process at once, without destructors: that of RocksDB would wait for its compactions.
@@ -129,15 +147,18 @@ impl Program {
 }
 
 /// From now on SIGHUP and SIGUSR1 do not end the process; call it inside a Tokio runtime. Log
-/// rotation tools send them, and terminals that are closed; but settings are read at the start
-/// only, and standard error belongs to the process that has started this one.
+/// rotation tools send them, and terminals that are closed. SIGHUP reloads the settings, if the
+/// program has enabled that.
 pub fn ignore_hangups() -> std::io::Result<()> {
     for (kind, name) in [(SignalKind::hangup(), "SIGHUP"), (SignalKind::user_defined1(), "SIGUSR1")]
     {
         let mut signals = signal(kind)?;
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
-                if kind != SignalKind::hangup() || crate::tls::server().is_none() {
+                if let Some(action) = ON_HANGUP.get().filter(|_| kind == SignalKind::hangup()) {
+                    // This fails only while the runtime stops.
+                    let _ = tokio::task::spawn_blocking(action).await;
+                } else if kind != SignalKind::hangup() || crate::tls::server().is_none() {
                     tracing::info!(signal = name, "this signal changes nothing");
                 }
             }

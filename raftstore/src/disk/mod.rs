@@ -170,6 +170,8 @@ pub struct DiskGauge {
     reserve_bytes: Option<u64>,
     short: bool,
     free: u64,
+    size: u64,
+    limit: u64,
 }
 
 impl DiskGauge {
@@ -178,7 +180,24 @@ impl DiskGauge {
     /// system, at least 512 MiB and at most 4 GiB, but never more than a quarter of it.
     #[must_use]
     pub fn new(folders: Vec<PathBuf>, reserve_bytes: Option<u64>) -> Self {
-        DiskGauge { folders, reserve_bytes, short: false, free: 0 }
+        DiskGauge { folders, reserve_bytes, short: false, free: 0, size: 0, limit: 0 }
+    }
+
+    /// Changes the reserve of [`Self::new`] for the next measurements.
+    pub fn set_reserve(&mut self, reserve_bytes: Option<u64>) {
+        self.reserve_bytes = reserve_bytes;
+    }
+
+    /// The size of the fullest file system at the last measurement.
+    #[must_use]
+    pub fn size_bytes(&self) -> u64 {
+        self.size
+    }
+
+    /// The reserve of the fullest file system at the last measurement.
+    #[must_use]
+    pub fn limit_bytes(&self) -> u64 {
+        self.limit
     }
 
     /// The free bytes of the fullest file system at the last measurement.
@@ -194,19 +213,21 @@ impl DiskGauge {
     /// The free space of a folder's file system cannot be read; the previous result stays valid.
     pub fn measure(&mut self) -> io::Result<Option<Shortage>> {
         let shortages = self.folders.iter().map(|folder| self.measure_folder(folder));
-        let shortages = shortages.collect::<io::Result<Vec<Shortage>>>()?;
-        let margin = |found: &Shortage| i128::from(found.free) - i128::from(found.limit);
-        let Some(found) = shortages.into_iter().min_by_key(margin) else { return Ok(None) };
-        self.free = found.free;
+        let shortages = shortages.collect::<io::Result<Vec<_>>>()?;
+        let margin =
+            |(found, _): &(Shortage, u64)| i128::from(found.free) - i128::from(found.limit);
+        let Some((found, size)) = shortages.into_iter().min_by_key(margin) else { return Ok(None) };
+        (self.free, self.size, self.limit) = (found.free, size, found.limit);
         self.short = is_short(found, self.short);
         Ok(self.short.then_some(found))
     }
 
-    fn measure_folder(&self, folder: &Path) -> io::Result<Shortage> {
+    /// Also returns the size of the file system.
+    fn measure_folder(&self, folder: &Path) -> io::Result<(Shortage, u64)> {
         let found = rustix::fs::statvfs(folder)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
         let limit = self.reserve_bytes.unwrap_or_else(|| reserve_of(bytes(found.f_blocks)));
-        Ok(Shortage { free: bytes(found.f_bavail), limit })
+        Ok((Shortage { free: bytes(found.f_bavail), limit }, bytes(found.f_blocks)))
     }
 }
 

@@ -123,10 +123,12 @@ impl StoreBuilder {
         let registry = Arc::new(registry);
         let mut pool = |name: &str, count: usize| -> Result<Sender<SnapshotTask>, StartError> {
             let (sender, queue) = unbounded();
+            let rate = Arc::new(RateLimiter::new(self.config.snapshot_bytes_per_second));
+            threads.snapshot_rates.push(Arc::clone(&rate));
             let own = SnapshotThread {
                 worker: self.snapshot_worker(),
                 registry: Arc::clone(&registry),
-                rate: Arc::new(RateLimiter::new(self.config.snapshot_bytes_per_second)),
+                rate,
                 stopped: stopped.clone(),
                 shell: shell.clone(),
             };
@@ -267,6 +269,8 @@ pub(crate) struct Threads {
     workers: Vec<JoinHandle<()>>,
     stop_background: Sender<()>,
     snapshots: Vec<JoinHandle<()>>,
+    /// One for each queue of the snapshot threads.
+    pub(crate) snapshot_rates: Vec<Arc<RateLimiter>>,
     sync: Vec<JoinHandle<()>>,
 }
 
@@ -280,6 +284,7 @@ impl Default for Threads {
             workers: Vec::new(),
             stop_background: unbounded().0,
             snapshots: Vec::new(),
+            snapshot_rates: Vec::new(),
             sync: Vec::new(),
         }
     }

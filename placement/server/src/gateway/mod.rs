@@ -19,8 +19,9 @@ mod watch;
 use super::access::Caller;
 use super::budget::{Charge, Meter, Prepaid};
 use super::health::{Health, Phase};
+use super::requests::{Micros, Timer, Trace};
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::{Extension, Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -78,7 +79,21 @@ pub fn routes<'a>(
 }
 
 async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Result<Response, Answer> {
-    let reader = request::reader(&request.uri().path()[PREFIX.len()..])?;
+    let (reader, series) = request::reader(&request.uri().path()[PREFIX.len()..])?;
+    let caller = Caller::of(request.extensions());
+    let mut timer = Timer::new(Trace::new(Some(series), Micros::now()), caller.name());
+    let response = respond(gateway, request, reader, &mut timer.trace).await.into_response();
+    let bytes = || HttpBody::size_hint(response.body()).lower() as usize;
+    timer.end(response::failure(response.status()), bytes);
+    Ok(response)
+}
+
+async fn respond(
+    gateway: Arc<Gateway>,
+    request: Request,
+    reader: request::Reader,
+    trace: &mut Trace,
+) -> Result<Response, Answer> {
     gateway.check(&request)?;
     let caller = Caller::of(request.extensions());
     let mut charge =
@@ -95,9 +110,18 @@ async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Result
     let runtime = runtime.map_err(|error| Answer::error("unavailable", &error.to_string()))?;
     // Ends the task when the caller has gone away.
     let mut task = JoinSet::new();
-    task.spawn_on(Arc::clone(&gateway).serve(caller, reader, body, charge), runtime.handle());
-    let served = task.join_next().await.and_then(Result::ok);
-    served.ok_or_else(|| Answer::error("unknown", "the server has given the request up"))?
+    trace.bytes = body.len();
+    let (own, mut described) = (Arc::clone(&gateway), *trace);
+    let serve = async move {
+        let served = own.serve(caller, reader, body, charge, &mut described).await;
+        (served, described)
+    };
+    task.spawn_on(serve, runtime.handle());
+    let Some(Ok((served, described))) = task.join_next().await else {
+        return Err(Answer::error("unknown", "the server has given the request up"));
+    };
+    *trace = described;
+    served
 }
 
 impl Gateway {
@@ -124,10 +148,15 @@ impl Gateway {
         reader: request::Reader,
         body: Vec<u8>,
         charge: Charge,
+        trace: &mut Trace,
     ) -> Result<Response, Answer> {
         let request =
             request::parse(reader, &body).map_err(|why| Answer::error("invalid", &why))?;
         drop(body);
+        trace.set_key(request.operation.first_key());
+        if request.operation.waits() {
+            trace.begun = None;
+        }
         caller.check(|grants| access::needs(grants, &request.operation))?;
         let account = charge.account();
         let _answer = account.wait_for(request.operation.answer_bytes_max()).await?;
@@ -164,7 +193,8 @@ impl Gateway {
 
     async fn client(&self, caller: &Caller, limit: Duration) -> Result<Client, Answer> {
         let user = access::named_user(caller);
-        let (slot, mut builder) = (self.clients.of(user), Client::builder().cluster(&self.cluster));
+        let (slot, mut builder) =
+            (self.clients.of(user), Client::builder().internal().cluster(&self.cluster));
         if let Some(user) = user {
             builder = builder.on_behalf_of(user);
         }

@@ -1,6 +1,7 @@
 //! The operations by name, and the fields of each.
 
 use super::response::Answer;
+use crate::requests::{Api, Series, txn_key};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use flotilla_client::json::{Call, FeedStart, Fields, Parsed, Write, txn_from_json};
@@ -9,6 +10,7 @@ use flotilla_client::pb::{self, op::Kind};
 use flotilla_client::watch::Keys;
 use flotilla_client::{Consistency, Error, Expected, KeyRange};
 use serde_json::Value;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 const TIMEOUT_MS_DEFAULT: u64 = 5_000;
@@ -69,6 +71,30 @@ impl Operation {
         }
     }
 
+    /// Its first key, for the log of slow requests. Empty if it has none.
+    pub(super) fn first_key(&self) -> &[u8] {
+        let key = match self {
+            Operation::Call(
+                Call::Get(key, _)
+                | Call::Contains(key)
+                | Call::NextSequence(key, _)
+                | Call::LatestSequence(key)
+                | Call::ResetSequence(key)
+                | Call::LockHolder(key),
+            ) => Some(key),
+            Operation::Call(Call::Write(write)) => Some(&write.op.key),
+            Operation::Call(Call::PutMany(records)) => records.first().map(|(key, _)| key),
+            Operation::Call(Call::DeleteMany(keys)) | Operation::GetMany(keys) => keys.first(),
+            Operation::Call(Call::DeleteRange { range, .. }) => Some(&range.start),
+            Operation::Call(Call::Txn(txn)) => return txn_key(txn),
+            Operation::Scan(scan) => Some(&scan.range.start),
+            Operation::Acquire(lock) => Some(&lock.name),
+            Operation::Renew(held) | Operation::Release(held) => Some(&held.name),
+            Operation::Call(_) | Operation::Watch(_) => None,
+        };
+        key.map(|key| &key[..]).unwrap_or_default()
+    }
+
     /// The most bytes of records that it holds at a time.
     pub(super) fn answer_bytes_max(&self) -> usize {
         let records = match self {
@@ -113,9 +139,15 @@ const OPERATIONS: [(&str, Reader); 19] = [
     ("lock/holder", |f| call(Call::LockHolder(name(f)?))),
 ];
 
-pub(super) fn reader(name: &str) -> Result<Reader, Answer> {
-    let found = OPERATIONS.iter().find(|(known, _)| *known == name);
-    found.map(|(_, reader)| *reader).ok_or_else(|| {
+/// The counters of each of [`OPERATIONS`].
+static SERIES: LazyLock<[&Series; OPERATIONS.len()]> = LazyLock::new(|| {
+    let reads = ["get", "contains", "scan", "watch", "seq/latest", "lock/holder"];
+    OPERATIONS.map(|(name, _)| Series::of(Api::Json, name, reads.contains(&name)))
+});
+
+pub(super) fn reader(name: &str) -> Result<(Reader, &'static Series), Answer> {
+    let found = OPERATIONS.iter().position(|(known, _)| *known == name);
+    found.map(|index| (OPERATIONS[index].1, SERIES[index])).ok_or_else(|| {
         let known = OPERATIONS.map(|(name, _)| name).join(", ");
         let message = format!("'{name:.60}' is no operation; these are: {known}");
         Answer::error("invalid", &message).with_status(StatusCode::NOT_FOUND)

@@ -2,6 +2,7 @@
 
 use crate::access::Denial;
 use crate::budget::Busy;
+use crate::requests::Reason;
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -47,6 +48,20 @@ fn status(error_kind: &str) -> StatusCode {
         "disk_full" => StatusCode::INSUFFICIENT_STORAGE,
         _ => StatusCode::CONFLICT,
     }
+}
+
+/// Why a request counts as failed. An absent key and a condition that does not hold are answers.
+pub(super) fn failure(status: StatusCode) -> Option<Reason> {
+    Some(match status {
+        StatusCode::OK | StatusCode::NOT_FOUND | StatusCode::PRECONDITION_FAILED => return None,
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Reason::Denied,
+        StatusCode::CONFLICT | StatusCode::GONE => Reason::Refused,
+        StatusCode::TOO_MANY_REQUESTS => Reason::Busy,
+        StatusCode::INSUFFICIENT_STORAGE => Reason::DiskFull,
+        StatusCode::SERVICE_UNAVAILABLE => Reason::Unavailable,
+        StatusCode::GATEWAY_TIMEOUT => Reason::Unknown,
+        _ => Reason::Invalid,
+    })
 }
 
 impl From<Value> for Answer {

@@ -33,7 +33,8 @@ pub struct Server {
 }
 
 pub(super) async fn run(users: &'static Users, Server { address, cluster, seeds }: Server) {
-    let builder = cluster.iter().fold(Client::builder(), |builder, id| builder.cluster(id));
+    let builder =
+        cluster.iter().fold(Client::builder().internal(), |builder, id| builder.cluster(id));
     let kv = loop {
         match builder.clone().connect(&seeds).await {
             Ok(kv) => break kv,

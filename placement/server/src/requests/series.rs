@@ -1,0 +1,241 @@
+//! The counters of requests. Any thread adds to them without a lock.
+//!
+//! Labels are constants of the program, so a client cannot create a series.
+
+use crate::exposition::Exposition;
+use flotilla_client::mq::ErrorKind;
+use flotilla_client::pb;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// The upper bounds of the histogram's buckets, in microseconds.
+const BOUNDS: [u64; 15] = [
+    250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
+    2_500_000, 5_000_000, 10_000_000,
+];
+const BUCKETS: usize = BOUNDS.len() + 1;
+/// In the order of the variants.
+const APIS: [&str; 6] = ["kv", "json", "mq", "rocketmq", "oxia", "internal"];
+/// In the order of the variants.
+const REASONS: [&str; 11] = [
+    "not_leader",
+    "epoch_not_match",
+    "too_old",
+    "invalid",
+    "refused",
+    "denied",
+    "busy",
+    "disk_full",
+    "unavailable",
+    "unknown",
+    "cancelled",
+];
+
+static ALL: Mutex<BTreeMap<(Api, &'static str), &'static Series>> = Mutex::new(BTreeMap::new());
+static ERRORS: [[AtomicU64; REASONS.len()]; APIS.len()] =
+    [const { [const { AtomicU64::new(0) }; REASONS.len()] }; APIS.len()];
+pub(super) static SLOW: AtomicU64 = AtomicU64::new(0);
+
+/// The protocol of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Api {
+    Kv,
+    Json,
+    Mq,
+    Rocketmq,
+    Oxia,
+    /// A KV request of a server: for a request of another API, or for a job of its own.
+    Internal,
+}
+
+impl Api {
+    pub(super) fn name(self) -> &'static str {
+        APIS[self as usize]
+    }
+}
+
+/// Why a request has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    NotLeader,
+    EpochNotMatch,
+    TooOld,
+    Invalid,
+    Refused,
+    Denied,
+    Busy,
+    DiskFull,
+    Unavailable,
+    Unknown,
+    /// The caller has left, or its deadline has passed.
+    Cancelled,
+}
+
+impl Reason {
+    pub(super) fn name(self) -> &'static str {
+        REASONS[self as usize]
+    }
+
+    #[must_use]
+    pub fn of_kv(error: &pb::Error) -> Reason {
+        use pb::error::Kind;
+        match error.kind() {
+            _ if error.reason() == pb::error::Reason::Denied => Reason::Denied,
+            Kind::NotLeader => Reason::NotLeader,
+            Kind::EpochNotMatch => Reason::EpochNotMatch,
+            Kind::TooOld => Reason::TooOld,
+            Kind::Invalid => Reason::Invalid,
+            Kind::Refused => Reason::Refused,
+            Kind::Busy => Reason::Busy,
+            Kind::DiskFull => Reason::DiskFull,
+            Kind::Closed => Reason::Unavailable,
+            Kind::Unknown | Kind::Unspecified => Reason::Unknown,
+        }
+    }
+
+    /// `None` for `NotFound`, which is an answer like that to a get of an absent key.
+    #[must_use]
+    pub fn of_mq(kind: ErrorKind) -> Option<Reason> {
+        Some(match kind {
+            ErrorKind::NotFound => return None,
+            ErrorKind::Invalid => Reason::Invalid,
+            ErrorKind::Denied => Reason::Denied,
+            ErrorKind::Busy => Reason::Busy,
+            ErrorKind::Unavailable => Reason::Unavailable,
+            ErrorKind::Unknown => Reason::Unknown,
+            _ => Reason::Refused,
+        })
+    }
+}
+
+/// The counters of one operation of one API.
+#[derive(Debug)]
+pub struct Series {
+    pub(super) api: Api,
+    pub(super) operation: &'static str,
+    only_reads: bool,
+    items: AtomicU64,
+    micros: AtomicU64,
+    /// Requests that are in no bucket.
+    untimed: AtomicU64,
+    buckets: [AtomicU64; BUCKETS],
+}
+
+impl Series {
+    /// The series with these labels. It takes a lock, so keep the result.
+    #[must_use]
+    pub fn of(api: Api, operation: &'static str, only_reads: bool) -> &'static Series {
+        let create = || -> &'static Series {
+            Box::leak(Box::new(Series {
+                api,
+                operation,
+                only_reads,
+                items: AtomicU64::new(0),
+                micros: AtomicU64::new(0),
+                untimed: AtomicU64::new(0),
+                buckets: Default::default(),
+            }))
+        };
+        let series: &'static Series = ALL.lock().entry((api, operation)).or_insert_with(create);
+        series
+    }
+
+    #[inline]
+    pub(super) fn record(&self, micros: Option<u64>, items: usize, failure: Option<Reason>) {
+        self.items.fetch_add(items as u64, Relaxed);
+        if let Some(micros) = micros {
+            self.buckets[BOUNDS.partition_point(|bound| *bound < micros)].fetch_add(1, Relaxed);
+            self.micros.fetch_add(micros, Relaxed);
+        } else {
+            self.untimed.fetch_add(1, Relaxed);
+        }
+        if let Some(reason) = failure {
+            ERRORS[self.api as usize][reason as usize].fetch_add(1, Relaxed);
+        }
+    }
+
+    fn counts(&self) -> impl Iterator<Item = u64> {
+        self.buckets.iter().map(|bucket| bucket.load(Relaxed))
+    }
+
+    fn requests(&self) -> u64 {
+        self.counts().sum::<u64>() + self.untimed.load(Relaxed)
+    }
+
+    fn labels(&self) -> String {
+        format!("api=\"{}\",operation=\"{}\"", self.api.name(), self.operation)
+    }
+}
+
+/// The requests of clients since the process has started, over all APIs.
+#[derive(Debug)]
+pub struct Totals {
+    /// One count for each of [`bounds_seconds`], and one for longer requests.
+    pub reads: Vec<u64>,
+    pub writes: Vec<u64>,
+    /// Failures that the server has caused.
+    pub errors: u64,
+}
+
+#[must_use]
+pub fn bounds_seconds() -> Vec<f64> {
+    BOUNDS.iter().map(|micros| *micros as f64 / 1e6).collect()
+}
+
+#[must_use]
+pub fn totals() -> Totals {
+    let mut totals = Totals { reads: vec![0; BUCKETS], writes: vec![0; BUCKETS], errors: 0 };
+    for series in ALL.lock().values().filter(|series| series.api != Api::Internal) {
+        let sums = if series.only_reads { &mut totals.reads } else { &mut totals.writes };
+        sums.iter_mut().zip(series.counts()).for_each(|(sum, count)| *sum += count);
+    }
+    for errors in &ERRORS[..Api::Internal as usize] {
+        let own = &errors[Reason::Busy as usize..=Reason::Unknown as usize];
+        totals.errors += own.iter().map(|count| count.load(Relaxed)).sum::<u64>();
+    }
+    totals
+}
+
+pub(crate) fn expose(out: &mut Exposition) {
+    const REQUESTS: &str = "flotilla_requests_total";
+    const ITEMS: &str = "flotilla_request_items_total";
+    const FAILED: &str = "flotilla_request_errors_total";
+    let mut all: Vec<&Series> = ALL.lock().values().copied().collect();
+    let apis: BTreeSet<Api> = all.iter().map(|series| series.api).collect();
+    // Most methods of the other APIs are never called.
+    all.retain(|series| series.api == Api::Kv || series.requests() > 0);
+
+    out.family(REQUESTS, "counter", "Requests that have ended, including failed ones.");
+    for series in &all {
+        out.sample(REQUESTS, &series.labels(), series.requests());
+    }
+    out.family(ITEMS, "counter", "Keys, writes and transactions in these requests.");
+    for series in &all {
+        out.sample(ITEMS, &series.labels(), series.items.load(Relaxed));
+    }
+    out.family(FAILED, "counter", "Requests that have failed.");
+    for api in apis {
+        for (reason, count) in REASONS.iter().zip(&ERRORS[api as usize]) {
+            let labels = format!("api=\"{}\",reason=\"{reason}\"", api.name());
+            out.sample(FAILED, &labels, count.load(Relaxed));
+        }
+    }
+    out.family("flotilla_request_seconds", "histogram", "Time until the answer is ready.");
+    let bounds = bounds_seconds().into_iter().map(|bound| bound.to_string());
+    let bounds: Vec<String> = bounds.chain(["+Inf".to_owned()]).collect();
+    for series in &all {
+        let (labels, mut total) = (series.labels(), 0);
+        for (bound, count) in bounds.iter().zip(series.counts()) {
+            total += count;
+            let labels = format!("{labels},le=\"{bound}\"");
+            out.sample("flotilla_request_seconds_bucket", &labels, total);
+        }
+        let seconds = series.micros.load(Relaxed) as f64 / 1e6;
+        out.sample("flotilla_request_seconds_sum", &labels, seconds);
+        out.sample("flotilla_request_seconds_count", &labels, total);
+    }
+    let help = "Requests that took at least slow_request_ms.";
+    out.single("flotilla_slow_requests_total", "counter", help, SLOW.load(Relaxed));
+}
