@@ -120,9 +120,9 @@ pub use connection::{CALL_PATH, Channel, UnaryBody, tls_required_status, wrong_c
 pub use connection::{
     FORWARD_METADATA, lazy_channel, refer_to_stores, settled_status, was_not_accepted,
 };
-pub use connection::{Rpc, dial};
 #[doc(hidden)]
-pub use connection::{USER_METADATA, denied_error, denied_status};
+pub use connection::{INTERNAL_METADATA, USER_METADATA, denied_error, denied_status};
+pub use connection::{Rpc, dial};
 pub use consistency::Consistency;
 pub use error::{Error, Refusal, Result};
 pub use key_value::{Holder, KeyValue};

@@ -26,6 +26,7 @@ pub mod config;
 pub mod connector;
 mod console;
 pub mod convert;
+pub mod disk_metrics;
 pub mod driver;
 pub mod folder;
 mod foreign;

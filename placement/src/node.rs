@@ -344,7 +344,7 @@ fn member_state(
         driver: Mutex::new(Driver::new(timing, now)),
         operating: tokio::sync::Mutex::default(),
         clock,
-        metrics: Metrics::new(connections.metrics())?,
+        metrics: Metrics::new(connections.metrics(), settings)?,
         stores: settings.stores,
         in_stores: settings.in_stores,
         layout: settings.layout.clone(),

@@ -36,6 +36,13 @@ impl Store {
         self.router.submit(requests);
     }
 
+    /// Changes [`crate::Config::snapshot_bytes_per_second`], also for snapshots in progress.
+    pub fn set_snapshot_rate(&self, bytes_per_second: u64) {
+        if let Some(threads) = &*self.threads.lock() {
+            threads.snapshot_rates.iter().for_each(|rate| rate.set(bytes_per_second));
+        }
+    }
+
     /// Replicates and applies `command`. Answers [`crate::Answer::Applied`] after the local apply,
     /// which follows a synced write on a majority.
     ///

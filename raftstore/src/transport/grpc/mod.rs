@@ -309,6 +309,11 @@ impl GrpcTransport {
         self.shared.start.store(number, Ordering::Release);
     }
 
+    /// Changes [`GrpcConfig::snapshot_bytes_per_second`], also for snapshots in flight.
+    pub fn set_snapshot_rate(&self, bytes_per_second: u64) {
+        self.shared.snapshot_rate.set(bytes_per_second);
+    }
+
     /// Sets the receiver of messages. Until then streams of other stores are refused as
     /// unavailable.
     pub fn set_inbound(&self, inbound: Arc<dyn Inbound>) {
