@@ -1,0 +1,268 @@
+//! `store can-stop`: whether every Raft group keeps its quorum without one server.
+//!
+//! The answer is yes only if two surveys, one second apart, both say so. In the second one a replica
+//! must have stored all entries that were committed in the first. So a replica that is stuck does not
+//! count, however small its lag is.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::Args;
+use flotilla_client::Address;
+use serde::Serialize;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use super::quorum::{Groups, LAG_MAX, Required};
+use super::status::Name;
+use super::survey::{Survey, member_address};
+use crate::common::{Common, parse_timeout};
+use crate::connect::Connector;
+use crate::failure::Failure;
+use crate::output::{Output, table};
+use crate::progress::Progress;
+
+/// The time between the two surveys. It also covers the 900 ms in which a restarted server does not
+/// vote.
+const CONFIRM_AFTER: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(500);
+const BLOCKED_LISTED_MAX: usize = 10;
+const EXIT_NO: u8 = 3;
+
+pub const HELP: &str = "\
+The command asks every server directly. A server that does not answer does not count for a quorum.
+With --peers, placement's Raft group is checked too. The answer reserves nothing, so stop only one
+store at a time.
+
+Exit codes: 0 yes; 3 no, or not known; 2 wrong usage; 5 no server answers.
+
+Examples:
+  kv store can-stop 3
+  kv store can-stop 10.0.0.3:7110 --wait 5m && systemctl restart flotilla";
+
+#[derive(Args, Debug)]
+pub struct CanStop {
+    /// The store's id, or the address of a store or of a placement member
+    store: Target,
+    /// Ask again until the answer is yes, for at most this time
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
+    wait: Option<Duration>,
+    /// A replica that lags by more log entries than this does not count for a quorum
+    #[arg(long, value_name = "ENTRIES", default_value_t = LAG_MAX)]
+    lag_max: u64,
+}
+
+#[derive(Clone, Debug)]
+enum Target {
+    Id(u64),
+    Address(Address),
+}
+
+impl FromStr for Target {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let target = text.parse().map(Target::Id).or_else(|_| text.parse().map(Target::Address));
+        target.map_err(|_| "write a store's id, such as 3, or its address as HOST:PORT")
+    }
+}
+
+/// The result for one server.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Verdict {
+    pub can_stop: bool,
+    /// The Raft groups in which the server votes.
+    pub groups: usize,
+    pub blocked_groups: usize,
+    /// The first of the blocked Raft groups.
+    pub blocked: Vec<Blocked>,
+    /// What could not be checked.
+    pub unknown: Vec<String>,
+    pub lag: Vec<Lag>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Blocked {
+    /// `None` for placement's Raft group.
+    pub group: Option<u64>,
+    pub reason: String,
+}
+
+/// The replica of a store that lags most.
+#[derive(Debug, Serialize)]
+pub(super) struct Lag {
+    pub store: u64,
+    pub entries_max: u64,
+    pub group: u64,
+}
+
+impl CanStop {
+    pub async fn run(
+        &self,
+        common: &Common,
+        connector: &Connector<'_>,
+        out: &mut Output,
+    ) -> Result<(), Failure> {
+        let deadline = Instant::now() + self.wait.unwrap_or_default();
+        let progress = Progress::new(out.json);
+        let (name, verdict) = loop {
+            let begun = Instant::now();
+            let result = self.check(common, connector).await;
+            let waits_for = match &result {
+                Ok((_, verdict)) => verdict.reasons().next(),
+                Err(Failure::Client(error)) => Some(error.message().to_owned()),
+                Err(_) => None,
+            };
+            let left = deadline.saturating_duration_since(Instant::now());
+            match waits_for {
+                Some(reason) if !left.is_zero() => progress.show(&format!("waiting: {reason}")),
+                _ => break result?,
+            }
+            // The status of a store with many replicas is expensive, so a slow survey pauses longer.
+            sleep(begun.elapsed().max(RETRY_PAUSE_MIN).min(left)).await;
+        };
+        drop(progress);
+        let printed = verdict.print(name, out).and_then(|()| out.flush());
+        // A closed pipe must not turn a no into exit code 0.
+        if verdict.can_stop { printed } else { Err(Failure::Exit(EXIT_NO)) }
+    }
+
+    async fn check(
+        &self,
+        common: &Common,
+        connector: &Connector<'_>,
+    ) -> Result<(Name, Verdict), Failure> {
+        let address = match &self.store {
+            Target::Address(address) => Some(address.as_str()),
+            Target::Id(_) => None,
+        };
+        let mut survey = Survey::take(common, connector, address).await?;
+        let name = self.store.find(&survey)?;
+        let mut required = Required { lag_max: self.lag_max, commits: BTreeMap::new() };
+        let groups = Groups::of(&survey, &required);
+        let first = Verdict::of(&survey, &groups, name);
+        if !first.can_stop {
+            return Ok((name, first));
+        }
+        required.commits =
+            groups.led.iter().map(|it| (it.leader.group, it.leader.commit)).collect();
+        sleep(CONFIRM_AFTER).await;
+        survey.refresh(common.timeout).await;
+        Ok((name, Verdict::of(&survey, &Groups::of(&survey, &required), name)))
+    }
+}
+
+impl Target {
+    fn find(&self, survey: &Survey) -> Result<Name, Failure> {
+        match self {
+            Target::Id(id) => Some(Name::Store(*id))
+                .filter(|name| survey.servers.contains_key(name) || survey.lost.contains(name))
+                .ok_or_else(|| Failure::no_store(*id)),
+            Target::Address(address) => survey.server_at(address.as_str()).ok_or_else(|| {
+                Failure::refused(format!("no server is known at {address}: see `kv stores`"))
+            }),
+        }
+    }
+}
+
+/// The servers that stop with the process of `name`, and whether placement may be among them.
+fn process_of(survey: &Survey, name: Name) -> (Vec<Name>, bool) {
+    let Some(server) = survey.servers.get(&name).filter(|_| name.is_store()) else {
+        return (vec![name], !name.is_store());
+    };
+    let (address, is_peer) = match &server.status {
+        Ok(status) if status.waits_for.is_none() => {
+            (status.member_address.clone(), status.member_address.is_some())
+        }
+        // It cannot say whether it is a peer. It may be one if other stores are.
+        _ => {
+            let has_peers = survey.answers().any(|(_, status)| status.member_address.is_some());
+            (member_address(&server.address), has_peers)
+        }
+    };
+    let members = survey.servers.iter().filter(|(other, member)| {
+        is_peer && !other.is_store() && Some(&member.address) == address.as_ref()
+    });
+    (members.map(|(member, _)| *member).chain([name]).collect(), is_peer)
+}
+
+impl Verdict {
+    pub(super) fn of(survey: &Survey, groups: &Groups<'_>, name: Name) -> Verdict {
+        let (stopped, stops_placement) = process_of(survey, name);
+        let mut verdict = Verdict::default();
+        for group in &groups.led {
+            if !stopped.iter().any(|server| group.has_voter(*server)) {
+                continue;
+            }
+            verdict.groups += 1;
+            if group.margin(&stopped).is_none() {
+                let id = (!group.is_placement).then_some(group.leader.group);
+                verdict.block(id, || group.explain(&stopped));
+            }
+        }
+        if stops_placement && groups.placement().is_none() {
+            verdict.block(None, || "no leader answers".to_owned());
+        }
+        if name.is_store() && !groups.cover_all_keys {
+            for group in &groups.leaderless {
+                verdict.block(Some(*group), || "no leader answers".to_owned());
+            }
+            verdict.unknown.push("for some keys, no leader of a region answers".to_owned());
+        }
+        verdict.can_stop = verdict.blocked_groups == 0 && verdict.unknown.is_empty();
+        verdict.lag = largest_lags(groups);
+        verdict
+    }
+
+    fn block(&mut self, group: Option<u64>, reason: impl FnOnce() -> String) {
+        self.blocked_groups += 1;
+        if self.blocked.len() < BLOCKED_LISTED_MAX {
+            self.blocked.push(Blocked { group, reason: reason() });
+        }
+    }
+
+    pub(super) fn reasons(&self) -> impl Iterator<Item = String> {
+        let blocked = self.blocked.iter().map(|Blocked { group, reason }| match group {
+            Some(group) => format!("Raft group {group} would have no quorum: {reason}"),
+            None => format!("placement would have no quorum: {reason}"),
+        });
+        blocked.chain(self.unknown.iter().cloned())
+    }
+
+    fn print(&self, name: Name, out: &mut Output) -> Result<(), Failure> {
+        if out.json {
+            let mut object = json!(self);
+            object[if name.is_store() { "store" } else { "member" }] = json!(name.id());
+            return out.object(&object);
+        }
+        out.line(&match self.can_stop {
+            true => format!("yes: {name} can stop; it votes in {} Raft groups", self.groups),
+            false => format!("no: {name} cannot stop now"),
+        })?;
+        self.reasons().try_for_each(|reason| out.line(&format!("  {reason}")))?;
+        if let more @ 1.. = self.blocked_groups - self.blocked.len() {
+            out.line(&format!("  and {more} more Raft groups"))?;
+        }
+        let mut rows = table(&["STORE", "LARGEST LAG", "IN GROUP"]);
+        for Lag { store, entries_max, group } in &self.lag {
+            let group = if *entries_max > 0 { group.to_string() } else { "-".to_owned() };
+            rows.add_row([store.to_string(), format!("{entries_max} entries"), group]);
+        }
+        if self.lag.is_empty() { Ok(()) } else { out.table(&rows) }
+    }
+}
+
+fn largest_lags(groups: &Groups<'_>) -> Vec<Lag> {
+    let mut largest: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
+    for group in groups.led.iter().filter(|group| !group.is_placement) {
+        for member in &group.members {
+            if let Some(lag) = member.lag {
+                let known = largest.entry(member.server.id()).or_default();
+                *known = (lag, group.leader.group).max(*known);
+            }
+        }
+    }
+    let lag = |(store, (entries_max, group))| Lag { store, entries_max, group };
+    largest.into_iter().map(lag).collect()
+}

@@ -1,0 +1,119 @@
+//! A result of a check, and the pages of the manual that findings refer to.
+
+use serde::Serialize;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// It needs no action, or a check was not possible.
+    Note,
+    Warning,
+    /// Requests fail, or data is at risk.
+    Critical,
+}
+
+impl Severity {
+    pub fn name(self) -> &'static str {
+        match self {
+            Severity::Note => "note",
+            Severity::Warning => "warning",
+            Severity::Critical => "critical",
+        }
+    }
+
+    pub fn exit_code(self) -> u8 {
+        match self {
+            Severity::Note => 0,
+            Severity::Warning => 1,
+            Severity::Critical => 3,
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub struct Finding {
+    pub check: &'static str,
+    pub severity: Severity,
+    pub problem: String,
+    /// What to do.
+    pub advice: &'static str,
+    /// A path in the manual.
+    pub runbook: &'static str,
+}
+
+/// What to do about one kind of problem, and where the manual has the steps.
+#[derive(Clone, Copy)]
+pub struct Remedy {
+    advice: &'static str,
+    runbook: &'static str,
+}
+
+/// The findings of the checks that have run.
+#[derive(Debug, Default)]
+pub struct Findings {
+    /// The name of the check that runs.
+    pub check: &'static str,
+    pub list: Vec<Finding>,
+}
+
+impl Findings {
+    pub fn add(&mut self, severity: Severity, remedy: Remedy, problem: impl Into<String>) {
+        let Remedy { advice, runbook } = remedy;
+        let (check, problem) = (self.check, problem.into());
+        self.list.push(Finding { check, severity, problem, advice, runbook });
+    }
+}
+
+macro_rules! remedies {
+    ($($name:ident: $runbook:literal, $advice:literal;)*) => {
+        $(pub const $name: Remedy =
+            Remedy { advice: $advice, runbook: concat!("docs/guides/", $runbook) };)*
+        #[cfg(test)]
+        const ALL: &[Remedy] = &[$($name),*];
+    };
+}
+
+remedies! {
+    UPGRADE: "upgrade.md", "Upgrade the remaining servers, one at a time.";
+    LEVEL: "upgrade.md", "The level rises when placement has heard the new version from every server. Start or remove the servers that are down.";
+    CLOCK: "runbooks/clock-skew.md", "Synchronise the machine's clock, for example with NTP.";
+    DISK_FULL: "runbooks/disk-full.md", "Free space on the disk, enlarge it, or add stores.";
+    DISK_SLOW: "runbooks/disk-slow.md", "Check the device, and other programs that use it.";
+    LOG_SYNC: "deploy.md", "Turn the sync of the log on, and restart the store.";
+    STORE_DOWN: "runbooks/store-down.md", "Start the store. If it runs, check the network between this machine and the store.";
+    STORE_UNUSED: "runbooks/store-down.md", "Start the store, or remove it with `kv store remove`.";
+    NOT_SERVING: "runbooks/store-down.md", "Wait until the server has started or stopped. If that does not end, read its log.";
+    OLDER_COPY: "runbooks/older-copy.md", "Find out which data directory of the store is the newest.";
+    NETWORK: "runbooks/store-unreachable.md", "Check the firewall and the advertised addresses. Stop no server until this is repaired.";
+    PLACEMENT_DOWN: "runbooks/placement-down.md", "Start the placement members that are down, and check that this machine can reach them.";
+    PLACEMENT_UNKNOWN: "runbooks/placement-down.md", "Add the addresses of the placement members to --placement. If they are there already, start the members.";
+    PLACEMENT_ALERT: "runbooks/README.md", "Follow the advice in the message, or look it up in the table of symptoms.";
+    NO_QUORUM: "runbooks/majority-lost.md", "Bring the missing stores back. Use a forced recovery only if their data is lost.";
+    NO_MARGIN: "runbooks/store-down.md", "Stop no other server until the named replicas work again.";
+    FEW_VOTERS: "deploy.md", "For production, run at least 3 stores and 3 placement members.";
+    DAMAGED: "runbooks/damaged-data.md", "Run `kv admin group describe` for the Raft group. If the replica is not rebuilt automatically, run `kv admin group rebuild`.";
+    RENEW: "runbooks/certificate-expires.md", "Renew the certificate with `kv cert renew`.";
+    NEW_CA: "runbooks/certificate-expires.md", "Replace the CA with `kv cert ca`.";
+    TLS_FILES: "tls.md#errors", "Repair the files in the server's TLS directory before it restarts.";
+    USE_TLS: "tls.md#move-a-running-cluster-to-tls", "Unless the network is trusted, run every server in the TLS mode require.";
+    BACKUP: "runbooks/backup-too-old.md", "Take a backup with `kv backup`, and check the schedule of backups.";
+    DIFFERS: "runbooks/replicas-differ.md", "Keep the reports in the store's directory `diverged`, and check the store's hardware.";
+    COMPARE: "runbooks/replicas-differ.md#comparisons-are-overdue", "Run `kv admin check`.";
+    NEEDS_UPGRADE: "upgrade.md", "This check needs the metrics of a store of version 0.3 or later.";
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_runbook_exists() {
+        for Remedy { runbook, .. } in ALL {
+            let (file, anchor) = runbook.split_once('#').unwrap_or((runbook, ""));
+            let path = format!("{}/../{file}", env!("CARGO_MANIFEST_DIR"));
+            let page = std::fs::read_to_string(path).unwrap_or_default().to_lowercase();
+            let heading = format!("# {}", anchor.replace('-', " "));
+            assert!(page.contains(&heading), "{runbook}");
+        }
+    }
+}

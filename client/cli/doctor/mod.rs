@@ -1,0 +1,120 @@
+//! `doctor` and `store can-stop`. Both only read, and both ask the servers directly.
+//!
+//! 1. `survey` finds the servers and fetches the `status` of each over `http`.
+//! 2. `quorum` decides which replicas count. `can_stop` needs no more than that.
+//! 3. `details` fetches metrics, clocks and placement's view.
+//! 4. `checks` turns these facts into a list of `finding`s, and `bundle` writes all into an archive.
+
+mod bundle;
+pub mod can_stop;
+mod checks;
+mod details;
+mod finding;
+mod http;
+#[cfg(test)]
+mod judging_test;
+mod quorum;
+mod status;
+mod survey;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use self::details::Details;
+use self::finding::{Finding, Severity};
+use self::survey::Survey;
+use crate::common::{Common, parse_time};
+use crate::connect::Connector;
+use crate::failure::Failure;
+use crate::files::write_atomically;
+use crate::output::Output;
+
+pub const HELP: &str = "\
+It checks reachability, quorums, placement's alerts, versions, clocks, disks, certificates, the age
+of the last backup, and the comparison of replicas. Each finding says what to do, and names its
+runbook in the manual. The command changes nothing, and waits at most five times --timeout.
+
+Exit codes: 0 no findings, or only notes; 1 warnings; 3 critical findings, or denied; 2 wrong usage;
+5 no server answers.
+
+Examples:
+  kv doctor
+  kv doctor --bundle support.tar.gz";
+
+#[derive(Args, Debug)]
+pub struct Doctor {
+    /// Also write a support bundle (.tar.gz): findings, status, regions, settings, metrics and recent
+    /// warnings. It has no secrets, values or keys
+    #[arg(long, value_name = "FILE")]
+    bundle: Option<PathBuf>,
+    /// Keep the keys in the bundle: the bounds of regions, and the prefixes of rules and key groups
+    #[arg(long, requires = "bundle")]
+    bundle_keys: bool,
+    /// Warn if the last backup is older than this
+    #[arg(long, value_name = "TIME", default_value = "26h", value_parser = parse_time)]
+    backup_age_max: Duration,
+}
+
+impl Doctor {
+    pub async fn run(
+        &self,
+        common: &Common,
+        connector: &Connector<'_>,
+        out: &mut Output,
+    ) -> Result<(), Failure> {
+        let survey = Survey::take(common, connector, None).await?;
+        let details = Details::collect(&survey, common, connector, self.bundle.is_some()).await;
+        let findings = checks::run(&survey, &details, self.backup_age_max);
+        let worst = findings.iter().map(|finding| finding.severity).max();
+        let servers = survey.servers.iter().map(|(name, server)| {
+            json!({
+                "server": name.to_string(),
+                "address": server.address,
+                "answers": server.status.is_ok(),
+                "version": details.pages.get(name).and_then(|pages| pages.version()),
+                "feature_level": survey.status(*name).map(|status| status.feature_level),
+            })
+        });
+        let report = json!({
+            "cluster": survey.cluster,
+            "result": worst.filter(|worst| *worst > Severity::Note).map_or("ok", Severity::name),
+            "kv_version": env!("CARGO_PKG_VERSION"),
+            "servers": servers.collect::<Vec<_>>(),
+            "findings": findings,
+        });
+        let printed = if out.json { out.object(&report) } else { print(&survey, &findings, out) };
+        let printed = printed.and_then(|()| out.flush());
+        if let Some(path) = &self.bundle {
+            bundle::build(&report, &survey, &details, self.bundle_keys)
+                .and_then(|bytes| write_atomically(path, &bytes))
+                .map_err(|error| Failure::file(path, &error))?;
+        }
+        match worst.map_or(0, Severity::exit_code) {
+            0 => printed,
+            code => Err(Failure::Exit(code)),
+        }
+    }
+}
+
+fn print(survey: &Survey, findings: &[Finding], out: &mut Output) -> Result<(), Failure> {
+    let stores = survey.answers().filter(|(name, _)| name.is_store()).count();
+    let (cluster, members) = (&survey.cluster, survey.answers().count() - stores);
+    out.line(&format!(
+        "cluster {cluster}: {stores} stores and {members} placement members answer"
+    ))?;
+    for (check, _) in checks::CHECKS {
+        let mut own = findings.iter().filter(|finding| finding.check == check).peekable();
+        if own.peek().is_none() {
+            out.line(&format!("{:<9} {check}", "ok"))?;
+        }
+        for Finding { severity, problem, advice, runbook, .. } in own {
+            out.line(&format!("{:<9} {check}: {problem}", severity.name()))?;
+            out.line(&format!("{:<9} {advice}", ""))?;
+            out.line(&format!("{:<9} See {runbook}", ""))?;
+        }
+    }
+    Ok(())
+}
