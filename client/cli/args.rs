@@ -16,6 +16,7 @@ use crate::common::Common;
 use crate::connect::ClientArgs;
 use crate::credentials::CredentialArgs;
 use crate::data::DataCommand;
+use crate::doctor::{self, Doctor};
 use crate::key_groups::KeyGroupsCommand;
 use crate::lock::{self, LockArgs};
 use crate::metadata;
@@ -115,6 +116,9 @@ pub enum Command {
     /// Print the cluster's id, and how many stores and regions are healthy
     #[command(after_help = "Example:\n  kv status")]
     Status,
+    /// Check the cluster, say what to do about each problem, and write a support bundle
+    #[command(after_help = doctor::HELP)]
+    Doctor(Doctor),
     /// Print every region: range, epoch, leader, replicas
     #[command(after_help = "Examples:\n  kv --json regions\n  kv regions --hot --store 2")]
     Regions(RegionsArgs),
@@ -148,7 +152,7 @@ pub enum Command {
     /// Print every store: address, state, leaders, replicas
     #[command(after_help = "Example:\n  kv stores")]
     Stores,
-    /// Drain, label, limit or remove one store
+    /// Drain, label, limit or remove one store, or ask whether it can stop
     #[command(subcommand, after_help = "Example:\n  kv store remove 3")]
     Store(StoreCommand),
     /// Print or change the members of the placement driver

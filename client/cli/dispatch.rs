@@ -9,6 +9,7 @@ use crate::data::Context;
 use crate::failure::Failure;
 use crate::metadata::args::System;
 use crate::output::Output;
+use crate::store::StoreCommand;
 use crate::{admin, cluster, key_groups, metadata, placement, scheduling, store, top};
 
 pub async fn run(
@@ -45,6 +46,7 @@ async fn dispatch(command: &Command, cx: &mut Context<'_>) -> Result<(), Failure
             Box::pin(command.run(&MqClient::of(connect().await?).await?, common, out)).await
         }
         Command::Status => cluster::status(&connect().await?, out).await,
+        Command::Doctor(args) => Box::pin(args.run(common, connector, out)).await,
         Command::Regions(args) => cluster::regions(&connect().await?, common, args, out).await,
         Command::Region(args) => args.run(&connect().await?, common, out).await,
         Command::Operators(args) => scheduling::operators(&connect().await?, args, out).await,
@@ -59,7 +61,12 @@ async fn dispatch(command: &Command, cx: &mut Context<'_>) -> Result<(), Failure
         }
         Command::Top(args) => top::run(&connect().await?, args, out).await,
         Command::Stores => cluster::stores(&connect().await?, out).await,
-        Command::Store(command) => store::execute(&connect().await?, command, out).await,
+        Command::Store(StoreCommand::CanStop(args)) => {
+            Box::pin(args.run(common, connector, out)).await
+        }
+        Command::Store(StoreCommand::Order(command)) => {
+            store::execute(&connect().await?, command, out).await
+        }
         Command::Placement(command) => placement::execute(&connect().await?, command, out).await,
         Command::Cert(command) => command.run(out),
         Command::Auth(command) => command.run(&connect().await?, out).await,

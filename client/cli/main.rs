@@ -18,6 +18,7 @@ mod connect;
 mod credentials;
 mod data;
 mod dispatch;
+mod doctor;
 mod failure;
 mod files;
 mod hints;

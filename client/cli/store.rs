@@ -8,6 +8,7 @@ use flotilla_client::{Client, Error, json, pb};
 use serde_json::json;
 
 use crate::common::Setting;
+use crate::doctor::can_stop::{self, CanStop};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::progress::Progress;
@@ -17,6 +18,15 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Subcommand, Debug)]
 pub enum StoreCommand {
+    /// Check that every Raft group keeps its quorum without a store, and print how far replicas lag
+    #[command(after_help = can_stop::HELP)]
+    CanStop(CanStop),
+    #[command(flatten)]
+    Order(StoreOrder),
+}
+
+#[derive(Subcommand, Debug)]
+pub enum StoreOrder {
     /// Move a store's leaders and then its replicas to other stores, and wait until it is safe to
     /// stop
     #[command(after_help = "\
@@ -74,12 +84,12 @@ Example:
 
 pub async fn execute(
     client: &Client,
-    command: &StoreCommand,
+    command: &StoreOrder,
     out: &mut Output,
 ) -> Result<(), Failure> {
     let scheduling = client.scheduling();
     match *command {
-        StoreCommand::Drain { store, no_wait, force } => {
+        StoreOrder::Drain { store, no_wait, force } => {
             scheduling.force(force).drain(store).await?;
             if no_wait {
                 let line = format!("store {store} is being drained: see `kv top`");
@@ -87,12 +97,12 @@ pub async fn execute(
             }
             wait_until_drained(client, store, out).await
         }
-        StoreCommand::Undrain { store } => {
+        StoreOrder::Undrain { store } => {
             scheduling.submit(Order::Undrain(store)).await?;
             let line = format!("store {store} takes replicas and leaders");
             out.result(&json!({"store": store, "draining": false}), &line)
         }
-        StoreCommand::Labels { store, ref labels, force } => {
+        StoreOrder::Labels { store, ref labels, force } => {
             if !labels.is_empty() {
                 let order = SetLabels { store, labels: labels.iter().cloned().collect() };
                 scheduling.force(force).submit(Order::SetLabels(order)).await?;
@@ -100,14 +110,14 @@ pub async fn execute(
             let labels = find(scheduling.overview().await?, store)?.labels;
             out.result(&json!({"store": store, "labels": labels}), &tables::labels(&labels))
         }
-        StoreCommand::Limit { store, limit } => {
+        StoreOrder::Limit { store, limit } => {
             scheduling
                 .submit(Order::SetStoreLimit(SetStoreLimit { store, limit: limit.0 }))
                 .await?;
             let line = format!("the limit of store {store} is {limit}");
             out.result(&json!({"store": store, "limit": limit.0}), &line)
         }
-        StoreCommand::Remove { store, force } => remove(client, store, force, out).await,
+        StoreOrder::Remove { store, force } => remove(client, store, force, out).await,
     }
 }
 
