@@ -44,6 +44,9 @@ pub fn store(store: &pb::Store) -> Value {
     if !store.quarantined.is_empty() {
         object["quarantined"] = store.quarantined.clone().into();
     }
+    if !store.diverged.is_empty() {
+        object["diverged"] = store.diverged.clone().into();
+    }
     object
 }
 

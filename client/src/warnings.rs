@@ -28,7 +28,19 @@ pub fn warnings(stores: &[pb::Store]) -> Vec<String> {
     let waiting = stores.iter().filter(|store| !store.waiting.is_empty());
     let waiting = waiting.map(|store| store.waiting.clone());
     let lines = gone.chain(unreachable).chain(missing);
-    lines.chain(waiting).chain(stores.iter().filter_map(quarantine_warning)).collect()
+    let lines = lines.chain(waiting).chain(stores.iter().filter_map(quarantine_warning));
+    lines.chain(stores.iter().filter_map(divergence_warning)).collect()
+}
+
+fn divergence_warning(store: &pb::Store) -> Option<String> {
+    let (first, others) = store.diverged.split_first()?;
+    let more =
+        if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    Some(format!(
+        "store {} had a replica that differed from others in group {first}{more}; run `kv admin \
+         check {first}`, then inspect and delete the files in diverged/ of its data directory",
+        store.store
+    ))
 }
 
 fn quarantine_warning(store: &pb::Store) -> Option<String> {

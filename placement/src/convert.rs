@@ -18,6 +18,7 @@ pub fn store_route(info: pb::StoreInfo, leaders: u64, replicas: u64) -> client::
         quarantined,
         repair,
         zone,
+        diverged,
     } = info;
     client::Store {
         store,
@@ -31,6 +32,7 @@ pub fn store_route(info: pb::StoreInfo, leaders: u64, replicas: u64) -> client::
         quarantined,
         repair,
         zone,
+        diverged,
     }
 }
 

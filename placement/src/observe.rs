@@ -126,6 +126,8 @@ struct ObservedStore {
     hosted: FxHashSet<u64>,
     /// Groups whose replica there takes no part.
     quarantined: BTreeSet<u64>,
+    /// Groups for which it keeps a report that its replica differed from others.
+    diverged: Vec<u64>,
     led: FxHashSet<u64>,
     /// Regions whose leader it is to be told.
     leader_news: FxHashSet<u64>,
@@ -218,6 +220,7 @@ impl Observed {
         seen.log_end = heartbeat.log_end;
         seen.disconnected_from = heartbeat.unreachable.iter().copied().collect();
         seen.quarantined = heartbeat.quarantined.iter().copied().collect();
+        seen.diverged.clone_from(&heartbeat.diverged);
         if !heartbeat.partial {
             seen.hosted.clear();
             let labels = heartbeat.labels.clone().into_iter().collect();

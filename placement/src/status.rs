@@ -49,6 +49,8 @@ struct Store {
     quarantined: Vec<u64>,
     #[serde(skip_serializing_if = "String::is_empty")]
     repair: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    diverged: Vec<u64>,
 }
 
 #[derive(Serialize)]
@@ -115,6 +117,7 @@ fn store(store: pb::Store) -> Store {
         quarantined,
         repair,
         zone: _,
+        diverged,
     } = store;
     Store {
         store,
@@ -127,6 +130,7 @@ fn store(store: pb::Store) -> Store {
         waiting,
         quarantined,
         repair,
+        diverged,
     }
 }
 

@@ -9,6 +9,7 @@
 //! with the id [`NO_REPLICA`].
 
 mod args;
+pub mod check;
 mod displace;
 mod recover;
 mod show;

@@ -1,6 +1,7 @@
 //! Applies committed entries of one group: a pure function of region, state and entries.
 
 use super::answer::{ApplyResult, PAGE_BYTES_MAX, RESULT_BYTES, Refusal};
+use super::check;
 use super::command::{self, Command, Malformed};
 use super::journal::Journal;
 use super::keys;
@@ -30,6 +31,8 @@ pub struct ApplyOutput {
     pub meta: Option<Arc<RegionMeta>>,
     /// Set if the last applied entry has changed its shape. Later ones are left for the next call.
     pub reshaped: Option<Reshaped>,
+    /// Set if the last applied entry has the command of this comparison. Later ones are left too.
+    pub check: Option<u64>,
     /// What the children of a split get beside region, state and records.
     pub children: Vec<GroupChanges>,
     /// The sessions that were used, or have ended.
@@ -57,6 +60,7 @@ pub fn apply(
         engine,
         local,
         reshaped: None,
+        check: None,
         meta,
         state,
         overlay: Overlay::with_capacity(commands, records_capacity(task)),
@@ -91,6 +95,7 @@ pub fn apply(
             Ok(()) => {}
             Err(Fatal { damage: true, what, reason }) => {
                 context.roll_back(begun);
+                context.check = None;
                 damage = Some((index, format!("{what}: {reason}")));
                 break;
             }
@@ -101,7 +106,7 @@ pub fn apply(
             context.state.epoch = context.meta.epoch;
         }
         context.state.applied = index;
-        if context.reshaped.is_some() {
+        if context.reshaped.is_some() || context.check.is_some() {
             break;
         }
     }
@@ -126,6 +131,7 @@ pub fn apply(
         state: context.state,
         meta,
         reshaped: context.reshaped,
+        check: context.check,
         children: context.children,
         uses: context.uses,
         may_have_owned: context.may_have_owned,
@@ -153,6 +159,7 @@ struct ApplyContext<'a> {
     local: &'a dyn Fn(GroupId) -> Option<Region>,
     /// Once it is set, the rest of the entry is refused: it was meant for the old shape.
     reshaped: Option<Reshaped>,
+    check: Option<u64>,
     meta: Arc<RegionMeta>,
     state: GroupState,
     overlay: Overlay,
@@ -257,10 +264,19 @@ impl ApplyContext<'_> {
             Some(&reshape::TAG) => {
                 ReshapeCommand::decode(bytes).map(|step| self.reshape(step, entry))
             }
+            Some(&check::TAG) => check::decode(bytes).map(|id| Ok(self.note_check(id, entry))),
             _ => None,
         };
         // Every version gives this result for an unknown tag, and for damage behind these two tags.
         applied.unwrap_or(Ok(ApplyResult::Refused(Refusal::Malformed(0))))
+    }
+
+    /// Only the first comparison of an entry takes place.
+    fn note_check(&mut self, id: u64, entry: LogPosition) -> ApplyResult {
+        match *self.check.get_or_insert(id) == id {
+            true => ApplyResult::Written(entry.index),
+            false => ApplyResult::Refused(Refusal::EpochNotMatch),
+        }
     }
 
     /// Whether a command for this version of the region is applied.

@@ -12,6 +12,7 @@ mod restore;
 
 use super::apply::{self, ApplyOutput};
 use super::catalog::{SharedCatalog, SyncPoint};
+use super::check::Checks;
 use super::garbage::{self, GarbageTracker};
 use super::journal::Journal;
 use super::load::LoadSampler;
@@ -48,6 +49,7 @@ pub struct KvStateMachine {
     load: LoadSampler,
     leases: Leases,
     watches: Watches,
+    checks: Checks,
     /// See `restore.rs`; 0 if the cluster was never restored.
     restore_floor: AtomicU64,
 }
@@ -92,6 +94,7 @@ impl KvStateMachine {
             load,
             leases,
             watches,
+            checks: Checks::default(),
             restore_floor: AtomicU64::new(0),
         }))
     }
@@ -262,6 +265,12 @@ impl KvStateMachine {
         &self.watches
     }
 
+    /// The comparisons of replicas.
+    #[must_use]
+    pub fn checks(&self) -> &Checks {
+        &self.checks
+    }
+
     /// The engine's metrics.
     #[must_use]
     pub fn metrics(&self) -> prometheus::Registry {
@@ -311,7 +320,10 @@ impl KvStateMachine {
                 }
                 batch.changes.push(done.changes);
                 batch.states.push((group, done.meta, done.state, done.journal));
-                break;
+                let Some(id) = done.check else { break };
+                skip += (done.state.applied - before.applied) as usize;
+                self.freeze_for_check(task.group, id, batch)?;
+                continue;
             };
             skip += (done.state.applied - before.applied) as usize;
             self.write(batch)?;
@@ -323,6 +335,22 @@ impl KvStateMachine {
         }
         if let Some(failure) = &task.failure {
             self.catalog.change(|catalog| catalog.report_damage(task.group, failure.to_string()));
+        }
+        Ok(())
+    }
+
+    /// Writes `batch`, which ends with the entry of the comparison `id`, and freezes the region there.
+    #[cold]
+    fn freeze_for_check(
+        &self,
+        group: GroupId,
+        id: u64,
+        batch: &mut ApplyBatch,
+    ) -> Result<(), Fatal> {
+        self.write(batch)?;
+        if let Some(group) = self.group(group) {
+            let state = *group.state.lock();
+            self.checks.on_applied(id, &self.engine, &group.meta, state);
         }
         Ok(())
     }

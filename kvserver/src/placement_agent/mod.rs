@@ -367,6 +367,7 @@ impl PlacementAgent {
             nonce: folder.identity().nonce.clone(),
             outdated: folder.starts().outdated().is_some(),
             quarantined: self.context.machine.quarantined().iter().map(|group| group.0).collect(),
+            diverged: self.context.machine.checks().differing(),
             ..news
         };
         if let Some(search) = self.key_search.take_if(|search| search.is_finished()) {

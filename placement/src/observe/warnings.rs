@@ -21,6 +21,7 @@ impl Observed {
                 unreachable: unreachable.remove(store).unwrap_or_default(),
                 waiting: self.why_copy_waits(*store, now).unwrap_or_default().to_owned(),
                 quarantined: running.iter().flat_map(|seen| &seen.quarantined).copied().collect(),
+                diverged: running.iter().flat_map(|seen| &seen.diverged).copied().collect(),
                 zone: record.labels.get("zone").cloned().unwrap_or_default(),
                 ..StoreInfo::default()
             }
