@@ -174,6 +174,8 @@ pub enum AdminCommand {
     /// One Raft group. Each region has one, which `kv regions` shows
     #[command(subcommand, after_help = "Example:\n  kv admin group describe 1")]
     Group(GroupCommand),
+    /// Compare the replicas of each region by a hash of their data
+    Check(crate::admin::check::CheckArgs),
 }
 
 #[derive(Args, Debug)]

@@ -70,6 +70,9 @@ async fn dispatch(command: &Command, cx: &mut Context<'_>) -> Result<(), Failure
         Command::Placement(command) => placement::execute(&connect().await?, command, out).await,
         Command::Cert(command) => command.run(out),
         Command::Auth(command) => command.run(&connect().await?, out).await,
+        Command::Admin(AdminCommand::Check(args)) => {
+            admin::check::execute(&connect().await?, args, out).await
+        }
         Command::Admin(AdminCommand::Group(command)) => {
             admin::execute(&connect().await?, command, out).await
         }

@@ -4,6 +4,7 @@
 //! [`RunArgs`] is what clap takes from the command line and the environment, [`File`] what the
 //! TOML file may hold, [`Settings`] the checked result. Nothing here touches the data folder.
 
+mod check;
 mod peers;
 
 use crate::kv::watch::WatchLimits;
@@ -23,6 +24,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 pub use crate::process::LogFormat;
+pub use check::CheckSettings;
 pub use flotilla_client::Address;
 
 /// Longest message accepted and sent: a batch or a page of 4 MiB and what wraps it. A batch over
@@ -151,7 +153,7 @@ pub struct RunArgs {
     #[command(flatten)]
     pub mq: flotilla_mq::Settings,
     /// A TOML file with any of these settings, and with the tables raft, log, kv, transport,
-    /// limits, watch, server and mq
+    /// limits, watch, check, server and mq
     #[arg(long, env = "FLOTILLA_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// The lowest level that is logged: error, warn, info, debug or trace. Filters such as
@@ -217,6 +219,8 @@ pub struct File {
     pub limits: Limits,
     /// The limits of watches.
     pub watch: WatchLimits,
+    /// The comparison of replicas.
+    pub check: CheckSettings,
     /// The store's port, threads and disk reserve.
     pub server: ServerSettings,
     /// The MQ services, which keep the metadata of message queues.
@@ -352,6 +356,8 @@ pub struct Settings {
     pub limits: Limits,
     /// The limits of watches.
     pub watch: WatchLimits,
+    /// The comparison of replicas.
+    pub check: CheckSettings,
     /// The port and its threads.
     pub server: ServerSettings,
     /// The metadata services of message queues.
@@ -445,6 +451,7 @@ impl Settings {
             transport: file.transport,
             limits: file.limits,
             watch: file.watch,
+            check: file.check,
             server: file.server,
             mq,
         };
@@ -460,6 +467,7 @@ impl Settings {
         self.tls.validate()?;
         self.raft.validate().map_err(|e| format!("raft.{e}"))?;
         self.transport.validate().map_err(|e| format!("transport.{e}"))?;
+        self.check.validate().map_err(|e| format!("check.{e}"))?;
         self.mq.validate().map_err(|e| format!("mq.{e}"))?;
         let ranges = [
             ("server.worker_threads", self.server.worker_threads, 1, 256),
@@ -514,10 +522,11 @@ pub fn tables_help() -> String {
         transport: GrpcConfig,
         limits: Limits,
         watch: WatchLimits,
+        check: CheckSettings,
         server: ServerSettings,
     }
-    let File { raft, log, kv, transport, limits, watch, server, .. } = File::default();
-    let text = toml::to_string(&Tables { raft, log, kv, transport, limits, watch, server })
+    let File { raft, log, kv, transport, limits, watch, check, server, .. } = File::default();
+    let text = toml::to_string(&Tables { raft, log, kv, transport, limits, watch, check, server })
         .expect("plain structs of numbers are TOML");
     format!(
         "The tables of the --config file, with their defaults. A size or a time may have a unit, \

@@ -6,6 +6,7 @@
 pub mod admin;
 pub mod auth;
 mod builder;
+mod check;
 mod clear;
 mod client;
 mod many;

@@ -21,6 +21,7 @@ pub mod answer;
 mod answer_memory;
 mod apply;
 mod catalog;
+pub mod check;
 pub mod command;
 mod garbage;
 mod hash;

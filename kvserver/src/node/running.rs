@@ -11,7 +11,7 @@ use crate::folder::{Folder, Identity, Member};
 use crate::kv::KvStateMachine;
 use crate::metrics::Metrics;
 use crate::placement_agent::StartStatus;
-use crate::service::{self, ClientStreams, KvService, WatchService};
+use crate::service::{self, CheckService, ClientStreams, KvService, WatchService};
 use crate::status::StatusSource;
 use flotilla_raftstore::transport::grpc::GrpcTransport;
 use flotilla_raftstore::{DiskGauge, SnapshotDir, Store, StoreBuilder, SystemClock};
@@ -34,6 +34,7 @@ pub(super) struct RunningStore {
     pub(super) store: Store,
     pub(super) streams: Arc<ClientStreams>,
     pub(super) watch: WatchService,
+    pub(super) check: CheckService,
     snapshots: Arc<SnapshotDir>,
     _disk: DiskMonitor,
 }
@@ -95,6 +96,13 @@ impl RunningStore {
         let directory = Arc::new(Directory::new(cluster, member.store, address, features));
         let identity = folder.identity().clone();
         let watch = WatchService::new(store.clone(), Arc::clone(&machine), Arc::clone(&directory));
+        let check = CheckService::new(
+            store.clone(),
+            Arc::clone(&machine),
+            Arc::clone(&directory),
+            settings.check,
+            &settings.dir,
+        );
         let running = RunningStore {
             settings,
             member,
@@ -106,6 +114,7 @@ impl RunningStore {
             store,
             streams: Arc::default(),
             watch,
+            check,
             snapshots,
             _disk: disk,
         };
@@ -159,6 +168,7 @@ impl RunningStore {
             self.store.metrics(),
             self.machine.metrics(),
             self.machine.watches().metrics(),
+            self.check.metrics(),
             server.connections.metrics(),
             server.mq.metrics(),
             own,
@@ -193,6 +203,7 @@ impl RunningStore {
             .add_service(server.witness.service())
             .add_service(user_service())
             .add_service(recovery)
+            .add_service(self.check.server())
             .add_service(self.watch.server())
             .add_service(admin)
             .add_service(self.transport.service())

@@ -15,6 +15,7 @@ mod access;
 mod actor;
 mod admin;
 mod answers;
+mod check;
 mod core;
 mod forward;
 mod frames;
@@ -29,6 +30,7 @@ mod unary;
 mod watch;
 
 pub use admin::AdminService;
+pub use check::CheckService;
 pub use flotilla_client::pb::admin_server::SERVICE_NAME as ADMIN_SERVICE;
 pub use flotilla_client::pb::kv_server::SERVICE_NAME as KV_SERVICE;
 pub use kv::KvService;

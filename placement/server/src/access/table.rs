@@ -69,6 +69,8 @@ const TABLE: &[(&str, Role, &[&str])] = &[
     ("/flotilla.kv.v1.Admin/", Monitor, &["Describe"]),
     ("/flotilla.kv.v1.Admin/", Admin, &["ChangeMembers", "TransferLeader", "Snapshot", "Recover"]),
     ("/flotilla.kv.v1.Recovery/", Admin, &["Resume"]),
+    ("/flotilla.kv.v1.Checks/", Admin, &["CheckRegion"]),
+    ("/flotilla.kv.v1.Checks/", Node, &["Participate"]),
     ("/flotilla.kv.v1.Stores/", Admin, &["GiveUp"]),
     ("/flotilla.kv.v1.PlacementMembers/", Monitor, &["List"]),
     ("/flotilla.kv.v1.PlacementMembers/", Admin, &["Add", "Remove"]),
