@@ -10,6 +10,8 @@
 //!    for a better candidate. It answers a worse candidate by repeating its own request, which that
 //!    candidate may have ignored earlier. So the votes do not split, and a candidate with a short
 //!    log delays nobody.
+//! 4. With five or more voters, two candidates can still both win the pre-vote. If the better one has
+//!    not won the vote by its next tick, it asks again.
 //!
 //! A promise (`lease.rs`) binds in all of these steps: until it ends, the voter neither campaigns nor
 //! votes. If the early election fails, the random timeouts of `election.rs` decide.
@@ -37,6 +39,13 @@ pub(super) struct Suspicion {
     is_counted: bool,
 }
 
+impl Suspicion {
+    fn new(core: &Core, is_due: bool) -> Self {
+        let ticks_left = u16::try_from(core.config.election_ticks).unwrap_or(u16::MAX);
+        Suspicion { term: core.raw.raft.term, ticks_left, requests: 0, is_due, is_counted: false }
+    }
+}
+
 /// How good a successor a voter is. The fields are compared in their order, and the largest wins.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
@@ -58,6 +67,13 @@ impl Claim {
     }
 }
 
+/// Whether this replica is a better successor than the sender of a request for votes.
+fn is_better_successor(core: &Core, request: &Message) -> bool {
+    let own_log = (core.log().last_term(), core.log().last_index());
+    Claim::new(core, core.me.replica, own_log)
+        > Claim::new(core, ReplicaId(request.from), (request.log_term, request.index))
+}
+
 impl Replica {
     /// Whether this replica follows a leader on `store`.
     pub(crate) fn follows_store(&self, store: StoreId) -> bool {
@@ -75,13 +91,7 @@ impl Replica {
         }
         crate::planted!("suspicion_ends_promise", self.lease.forget_promise());
         core.raw.raft.leader_id = INVALID_ID;
-        self.suspicion = Some(Suspicion {
-            term: core.raw.raft.term,
-            ticks_left: u16::try_from(core.config.election_ticks).unwrap_or(u16::MAX),
-            requests: 0,
-            is_due: true,
-            is_counted: false,
-        });
+        self.suspicion = Some(Suspicion::new(core, true));
     }
 
     fn suspect_silent_leader(&mut self) {
@@ -156,9 +166,7 @@ impl Replica {
             return false;
         }
         let core = &mut self.core;
-        let own_log = (core.log().last_term(), core.log().last_index());
-        let is_better = Claim::new(core, core.me.replica, own_log)
-            > Claim::new(core, sender, (request.log_term, request.index));
+        let is_better = is_better_successor(core, request);
         if let Some(suspicion) = &mut self.suspicion {
             suspicion.is_due = is_better;
         }
@@ -166,5 +174,15 @@ impl Replica {
             core.raw.raft.become_follower(term, INVALID_ID);
         }
         is_better
+    }
+
+    /// Handles a vote request, which may come from another candidate of the same term.
+    #[cold]
+    pub(super) fn note_rival(&mut self, request: &Message) {
+        let (core, raft) = (&self.core, &self.core.raw.raft);
+        let is_rival = raft.state == StateRole::Candidate && request.term == raft.term;
+        if is_rival && core.has_fast_failover() && is_better_successor(core, request) {
+            self.suspicion = Some(Suspicion::new(core, false));
+        }
     }
 }

@@ -115,10 +115,12 @@ impl Replica {
         }
         self.outbox.note_acknowledged(core, &message);
         self.timer.note_vote_request(core, &message);
-        if message.get_msg_type() == MessageType::MsgRequestPreVote
-            && self.contests_pre_vote(&message, time)
-        {
-            return Ok(());
+        match message.get_msg_type() {
+            MessageType::MsgRequestPreVote if self.contests_pre_vote(&message, time) => {
+                return Ok(());
+            }
+            MessageType::MsgRequestVote => self.note_rival(&message),
+            _ => {}
         }
         let core = &mut self.core;
         core.request_initial_snapshot();
