@@ -17,8 +17,10 @@ use crate::{Error, Refusal, Result, pb, released_texts};
 /// Limit of hints followed without a pause, so that two stores that name each other cause no busy
 /// loop.
 const HINTS_FOLLOWED_MAX: usize = 3;
-/// The pause after a refusal without a hint: elections take hundreds of milliseconds.
-const PAUSE_MS: std::ops::RangeInclusive<u64> = 20..=100;
+/// The limits of [`leaderless_pause_ms_max`]. The election after a killed leader takes milliseconds,
+/// and the one after a silent leader takes a second.
+const PAUSE_MS_MIN: u64 = 10;
+const PAUSE_MS_MAX: u64 = 100;
 /// The pause after the first `Busy`; doubles up to the maximum.
 const BUSY_PAUSE_MS: u64 = 5;
 const BUSY_PAUSE_MS_MAX: u64 = 250;
@@ -35,6 +37,7 @@ const ANSWER_TIME: Duration = Duration::from_millis(100);
 pub(super) struct RetryState {
     pub(super) deadline: Instant,
     timeout: Duration,
+    first_failed_at: Instant,
     pub(super) attempts: usize,
     /// The attempts of a read that got no answer.
     pub(super) losses: u32,
@@ -87,12 +90,19 @@ fn is_free(operation: &Operation, error: &pb::Error) -> bool {
         || says_only(error, released_texts::REQUEST_FULL)
 }
 
+/// The longest pause after a failure without a hint: a quarter of the time that the operation has
+/// been failing. So it finds a new leader soon after the election, however long that takes.
+fn leaderless_pause_ms_max(failing_for: Duration) -> u64 {
+    u64::try_from(failing_for.as_millis() / 4).unwrap_or(u64::MAX).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX)
+}
+
 impl RetryState {
     /// The state after the first attempt.
     pub(super) fn new(deadline: Instant, timeout: Duration) -> Self {
         RetryState {
             deadline,
             timeout,
+            first_failed_at: Instant::now(),
             attempts: 1,
             losses: 0,
             hints_followed: 0,
@@ -283,7 +293,10 @@ impl RetryState {
     fn backoff(&self) -> Duration {
         let mut random = rand::rng();
         let milliseconds = match self.busy_refusals {
-            0 => random.random_range(PAUSE_MS),
+            0 => {
+                let most = leaderless_pause_ms_max(self.first_failed_at.elapsed());
+                random.random_range(most / 5..=most)
+            }
             times => {
                 let most = (BUSY_PAUSE_MS << times.min(16)).min(BUSY_PAUSE_MS_MAX);
                 random.random_range(most / 2..=most)
@@ -303,6 +316,12 @@ impl RetryState {
 mod tests {
     use super::*;
     use crate::Consistency;
+
+    #[test]
+    fn the_pause_without_a_leader_grows_with_the_outage() {
+        let pauses = [0, 100, 60_000].map(|ms| leaderless_pause_ms_max(Duration::from_millis(ms)));
+        assert_eq!(pauses, [10, 25, 100]);
+    }
 
     #[test]
     fn a_full_request_is_known_by_its_reason_and_only_without_one_by_its_text() {

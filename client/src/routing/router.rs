@@ -282,7 +282,8 @@ impl Router {
     }
 
     /// The same for a refresh. Those that should know the key take turns at being first, and with
-    /// them one other store, to which the region may have moved without their knowledge.
+    /// them one other store, to which the region may have moved without their knowledge. Suspect stores
+    /// come last, because a silent one would delay the retry.
     fn sources_for(&self, key: &[u8]) -> Vec<String> {
         let cache = self.region_cache.load();
         let Some(region) = cache.find(key) else {
@@ -293,6 +294,10 @@ impl Router {
         let mut sources = self.sources(&region.stores);
         let likely = sources.len().min(self.seeds.len() + region.stores.len() + 1);
         sources[..likely].rotate_left(self.next_source.fetch_add(1, Ordering::Relaxed) % likely);
+        let connections = self.connections.load();
+        let stores = connections.values().map(|to| &to.health);
+        let suspects: Vec<_> = stores.filter(|health| health.suspicion().is_some()).collect();
+        sources.sort_by_key(|address| suspects.iter().any(|health| health.address == *address));
         sources
     }
 }

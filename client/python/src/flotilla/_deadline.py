@@ -18,6 +18,7 @@ class Deadline:
         self._answer = min(_ANSWER_SECONDS, seconds / 8)
         self._attempt = _ATTEMPT_FIRST
         self._pause = _PAUSE_FIRST
+        self._leaderless_since: float | None = None
 
     def left(self) -> float:
         return max(0.0, self._end - time.monotonic())
@@ -36,6 +37,14 @@ class Deadline:
     def attempt_timed_out(self) -> None:
         """The server may only be slow, so the next one gets longer."""
         self._attempt *= 2
+
+    def wait_for_leader(self) -> None:
+        """Pauses for at most a quarter of the outage so far, so a new leader is found soon."""
+        now = time.monotonic()
+        if self._leaderless_since is None:
+            self._leaderless_since = now
+        most = min(max((now - self._leaderless_since) / 4, _PAUSE_FIRST), _PAUSE_MAX)
+        time.sleep(min(random.uniform(most / 2, most), self.left()))
 
     def back_off(self) -> None:
         time.sleep(min(random.uniform(self._pause / 2, self._pause), self.left()))

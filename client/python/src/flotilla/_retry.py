@@ -15,6 +15,7 @@ from .records import Range
 # An error that says where to go is followed without a pause, so many times a call.
 _REDIRECTS_MAX = 3
 _FAILURES_PER_LOOK_UP = 3
+_LEADER_MISSING = (pb.Error.NOT_LEADER, pb.Error.CLOSED, pb.Error.UNKNOWN)
 _ANY_REPLICA = (pb.Request.FOLLOWER, pb.Request.STALE)
 
 
@@ -74,7 +75,10 @@ def call(
                 break
             failures += 1
             if not redirected or failures > _REDIRECTS_MAX:
-                deadline.back_off()
+                if error.kind in _LEADER_MISSING:
+                    deadline.wait_for_leader()
+                else:
+                    deadline.back_off()
             if failures % _FAILURES_PER_LOOK_UP == 0 and error.kind != pb.Error.BUSY:
                 router.look_up(key, deadline)
     except errors.NotAppliedError as refusal:
