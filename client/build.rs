@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         &[
             "proto/kv.proto",
             "proto/admin.proto",
+            "proto/backup.proto",
             "proto/check.proto",
             "proto/members.proto",
             "proto/scheduling.proto",

@@ -21,6 +21,7 @@
 //! | transactions in one region | [`Txn`] |
 //! | records that end with their owner | [`Session`] |
 //! | changes as they happen | [`watch`] |
+//! | all records at one moment | [`backup`] |
 //! | coordination | [`Lock`], [`Election`], [`Queue`], [`Barrier`] |
 //! | topics, offsets, brokers, credentials of a message queue | [`mq`] |
 //! | TLS, certificates and tokens | [`Credentials`] |
@@ -114,7 +115,7 @@ pub use api::{Client, ClientBuilder, Got, Written, admin, recover, scheduling};
 pub use api::{Deleted, Keep};
 pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
 pub use api::{Expected, Renewal, Session, SessionInfo, SessionState};
-pub use api::{auth, watch};
+pub use api::{auth, backup, watch};
 #[doc(hidden)]
 pub use connection::{CALL_PATH, Channel, UnaryBody, tls_required_status, wrong_cluster_status};
 pub use connection::{

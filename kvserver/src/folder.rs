@@ -10,6 +10,7 @@
 //! DIR/peers          TOML: last known addresses of the other stores
 //! DIR/describe.json  the state of every replica, as of the last SIGUSR2
 //! DIR/watch-history  recent changes for watchers, from an orderly stop until the next start
+//! DIR/last-backup    TOML: the time of the last complete backup
 //! DIR/log            the Raft log
 //! DIR/data           the key-value data
 //! DIR/placement      with --peers: the folder of its placement member

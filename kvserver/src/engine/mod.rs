@@ -259,6 +259,23 @@ pub trait Engine: Send + Sync {
         Ok(Box::new(all))
     }
 
+    /// Pins of the current state of all `groups`, in their order. The state is that between two calls:
+    /// `ready`, which may wait briefly, and `fixed`. Slow work happens before or after both. If `ready`
+    /// returns `false`, nothing is pinned. Default: for an engine whose pins are current and cheap.
+    fn pin_together(
+        &self,
+        groups: &[GroupId],
+        ready: &mut dyn FnMut() -> bool,
+        fixed: &mut dyn FnMut(),
+    ) -> Result<Vec<Box<dyn View + '_>>, Fatal> {
+        if !ready() {
+            return Ok(Vec::new());
+        }
+        let views = groups.iter().map(|group| self.pin(*group)).collect();
+        fixed();
+        views
+    }
+
     /// Deletes every record of `[start, end)` (`end` empty = to the end) in `Data`, also unreadable
     /// ones. The caller sees to it that nobody else uses the group meanwhile. Afterwards another
     /// group may use the range. Durable after the next `sync`. Blocks on the disk. Default: scans and

@@ -20,6 +20,7 @@
 pub mod answer;
 mod answer_memory;
 mod apply;
+pub mod backup;
 mod catalog;
 pub mod check;
 pub mod command;

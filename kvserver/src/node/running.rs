@@ -11,7 +11,7 @@ use crate::folder::{Folder, Identity, Member};
 use crate::kv::KvStateMachine;
 use crate::metrics::Metrics;
 use crate::placement_agent::StartStatus;
-use crate::service::{self, CheckService, ClientStreams, KvService, WatchService};
+use crate::service::{self, BackupService, CheckService, ClientStreams, KvService, WatchService};
 use crate::status::StatusSource;
 use flotilla_raftstore::transport::grpc::GrpcTransport;
 use flotilla_raftstore::{DiskGauge, SnapshotDir, Store, StoreBuilder, SystemClock};
@@ -161,7 +161,8 @@ impl RunningStore {
     }
 
     /// All routes of a store that serves.
-    pub(super) fn routes(&self, server: &StoreServer, kv: KvService) -> Routes {
+    pub(super) fn routes(&self, server: &StoreServer, kv: KvService, folder: &Folder) -> Routes {
+        let backup = BackupService::new(&kv, folder.files().clone());
         let own = Registry::new();
         own.register(Box::new(self.snapshots.failures())).expect("it is alone there");
         let registries = vec![
@@ -169,6 +170,7 @@ impl RunningStore {
             self.machine.metrics(),
             self.machine.watches().metrics(),
             self.check.metrics(),
+            backup.metrics(),
             server.connections.metrics(),
             server.mq.metrics(),
             own,
@@ -206,6 +208,7 @@ impl RunningStore {
             .add_service(self.check.server())
             .add_service(self.watch.server())
             .add_service(admin)
+            .add_service(backup.server())
             .add_service(self.transport.service())
     }
 }

@@ -44,7 +44,7 @@ impl RunningStore {
         let stats = StatsReporter::start(Arc::clone(&self.machine), folder.data_dir())
             .map_err(|source| NodeError::Io { what: "measuring regions", source })?;
         let kv = self.kv_service();
-        server.serve(self.routes(&server, kv.clone()), kv);
+        server.serve(self.routes(&server, kv.clone(), &folder), kv);
         let (suspend, suspension) = oneshot::channel();
         let context = AgentContext {
             client,

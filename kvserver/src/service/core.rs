@@ -5,6 +5,7 @@
 //! and [`Core::read`] that of a read.
 
 use super::forward::Hops;
+use super::pause::WritePause;
 use super::refuse::{error, refused};
 use crate::directory::Directory;
 use crate::kv::answer::{ApplyResult, response};
@@ -48,6 +49,8 @@ pub struct Core {
     pub(super) machine: Arc<KvStateMachine>,
     pub(super) directory: Arc<Directory>,
     pub(super) hops: Hops,
+    /// The requests of clients reach `store` through it.
+    pub(super) pause: WritePause,
     /// As requests name it.
     cluster: String,
     reader: Reader,
@@ -169,7 +172,8 @@ impl Core {
     ) -> Arc<Self> {
         let reader = Reader::new(machine.clone());
         let cluster = directory.cluster().to_string();
-        Arc::new(Core { store, machine, directory, hops: Hops::default(), cluster, reader })
+        let pause = WritePause::new(store.clone());
+        Arc::new(Core { store, machine, directory, hops: Hops::default(), pause, cluster, reader })
     }
 
     /// A request for another cluster is not served.

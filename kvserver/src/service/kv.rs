@@ -135,7 +135,7 @@ impl Core {
         {
             return Ok(busy(id, why));
         }
-        self.store.submit(vec![submit]);
+        self.pause.submit(vec![submit]);
         let outcome = match answer_bytes {
             0 => outcome.await,
             _ => Box::pin(keeping(charge, outcome)).await?,

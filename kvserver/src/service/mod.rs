@@ -7,7 +7,8 @@
 //!
 //! `answers.rs` keeps answers within the memory budget. `forward.rs` passes on what a client means for another store.
 //! `admin.rs` serves operators in the same way; `not_serving.rs` refuses all calls until the store
-//! serves. `watch` streams changes and snapshots.
+//! serves. `watch` streams changes and snapshots. `backup` takes one moment of all regions, for which
+//! `pause.rs` holds writes.
 //!
 //! All of it runs on network threads, except long reads and the decoding of large messages.
 
@@ -15,6 +16,7 @@ mod access;
 mod actor;
 mod admin;
 mod answers;
+mod backup;
 mod check;
 mod core;
 mod forward;
@@ -22,6 +24,7 @@ mod frames;
 mod inflight;
 mod kv;
 mod not_serving;
+mod pause;
 mod refuse;
 mod restore;
 mod stream;
@@ -30,6 +33,7 @@ mod unary;
 mod watch;
 
 pub use admin::AdminService;
+pub use backup::BackupService;
 pub use check::CheckService;
 pub use flotilla_client::pb::admin_server::SERVICE_NAME as ADMIN_SERVICE;
 pub use flotilla_client::pb::kv_server::SERVICE_NAME as KV_SERVICE;

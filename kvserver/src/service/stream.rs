@@ -288,7 +288,7 @@ where
             }
         }
         if !submits.is_empty() {
-            self.core.store.submit(submits);
+            self.core.pause.submit(submits);
         }
     }
 

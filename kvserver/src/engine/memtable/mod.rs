@@ -40,6 +40,7 @@ mod sample;
 mod skip;
 mod stripe;
 mod throttle;
+mod together;
 mod view;
 
 pub use base::{Base, GroupCheckpoint};
@@ -255,6 +256,15 @@ impl Engine for MemtableEngine {
 
     fn freeze(&self, group: GroupId, range: &KeyRange) -> Result<Box<dyn Frozen + '_>, Fatal> {
         Ok(Box::new(self.memtable.freeze(group, range)?))
+    }
+
+    fn pin_together(
+        &self,
+        groups: &[GroupId],
+        ready: &mut dyn FnMut() -> bool,
+        fixed: &mut dyn FnMut(),
+    ) -> Result<Vec<Box<dyn View + '_>>, Fatal> {
+        self.memtable.pin_together(groups, ready, fixed)
     }
 
     fn delete_range(&self, group: GroupId, start: &[u8], end: &[u8]) -> Result<(), Fatal> {
@@ -492,6 +502,16 @@ impl Memtable {
         state: &mut CheckpointState,
         level_max: ThrottleLevel,
     ) -> Result<(), Fatal> {
+        self.checkpoint_and(state, level_max, &mut || {})
+    }
+
+    /// A checkpoint that calls `after_seal` as soon as its content is fixed.
+    fn checkpoint_and(
+        &self,
+        state: &mut CheckpointState,
+        level_max: ThrottleLevel,
+        after_seal: &mut dyn FnMut(),
+    ) -> Result<(), Fatal> {
         if let Some(why) = &state.failed {
             return Err(why.clone());
         }
@@ -499,6 +519,7 @@ impl Memtable {
         let at_seal = self.writes.load(Ordering::Relaxed);
         let before = std::mem::replace(&mut state.sealed_at, at_seal);
         let (sealed, moves) = self.seal();
+        after_seal();
         if sealed.is_empty() {
             return Ok(());
         }

@@ -10,6 +10,7 @@
 //! must not come back to life there when the halves merge.
 
 mod actor;
+pub(super) mod backup;
 mod clock;
 pub(super) mod describe;
 mod leases;

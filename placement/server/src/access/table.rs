@@ -71,6 +71,8 @@ const TABLE: &[(&str, Role, &[&str])] = &[
     ("/flotilla.kv.v1.Recovery/", Admin, &["Resume"]),
     ("/flotilla.kv.v1.Checks/", Admin, &["CheckRegion"]),
     ("/flotilla.kv.v1.Checks/", Node, &["Participate"]),
+    ("/flotilla.kv.v1.Backup/", Monitor, &["GetLast"]),
+    ("/flotilla.kv.v1.Backup/", Admin, &["Prepare", "Arm", "Pause", "Capture", "Read", "Renew", "Release", "Report"]),
     ("/flotilla.kv.v1.Stores/", Admin, &["GiveUp"]),
     ("/flotilla.kv.v1.PlacementMembers/", Monitor, &["List"]),
     ("/flotilla.kv.v1.PlacementMembers/", Admin, &["Add", "Remove"]),
