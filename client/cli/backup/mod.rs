@@ -1,4 +1,4 @@
-//! `dump` and `load`: records as JSON lines, and backups.
+//! `dump` and `load`: records as JSON lines, and backups. `whole` has `backup` and `restore`.
 //!
 //! A plain dump has one line for each record and nothing else, since scripts count, filter and compare
 //! them. A backup has further lines (`format`), by which `load` keeps revisions growing and notices
@@ -10,3 +10,4 @@ mod format;
 pub mod load;
 mod reader;
 mod secrets;
+pub mod whole;

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use flotilla_client::Client;
 use flotilla_client::mq::{MqClient, MqError, pb};
 use futures::future::join_all;
+use prost::Message;
 
 use crate::common::Common;
 use crate::failure::{Failure, print_note};
@@ -23,9 +24,23 @@ pub struct Secrets {
     records: Vec<pb::StoredSecret>,
     /// The size of all encrypted records, also of those that were not kept.
     bytes: usize,
+    /// The check also fails if no store has a key file.
+    needs_key_file: bool,
+}
+
+/// The first field of the record [`CURRENT_KEY`].
+#[derive(Clone, PartialEq, Message)]
+struct CurrentKey {
+    #[prost(string, tag = "1")]
+    id: String,
 }
 
 impl Secrets {
+    /// For a check that fails unless some store proves that it has the keys.
+    pub fn needing_key_file() -> Secrets {
+        Secrets { needs_key_file: true, ..Secrets::default() }
+    }
+
     /// Keeps the record if it is encrypted.
     pub fn note(&mut self, key: &Bytes, value: &Bytes) {
         if key != CURRENT_KEY && !key.starts_with(USERS) {
@@ -51,7 +66,7 @@ impl Secrets {
         stores.retain(|store| !store.address.is_empty());
         let answers =
             join_all(stores.iter().map(|store| self.ask(client, &store.address, common))).await;
-        let (mut notes, mut answered) = (Vec::new(), false);
+        let (mut notes, mut answered, mut proven) = (Vec::new(), false, false);
         for (store, answer) in stores.iter().zip(answers) {
             let store = format!("store {} at {}", store.store, store.address);
             answered |= answer.is_ok();
@@ -59,13 +74,19 @@ impl Secrets {
                 Ok(answer) if !answer.problem.is_empty() => {
                     return Err(refused(&format!("{store} cannot decrypt: {}", answer.problem)));
                 }
-                Ok(answer) if answer.has_key_file => {}
+                Ok(answer) if answer.has_key_file => proven = true,
                 Ok(_) => notes.push(format!("{store} runs without --secrets-key-file")),
                 Err(error) => notes.push(format!("{store} cannot check its key file: {error}")),
             }
         }
         if !answered {
             return Err(refused(&notes.join("; ")));
+        }
+        if self.needs_key_file && !proven {
+            let current = self.records.iter().find(|record| record.key == CURRENT_KEY);
+            let current = current.and_then(|record| CurrentKey::decode(&record.value[..]).ok());
+            let id = current.map_or_else(|| "that encrypts them".to_owned(), |key| key.id);
+            return Err(refused(&format!("no store has the key {id}: {}", notes.join(", "))));
         }
         if !notes.is_empty() {
             let advice = "a server whose key file lacks the keys of the old cluster does not start";
@@ -100,7 +121,7 @@ impl Secrets {
 fn refused(why: &str) -> Failure {
     let message = format!(
         "the input has secrets, and {why}; every server's --secrets-key-file needs the keys of the old \
-         cluster: add them, or load with --without-secrets-key"
+         cluster: add them, or give --without-secrets-key"
     );
     Failure::Refused { kind: "refused", message }
 }

@@ -1,0 +1,299 @@
+//! `restore`: writes a backup into an empty cluster.
+//!
+//! 1. It verifies the files and the secrets key, and checks that the cluster is empty.
+//! 2. It applies placement's settings, and raises the revisions of all regions.
+//! 3. It creates the record [`RESTORE_MARKER`], and writes the records in *steps*. A step is one phase of
+//!    one part. The marker counts the finished steps, so the command continues there after a kill.
+//! 4. It merges the users, switches the schedulers, and deletes the marker.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use clap::{Args, value_parser};
+use flotilla_client::limits::REVISIONS;
+use flotilla_client::{Client, Expected, KeyRange, KvError, Op, auth};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::format::{Record, time_text};
+use super::meter::Meter;
+use super::records::{Phase, put_all};
+use super::settings::{ShapeArgs, switch_schedulers};
+use super::verify::Archive;
+use super::{RESTORE_MARKER, connect, in_thread, users};
+use crate::backup::secrets::{CURRENT_KEY, Secrets};
+use crate::data::{Context, sequence_number};
+use crate::failure::{Failure, print_note};
+
+pub const HELP: &str = "\
+The cluster must be empty, and can have any number of stores and regions. Stop the applications
+first. Before any record is written, the command verifies the backup, and checks that the stores
+have its secrets key. If the command is interrupted, run it again: it continues.
+
+All revisions, and so all fencing tokens, continue above those of the old cluster. Locks and other
+records of sessions are not restored. A record with a time to live gets the time that it had left.
+
+Examples:
+  kv restore /backup/before-upgrade --skip-sequences 1000000
+  kv restore /backup/daily/backup-20260301T020000Z --map-stores 1=1,2=2 --unmet-rules skip";
+
+/// The old cluster is assumed to have used fewer revisions than this since the backup, if its revisions
+/// were above the present time.
+const REVISION_MARGIN: u64 = 1_000_000_000;
+/// An Oxia gate creates these two records at its start.
+const DEFAULT_NAMESPACE: &str = "/mq-oxia/namespace/default";
+const NEXT_SHARD: &str = "/mq-oxia/next-shard";
+/// The locks of the gate's jobs.
+const OXIA_JOBS: &str = "/mq-oxia-job/";
+
+#[derive(Args, Debug)]
+pub struct Restore {
+    /// The directory of the backup
+    dir: PathBuf,
+    #[command(flatten)]
+    shape: ShapeArgs,
+    /// Move each sequence ahead by this much, past the numbers that were taken after the backup was
+    /// made
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(i64).range(0..))]
+    skip_sequences: i64,
+    /// Raise the revisions by this much more. By default they begin at the present time in
+    /// microseconds, and above those in the backup
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    bump_revision: u64,
+    /// Do not check the stores' key files, and leave out the record that names the current secrets
+    /// key. Secrets under a missing key must then be set again
+    #[arg(long)]
+    without_secrets_key: bool,
+}
+
+/// The value of [`RESTORE_MARKER`], as JSON.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Marker {
+    format: u32,
+    /// The id of the backup's moment.
+    backup: u64,
+    time: String,
+    skip_sequences: i64,
+    without_secrets_key: bool,
+    steps_done: usize,
+}
+
+/// What the verification has found in the records.
+#[derive(Default)]
+struct Survey {
+    secrets: Secrets,
+    /// The parts that have records of [`Phase::Jobs`].
+    job_parts: Vec<usize>,
+    users: Vec<Record>,
+    highest_sequence: Option<i64>,
+    has_oxia: bool,
+}
+
+impl Restore {
+    pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
+        let (archive, json) = (Arc::new(Archive::open(&self.dir)?), cx.common.json);
+        let survey = self.survey(&archive, json)?;
+        let header = &archive.manifest.header;
+        let highest = header.moment.regions.iter().map(|region| region.revision).max();
+        let now_us = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+        let revision = first_revision(highest.unwrap_or(0), now_us as u64, self.bump_revision)?;
+        let mut marker = Marker {
+            format: 1,
+            backup: header.moment.id,
+            time: time_text(header.moment.unix_ms),
+            skip_sequences: self.skip_sequences,
+            without_secrets_key: self.without_secrets_key,
+            steps_done: 0,
+        };
+
+        let client = connect(cx).await?;
+        let mut marked_at = find_marker(&client, &mut marker).await?;
+        if marked_at == 0 {
+            check_empty(&client).await?;
+        }
+        survey.secrets.check(&client, cx.common).await.map_err(|failure| match failure {
+            Failure::Refused { kind, message } => {
+                Failure::Refused { kind, message: format!("{message}; nothing was restored") }
+            }
+            other => other,
+        })?;
+        match marked_at {
+            0 => self.shape.apply(&client, header, json).await?,
+            _ => print_note(json, "continuing the unfinished restore of this backup"),
+        }
+        client.raise_revision(KeyRange::all(), revision).await?;
+        marked_at = save_marker(&client, &marker, marked_at).await?;
+        let written = self.write(&client, &archive, &survey, (marker, marked_at), json).await;
+        written.map_err(|failure| {
+            print_note(json, "the restore is unfinished: run the command again to continue");
+            match failure {
+                // Its text would say that nothing was applied.
+                Failure::Operation(error) => Failure::Client((*error).into()),
+                other => other,
+            }
+        })?;
+
+        if survey.highest_sequence.is_some() && self.skip_sequences == 0 {
+            let note = "sequences will repeat the numbers that were taken after the backup: \
+                        move them ahead with `kv seq skip`";
+            print_note(json, note);
+        }
+        let (mut object, line) = archive.summary();
+        object["revision"] = json!(revision);
+        cx.out.result(&object, &format!("restored: {line}"))
+    }
+
+    fn survey(&self, archive: &Archive, json: bool) -> Result<Survey, Failure> {
+        let mut survey = Survey { secrets: Secrets::needing_key_file(), ..Survey::default() };
+        archive.verify(json, |part, records| {
+            for Record { key, value, ttl_ms } in records {
+                match Phase::of(key) {
+                    Phase::Jobs if survey.job_parts.last() != Some(&part) => {
+                        survey.job_parts.push(part);
+                    }
+                    // The records with a TTL belong to the old servers.
+                    Phase::Users if ttl_ms.is_none() => {
+                        let (key, value) = (key.clone(), value.clone());
+                        survey.users.push(Record { key, value, ttl_ms: None });
+                    }
+                    _ => {}
+                }
+                if !self.without_secrets_key {
+                    survey.secrets.note(key, value);
+                }
+                survey.highest_sequence = survey.highest_sequence.max(sequence_number(key, value));
+                survey.has_oxia |= key == NEXT_SHARD;
+            }
+        })?;
+        if survey
+            .highest_sequence
+            .is_some_and(|next| next.checked_add(self.skip_sequences).is_none())
+        {
+            let message = format!("--skip-sequences: a sequence would pass {}", i64::MAX);
+            return Err(Failure::Usage(message));
+        }
+        Ok(survey)
+    }
+
+    /// Does all that the marker covers, and deletes it. `marked_at` is the marker's revision.
+    async fn write(
+        &self,
+        client: &Client,
+        archive: &Arc<Archive>,
+        survey: &Survey,
+        (mut marker, mut marked_at): (Marker, u64),
+        json: bool,
+    ) -> Result<(), Failure> {
+        let data = (0..archive.manifest.parts.len()).map(|part| (part, Phase::Data));
+        let jobs = survey.job_parts.iter().map(|part| (*part, Phase::Jobs));
+        let steps: Vec<(usize, Phase)> = data.chain(jobs).collect();
+        if survey.has_oxia && marker.steps_done < archive.manifest.parts.len() {
+            // Its shards have the same keys as those of the backup.
+            client.txn(Op::delete(DEFAULT_NAMESPACE)).await?;
+        }
+        let mut meter = Meter::new("restoring", "steps", steps.len(), json);
+        for (part, phase) in steps.into_iter().skip(marker.steps_done) {
+            let archive = Arc::clone(archive);
+            let mut records =
+                in_thread(move || archive.read(part)).await.map_err(Failure::Usage)?;
+            records.retain(|Record { key, .. }| {
+                Phase::of(key) == phase && !(self.without_secrets_key && key == CURRENT_KEY)
+            });
+            for Record { key, value, .. } in records.iter_mut().filter(|_| self.skip_sequences > 0)
+            {
+                if let Some(next) = sequence_number(key, value) {
+                    *value = next.saturating_add(self.skip_sequences).to_string().into();
+                }
+            }
+            put_all(client, &records).await?;
+            marker.steps_done += 1;
+            marked_at = save_marker(client, &marker, marked_at).await?;
+            meter.advance(marker.steps_done, records.len() as u64);
+        }
+        drop(meter);
+        users::restore(client, &survey.users, json).await?;
+        switch_schedulers(client, &archive.manifest.header.settings).await?;
+        let deleted = client.delete_if(RESTORE_MARKER, Expected::Revision(marked_at)).await;
+        deleted.map(drop).map_err(marker_failure)
+    }
+}
+
+/// The revision above which the new cluster continues. Like a restore of data directories it uses the
+/// time, because the old cluster, and earlier restores of this backup, have issued unknown revisions.
+fn first_revision(highest: u64, now_us: u64, bump: u64) -> Result<u64, Failure> {
+    let revision = highest.saturating_add(REVISION_MARGIN).max(now_us).saturating_add(bump);
+    if revision > REVISIONS.end().unsigned_abs() {
+        return Err(Failure::Usage(format!("revision: {revision}, at most {}", REVISIONS.end())));
+    }
+    Ok(revision)
+}
+
+/// Returns the revision of the cluster's marker, or 0. Copies its progress to `wanted`.
+async fn find_marker(client: &Client, wanted: &mut Marker) -> Result<u64, Failure> {
+    let Some(record) = client.get_record(RESTORE_MARKER).await? else { return Ok(0) };
+    let found: Marker =
+        serde_json::from_slice(&record.value).map_err(|_| not_empty(&record.key))?;
+    wanted.steps_done = found.steps_done;
+    if found == *wanted {
+        return Ok(record.mod_revision);
+    }
+    let Marker { time, skip_sequences, without_secrets_key, .. } = found;
+    let key_flag = if without_secrets_key { " --without-secrets-key" } else { "" };
+    Err(Failure::refused(format!(
+        "this cluster has an unfinished restore of the backup of {time}, with --skip-sequences \
+         {skip_sequences}{key_flag}: repeat that restore, or use a new cluster"
+    )))
+}
+
+/// Replaces the marker of `revision`, and returns the new revision.
+async fn save_marker(client: &Client, marker: &Marker, revision: u64) -> Result<u64, Failure> {
+    let value = serde_json::to_vec(marker).expect("it has only texts and numbers");
+    let saved = client.put_if(RESTORE_MARKER, value, Expected::Revision(revision)).await;
+    Ok(saved.map_err(marker_failure)?.revision)
+}
+
+fn marker_failure(error: KvError) -> Failure {
+    match error {
+        KvError::Conflict { .. } => {
+            Failure::refused("another `kv restore` is writing into this cluster".to_owned())
+        }
+        other => Failure::Client(other.into()),
+    }
+}
+
+/// A cluster is empty if it has only users, and what an Oxia gate creates by itself.
+async fn check_empty(client: &Client) -> Result<(), Failure> {
+    let is_allowed = |key: &[u8]| {
+        [auth::PREFIX, OXIA_JOBS].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+            || [DEFAULT_NAMESPACE, NEXT_SHARD].iter().any(|own| key == own.as_bytes())
+    };
+    let mut scanner = client.scanner("", "").keys_only();
+    while let Some(page) = scanner.page().await? {
+        if let Some(record) = page.records.iter().find(|record| !is_allowed(&record.key)) {
+            return Err(not_empty(&record.key));
+        }
+    }
+    Ok(())
+}
+
+fn not_empty(key: &[u8]) -> Failure {
+    Failure::refused(format!(
+        "the cluster is not empty: it has the key '{}'. Nothing was restored. Restore into a new \
+         cluster, and keep applications and brokers away from it until then",
+        key.escape_ascii()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revisions_continue_above_the_backup_and_the_time() {
+        let now = 1_800_000_000_000_000;
+        assert_eq!(first_revision(17, now, 0).unwrap(), now);
+        assert_eq!(first_revision(2 * now, now, 5).unwrap(), 2 * now + REVISION_MARGIN + 5);
+        assert!(first_revision(17, now, u64::MAX).is_err());
+    }
+}

@@ -1,0 +1,270 @@
+//! `backup` and `backup verify`.
+//!
+//! The command's task reads the pages of the moment in key order, and collects them into parts. A thread
+//! compresses and writes one part while the task reads the next. So memory does not grow with the data.
+
+use std::collections::HashMap;
+use std::mem;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use flotilla_client::backup::{Moment, is_moment_lost};
+use flotilla_client::{Client, Error, KeyRange, KeyValue};
+use serde_json::json;
+use tokio::time::{Instant, sleep_until};
+
+use super::format::{Header, Manifest, Record, time_text};
+use super::meter::Meter;
+use super::verify::Archive;
+use super::writer::{self, Writer};
+use super::{RESTORE_MARKER, connect, in_thread, retention, settings};
+use crate::common::at_least_one;
+use crate::data::Context;
+use crate::failure::{Failure, print_note};
+
+pub const HELP: &str = "\
+The backup has all records and placement's settings as of one moment. The cluster keeps running, and
+its writes pause for at most 200 ms. DIR must be new or empty. If the command is interrupted, run it
+again: it continues if the stores still hold the moment, and otherwise begins again.
+
+The secrets of MQ users stay encrypted. Back up the servers' key file separately.
+
+Examples:
+  kv backup /backup/before-upgrade
+  kv backup --keep 7 /backup/daily
+  kv backup verify /backup/before-upgrade";
+
+/// A part is written when it has this size in memory, or has taken about two seconds to read.
+const PART_BYTES: u64 = 16 << 20;
+/// How often one command takes a moment, or continues after a store has failed.
+const ATTEMPTS_MAX: usize = 3;
+
+#[derive(Args, Debug)]
+#[command(subcommand_negates_reqs = true)]
+pub struct Backup {
+    #[command(subcommand)]
+    command: Option<BackupCommand>,
+    /// The directory of the backup; with --keep, the directory of all backups
+    #[arg(required = true, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Write the backup into a dated subdirectory of DIR. After a success, keep only the newest N
+    /// backups of this cluster there
+    #[arg(long, value_name = "N", value_parser = at_least_one)]
+    keep: Option<usize>,
+    /// Read at most this many MiB of keys and values per second. 0 means no limit
+    #[arg(long, value_name = "N", default_value_t = 64)]
+    rate_mib: u32,
+}
+
+#[derive(Subcommand, Debug)]
+enum BackupCommand {
+    /// Check that a backup is complete and undamaged. This needs no cluster
+    #[command(after_help = "Example:\n  kv backup verify /backup/before-upgrade")]
+    Verify {
+        /// The directory of the backup
+        dir: PathBuf,
+    },
+}
+
+impl Backup {
+    /// Whether the command contacts a cluster.
+    pub fn needs_cluster(&self) -> bool {
+        self.command.is_none()
+    }
+
+    pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
+        match (&self.command, &self.dir, self.keep) {
+            (None, Some(dir), _) => self.back_up(dir, cx).await,
+            (Some(BackupCommand::Verify { dir }), None, None) => {
+                let archive = Archive::open(dir)?;
+                archive.verify(cx.common.json, |_, _| ())?;
+                let (object, line) = archive.summary();
+                cx.out.result(&object, &format!("complete: {line}"))
+            }
+            _ => Err(Failure::Usage("`kv backup verify` takes only one directory".to_owned())),
+        }
+    }
+
+    async fn back_up(&self, root: &Path, cx: &mut Context<'_>) -> Result<(), Failure> {
+        let (client, json) = (connect(cx).await?, cx.common.json);
+        let _root_lock = writer::lock(root)?;
+        let (mut dir, mut _work_lock) = (root.to_owned(), None);
+        if self.keep.is_some() {
+            dir.push(retention::WORK_DIR);
+            // An earlier run was killed between its last file and the rename.
+            if let Ok(complete) = Archive::open(&dir)
+                && complete.manifest.header.has_retention
+            {
+                retention::publish(root, complete)?;
+            }
+            _work_lock = Some(writer::lock(&dir)?);
+        }
+        let mut archive = self.write(&client, &dir, json).await?;
+        if self.keep.is_some() {
+            archive = retention::publish(root, archive)?;
+        }
+        if let Err(error) = client.report_backup(archive.manifest.header.moment.unix_ms).await {
+            print_note(json, &format!("no store has recorded the time of this backup: {error}"));
+        }
+        let deleted = self.keep.map(|keep| retention::prune(root, &archive, keep)).transpose()?;
+        let deleted: Vec<_> =
+            deleted.iter().flatten().map(|dir| dir.display().to_string()).collect();
+        let (mut object, line) = archive.summary();
+        object["deleted"] = json!(deleted);
+        cx.out.result(&object, &format!("backed up: {line}"))?;
+        deleted.iter().filter(|_| !json).try_for_each(|dir| cx.out.line(&format!("deleted {dir}")))
+    }
+
+    /// Completes the backup in `dir`. If a store fails, it continues or takes a new moment.
+    async fn write(&self, client: &Client, dir: &Path, json: bool) -> Result<Archive, Failure> {
+        let mut attempt = 1;
+        loop {
+            let resumed = match writer::find_unfinished(dir)? {
+                Some(manifest) => resume(client, dir, manifest, json).await?,
+                None => None,
+            };
+            let (moment, writer) = match resumed {
+                Some(resumed) => resumed,
+                None => self.begin(client, dir).await?,
+            };
+            match self.copy(&moment, writer, json).await {
+                Ok(archive) => {
+                    moment.release().await;
+                    return Ok(archive);
+                }
+                Err(Failure::Client(error)) if attempt < ATTEMPTS_MAX && is_store_gone(&error) => {
+                    print_note(json, &format!("the backup was interrupted: {}", error.message()));
+                    attempt += 1;
+                }
+                Err(failure) => {
+                    print_note(json, "the backup is unfinished: run the command again to continue");
+                    return Err(failure);
+                }
+            }
+        }
+    }
+
+    /// Takes a moment. The settings belong to it if they are the same before and after.
+    async fn begin(&self, client: &Client, dir: &Path) -> Result<(Moment, Writer), Failure> {
+        for _ in 0..ATTEMPTS_MAX {
+            let settings = settings::read(client).await?;
+            let moment = client.capture_moment().await?;
+            let create = async {
+                if settings::read(client).await? != settings {
+                    return Ok(None);
+                }
+                let page = moment.page(RESTORE_MARKER).await?;
+                if page.records.first().is_some_and(|record| record.key == RESTORE_MARKER) {
+                    let why =
+                        "a restore into this cluster is unfinished: complete it with `kv restore`";
+                    return Err(Failure::refused(why.to_owned()));
+                }
+                let (moment, has_retention) = (moment.description().clone(), self.keep.is_some());
+                Writer::create(dir, Header { moment, settings, has_retention }).map(Some)
+            };
+            let created: Result<Option<Writer>, Failure> = create.await;
+            if let Ok(Some(writer)) = created {
+                return Ok((moment, writer));
+            }
+            moment.release().await;
+            created?;
+        }
+        let why = format!("placement's settings changed during each of {ATTEMPTS_MAX} attempts");
+        Err(Failure::refused(why))
+    }
+
+    async fn copy(&self, moment: &Moment, writer: Writer, json: bool) -> Result<Archive, Failure> {
+        let (regions, rate) = (&moment.description().regions, u64::from(self.rate_mib) << 20);
+        let part_bytes = if rate == 0 { PART_BYTES } else { PART_BYTES.min(2 * rate) };
+        let mut meter = Meter::new("backing up", "regions", regions.len(), json);
+        meter.advance(0, writer.manifest.sum(|part| part.records));
+        let mut next = writer.manifest.next_key();
+        let mut start = next.clone().unwrap_or_default();
+        let (mut records, mut bytes, mut due) = (Vec::new(), 0, Instant::now());
+        let mut writing = in_thread(move || Ok(writer));
+        while let Some(from) = next {
+            sleep_until(due).await;
+            due = Instant::now();
+            let page = match moment.page(from).await {
+                Ok(page) => page,
+                // The thread must not write while the next attempt looks at the directory.
+                Err(error) => return writing.await.and(Err(error.into())),
+            };
+            let read: usize = page.records.iter().map(|it| it.key.len() + it.value.len()).sum();
+            if rate > 0 {
+                due += Duration::from_secs_f64(read as f64 / rate as f64);
+            }
+            let ttls = page.sessions.iter().filter(|session| session.transient);
+            let ttls: HashMap<u64, u64> =
+                ttls.map(|session| (session.id, session.remaining_ms)).collect();
+            let before = records.len();
+            bytes += (read + page.records.len() * size_of::<Record>()) as u64;
+            records.extend(page.records.into_iter().filter_map(|record| stored(record, &ttls)));
+            let done = regions.partition_point(|region| region.start < page.region.start);
+            meter.advance(done + usize::from(page.last_of_region), (records.len() - before) as u64);
+            next = page.next;
+            if bytes >= part_bytes || next.is_none() {
+                let end = next.clone().unwrap_or_default();
+                let keys = KeyRange::new(mem::replace(&mut start, end.clone()), end);
+                let (mut writer, records) = (writing.await?, mem::take(&mut records));
+                writing = in_thread(move || writer.add(keys, records).map(|()| writer));
+                bytes = 0;
+            }
+        }
+        let writer = writing.await?;
+        in_thread(move || writer.finish()).await
+    }
+}
+
+/// `None` for a record of a session, such as a lock: its owner cannot use it in another cluster.
+fn stored(record: KeyValue, ttls: &HashMap<u64, u64>) -> Option<Record> {
+    let ttl_ms = if record.session == 0 { None } else { Some(*ttls.get(&record.session)?) };
+    Some(Record { key: record.key, value: record.value, ttl_ms })
+}
+
+fn is_store_gone(error: &Error) -> bool {
+    is_moment_lost(error) || matches!(error, Error::Unavailable { .. })
+}
+
+/// Continues an unfinished backup. If that is not possible, it prints the reason and returns `None`.
+async fn resume(
+    client: &Client,
+    dir: &Path,
+    manifest: Manifest,
+    json: bool,
+) -> Result<Option<(Moment, Writer)>, Failure> {
+    let description = manifest.header.moment.clone();
+    let (time, records) = (time_text(description.unix_ms), manifest.sum(|part| part.records));
+    let obstacle = if description.cluster == client.cluster_id() {
+        match client.resume_moment(description).await {
+            Ok(moment) => {
+                let dir = dir.to_owned();
+                match in_thread(move || Writer::resume(&dir, manifest)).await {
+                    Ok(writer) => {
+                        let note =
+                            format!("continuing the backup of {time} after {records} records");
+                        print_note(json, &note);
+                        return Ok(Some((moment, writer)));
+                    }
+                    Err(Failure::Usage(problem)) => {
+                        moment.release().await;
+                        problem
+                    }
+                    Err(failure) => return Err(failure),
+                }
+            }
+            Err(error) if is_store_gone(&error) => {
+                format!("the stores no longer hold its moment ({})", error.message())
+            }
+            Err(error) => return Err(error.into()),
+        }
+    } else {
+        "it is of another cluster".to_owned()
+    };
+    print_note(
+        json,
+        &format!("the unfinished backup of {time} cannot continue: {obstacle}; starting a new one"),
+    );
+    Ok(None)
+}

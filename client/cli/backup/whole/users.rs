@@ -1,0 +1,101 @@
+//! Merges the users of a backup with those of the new cluster. `placement/server/src/users/records.rs`
+//! describes their records.
+//!
+//! A user that the new cluster already has stays as it is, because the restore may be running with its
+//! token. The mode only becomes stricter, and only through the servers, which check that TLS is required.
+
+use flotilla_client::auth::{AuthMode, ROOT};
+use flotilla_client::{Client, Credentials, Expected, KvError, KvResult};
+use futures::stream::{self, StreamExt};
+use prost::Message;
+
+use super::format::Record;
+use super::records::put_all;
+use crate::failure::{Failure, print_note};
+
+const HEAD: &str = "/flotilla-auth/head";
+const HISTORY: &str = "/flotilla-auth/history/";
+const USERS: &str = "/flotilla-auth/user/";
+const PUTS_IN_FLIGHT: usize = 32;
+
+#[derive(Clone, Copy, PartialEq, Message)]
+struct Head {
+    #[prost(uint32, tag = "1")]
+    format: u32,
+    #[prost(enumeration = "AuthMode", tag = "2")]
+    mode: i32,
+    #[prost(uint64, tag = "3")]
+    sequence: u64,
+    #[prost(uint64, tag = "4")]
+    users: u64,
+}
+
+fn decode_head(value: &[u8]) -> Result<Head, Failure> {
+    let head = Head::decode(value).ok().filter(|head| head.format == 1);
+    head.ok_or_else(|| Failure::refused(format!("{HEAD} has an unknown format: use a newer kv")))
+}
+
+/// `records` are all records of the backup's users. The call can be repeated after a failure.
+pub async fn restore(client: &Client, records: &[Record], json: bool) -> Result<(), Failure> {
+    let Some(head) = records.iter().find(|record| record.key == HEAD) else { return Ok(()) };
+    let saved = decode_head(&head.value)?;
+    let under = |prefix: &'static str| {
+        records.iter().filter(move |record| record.key.starts_with(prefix.as_bytes()))
+    };
+    let mut puts =
+        stream::iter(under(USERS)).map(|user| add_user(client, user)).buffered(PUTS_IN_FLIGHT);
+    while let Some(kept) = puts.next().await {
+        if let Some(name) = kept? {
+            print_note(json, &format!("this cluster keeps its own user {name}, with its tokens"));
+        }
+    }
+    let own = client.get_record(HEAD).await?;
+    let mut head = match &own {
+        Some(own) => decode_head(&own.value)?,
+        None => {
+            put_all(client, &under(HISTORY).cloned().collect::<Vec<_>>()).await?;
+            Head { mode: AuthMode::Off.into(), ..saved }
+        }
+    };
+    head.users = 0;
+    let mut scanner = client.prefix_scanner(USERS).keys_only();
+    while let Some(page) = scanner.page().await? {
+        head.users += page.records.len() as u64;
+    }
+    // Servers load the users again when the head has changed.
+    let unchanged = Expected::Revision(own.map_or(0, |own| own.mod_revision));
+    client.put_if(HEAD, head.encode_to_vec(), unchanged).await?;
+    if saved.mode > head.mode
+        && let Err(reason) = set_mode(client, saved.mode()).await
+    {
+        let (wanted, present) = (saved.mode().name(), head.mode().name());
+        let note = format!(
+            "the mode of roles is {wanted} in the backup, and stays {present} here ({reason}): \
+             run `kv auth mode {wanted}`"
+        );
+        print_note(json, &note);
+    }
+    Ok(())
+}
+
+/// Returns the user's name if the cluster has another user of that name.
+async fn add_user(client: &Client, Record { key, value, .. }: &Record) -> KvResult<Option<String>> {
+    match client.put_if(key.clone(), value.clone(), Expected::Absent).await {
+        Err(KvError::Conflict { current, .. }) => {
+            let differs = current.is_some_and(|own| own.value != value);
+            Ok(differs.then(|| key[USERS.len()..].escape_ascii().to_string()))
+        }
+        other => other.map(|_| None),
+    }
+}
+
+async fn set_mode(client: &Client, mode: AuthMode) -> Result<(), String> {
+    if !Credentials::process_default().has_tls() {
+        return Err("roles need TLS".to_owned());
+    }
+    // Any other caller could lose the right to complete the restore.
+    if client.auth().whoami().await.map_err(|error| error.to_string())?.name != ROOT {
+        return Err(format!("only {ROOT} changes it in a restore"));
+    }
+    client.auth().set_mode(mode).await.map(drop).map_err(|error| error.to_string())
+}

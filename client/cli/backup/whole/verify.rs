@@ -1,0 +1,125 @@
+//! Reads the files of a backup, and says what is wrong with them. Everything here blocks on the disk.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
+
+use super::format::{MANIFEST, Manifest, Part, Record, UNFINISHED_MANIFEST, time_text};
+use super::meter::Meter;
+use crate::failure::Failure;
+
+/// No file of records is read beyond this size.
+const FILE_BYTES_MAX: u64 = 128 << 20;
+/// An error message names at most this many files.
+const PROBLEMS_NAMED_MAX: usize = 10;
+
+/// A directory with a complete manifest.
+#[derive(Debug)]
+pub struct Archive {
+    pub dir: PathBuf,
+    pub manifest: Manifest,
+}
+
+impl Archive {
+    pub fn open(dir: &Path) -> Result<Archive, Failure> {
+        let path = dir.join(MANIFEST);
+        let wrong = |path: &Path, why: &str| Failure::Usage(format!("{} {why}", path.display()));
+        let file = fs::read(&path).map_err(|error| match error.kind() {
+            ErrorKind::NotFound if dir.join(UNFINISHED_MANIFEST).exists() => {
+                wrong(dir, "has an unfinished backup: run `kv backup` again to complete it")
+            }
+            ErrorKind::NotFound if dir.is_dir() => {
+                wrong(&path, "is missing: give a directory that `kv backup` has written")
+            }
+            ErrorKind::NotFound => wrong(dir, "does not exist"),
+            ErrorKind::NotADirectory => {
+                wrong(dir, "is not a directory: `kv load` reads the files of `kv dump`")
+            }
+            _ => Failure::file(&path, &error),
+        })?;
+        let manifest = Manifest::decode(&file).map_err(|why| wrong(&path, &why))?;
+        if manifest.next_key().is_some() || manifest.bytes != file.len() as u64 {
+            return Err(wrong(&path, "is truncated or damaged"));
+        }
+        Ok(Archive { dir: dir.to_owned(), manifest })
+    }
+
+    /// An object for programs, and a line for users.
+    pub fn summary(&self) -> (Value, String) {
+        let Archive { dir, manifest } = self;
+        let moment = &manifest.header.moment;
+        let (time, regions) = (time_text(moment.unix_ms), moment.regions.len());
+        let records = manifest.sum(|part| part.records);
+        let file_bytes = manifest.sum(|part| part.file_bytes).saturating_add(manifest.bytes);
+        let (dir, size) = (dir.display().to_string(), HumanBytes(file_bytes));
+        let line =
+            format!("{dir} has {records} records of {regions} regions as of {time}, in {size}");
+        let object = json!({
+            "directory": dir,
+            "cluster": moment.cluster,
+            "time": time,
+            "regions": regions,
+            "records": records,
+            "bytes": manifest.sum(|part| part.bytes),
+            "file_bytes": file_bytes,
+        });
+        (object, line)
+    }
+
+    /// The records of one part. The error names the file and its problem.
+    pub fn read(&self, index: usize) -> Result<Vec<Record>, String> {
+        let file = read_file(&self.dir, &self.manifest.parts, index)?;
+        self.manifest.parts[index].decode(&file).ok_or_else(|| {
+            let path = self.dir.join(Part::file_name(index));
+            format!("{} is damaged: it does not have the records of its manifest", path.display())
+        })
+    }
+
+    /// Reads all parts, and passes the index and the records of each to `visit`.
+    pub fn verify(
+        &self,
+        json: bool,
+        mut visit: impl FnMut(usize, &[Record]),
+    ) -> Result<(), Failure> {
+        let parts = self.manifest.parts.len();
+        let (mut meter, mut problems) = (Meter::new("verifying", "files", parts, json), Vec::new());
+        for index in 0..parts {
+            match self.read(index) {
+                Ok(records) => {
+                    visit(index, &records);
+                    meter.advance(index + 1, records.len() as u64);
+                }
+                Err(problem) => problems.push(problem),
+            }
+        }
+        if problems.len() > PROBLEMS_NAMED_MAX {
+            let more = problems.split_off(PROBLEMS_NAMED_MAX).len();
+            problems.push(format!("{more} more files are missing or damaged"));
+        }
+        if problems.is_empty() { Ok(()) } else { Err(Failure::Usage(problems.join("\n"))) }
+    }
+}
+
+/// The contents of a part's file, if they have the size and the checksum that the manifest names.
+pub fn read_file(dir: &Path, parts: &[Part], index: usize) -> Result<Vec<u8>, String> {
+    let (path, part, mut file) = (dir.join(Part::file_name(index)), &parts[index], Vec::new());
+    let read: io::Result<usize> =
+        File::open(&path).and_then(|open| open.take(FILE_BYTES_MAX).read_to_end(&mut file));
+    let problem = match read {
+        Ok(_) if part.describes(&file) => return Ok(file),
+        Err(error) if error.kind() == ErrorKind::NotFound => "is missing".to_owned(),
+        Err(error) => format!("cannot be read: {error}"),
+        Ok(bytes) => match parts.iter().position(|other| other.describes(&file)) {
+            Some(other) => format!("is swapped: it has the contents of {}", Part::file_name(other)),
+            None if (bytes as u64) < part.file_bytes => format!(
+                "is truncated, or is from another backup: it has {bytes} of {} bytes",
+                part.file_bytes
+            ),
+            None => "is damaged, or is from another backup: its checksum is wrong".to_owned(),
+        },
+    };
+    Err(format!("{} {problem}", path.display()))
+}
