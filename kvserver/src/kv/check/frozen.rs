@@ -43,11 +43,11 @@ pub struct Digest {
 
 /// A region that later writes do not change.
 pub struct FrozenRegion<'a> {
-    meta: Arc<RegionMeta>,
-    state: GroupState,
+    pub(in crate::kv) meta: Arc<RegionMeta>,
+    pub(in crate::kv) state: GroupState,
     /// A copy. The size of a region's sessions is limited.
-    sessions: Vec<Pair>,
-    records: Box<dyn Frozen + 'a>,
+    pub(in crate::kv) sessions: Vec<Pair>,
+    pub(in crate::kv) records: Box<dyn Frozen + 'a>,
 }
 
 impl<'a> FrozenRegion<'a> {

@@ -1,5 +1,6 @@
 //! Transactions and sessions on one store. The simulator has them on many.
 
+mod check;
 mod decoders;
 mod lifetimes;
 mod limits;
