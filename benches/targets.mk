@@ -26,9 +26,11 @@ GROW_FLAGS ?=
 PROFILE_FLAGS ?=
 ## BUDGET_FLAGS: for budget: BUDGET_FLAGS="--rows unary-puts-512 --seconds 20"
 BUDGET_FLAGS ?=
+## SOAK_FLAGS: for soak: SOAK_FLAGS="--minutes 240 --json samples.jsonl"
+SOAK_FLAGS ?=
 
 .PHONY: bench bench-full build-peers bench-api bench-mq bench-rocketmq bench-credentials bench-peers bench-compare bench-report
-.PHONY: bench-oxia idle move restart active plan-sim grow inside microbench counts counts-update profile budget timeline
+.PHONY: bench-oxia idle move restart active plan-sim grow inside microbench counts counts-update profile budget timeline soak
 
 bench: build ## measure throughput and latency, beside the published figures
 	$(BIN)/throughput table --out $(BENCH_OUT)/short $(BENCH_FLAGS)
@@ -89,6 +91,9 @@ plan-sim: build ## placement with 1,000 modelled stores and a million regions (7
 
 grow: build ## one region grows to 10 M keys and splits, beside regions cut beforehand (4 minutes)
 	$(BIN)/bench grow $(GROW_FLAGS)
+
+soak: build ## mixed load with splits and restarts; fails if memory, descriptors, threads or disk use grow (1 hour)
+	$(BIN)/bench soak $(SOAK_FLAGS)
 
 inside: build ## the engine alone: requests made inside three store processes (2 minutes)
 	$(BIN)/inside $(INSIDE_FLAGS)

@@ -1,6 +1,6 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
-//! linked. Each but `api`, `compare`, `demo-pulsar`, `demo-rocketmq`, `grow`, `mq`, `oxia` and
-//! `timeline` can also be run by its own name (`../alias.rs`; `demo` is a program of its own).
+//! linked. Each but `api`, `compare`, `demo-pulsar`, `demo-rocketmq`, `grow`, `mq`, `oxia`,
+//! `soak` and `timeline` can also be run by its own name (`../alias.rs`; `demo` is a program of its own).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
 
@@ -20,7 +20,7 @@ mod mq;
 mod oxia;
 mod profile;
 mod restart;
-
+mod soak;
 mod throughput;
 mod timeline;
 
@@ -59,6 +59,7 @@ enum Cli {
     Oxia(oxia::Cli),
     Profile(profile::Cli),
     Restart(restart::Cli),
+    Soak(soak::Cli),
     Throughput(throughput::Cli),
     Timeline(timeline::Cli),
 }
@@ -92,6 +93,7 @@ fn main() -> ExitCode {
         Cli::Oxia(cli) => block_on(or_interrupted(oxia::run(&cli))),
         Cli::Profile(cli) => block_on(or_interrupted(profile::run(&cli))),
         Cli::Restart(cli) => block_on(or_interrupted(restart::run(&cli))),
+        Cli::Soak(cli) => block_on(or_interrupted(soak::run(&cli))),
         Cli::Throughput(cli) => block_on(throughput::run(&cli)),
         Cli::Timeline(cli) => block_on(or_interrupted(timeline::run(&cli))),
     };
