@@ -61,8 +61,14 @@ impl RegisterWorkload {
     /// Starts the workers on the current tokio runtime.
     #[must_use]
     pub fn start(client: &Client) -> RegisterWorkload {
+        RegisterWorkload::start_with_timeout(client, TIMEOUT)
+    }
+
+    /// Like [`Self::start`], with another time limit for each operation.
+    #[must_use]
+    pub fn start_with_timeout(client: &Client, timeout: Duration) -> RegisterWorkload {
         let recorder = Arc::new(Recorder::default());
-        let client = client.with_timeout(TIMEOUT);
+        let client = client.with_timeout(timeout);
         let workers = (0..WORKERS)
             .map(|worker| tokio::spawn(work(worker, client.clone(), Arc::clone(&recorder))))
             .collect();

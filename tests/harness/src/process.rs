@@ -19,10 +19,14 @@ pub fn program(name: &str) -> PathBuf {
 }
 
 /// The directory with the programs of an earlier version, if `make released` has built them.
+/// `$FLOTILLA_RELEASED` names their parent directory, if that is not beside the programs to test.
 #[must_use]
 pub fn released(version: &str) -> Option<PathBuf> {
-    let target = programs::directory().ok()?.parent()?.to_owned();
-    Some(target.join("released").join(version)).filter(|folder| folder.join("kv").exists())
+    let released = match std::env::var_os("FLOTILLA_RELEASED") {
+        Some(configured) => PathBuf::from(configured),
+        None => programs::directory().ok()?.parent()?.join("released"),
+    };
+    Some(released.join(version)).filter(|folder| folder.join("kv").exists())
 }
 
 /// A command of `name` without any setting from this process's environment.

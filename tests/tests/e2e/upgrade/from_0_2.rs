@@ -1,13 +1,16 @@
 //! Upgrades a cluster of version 0.2 to this version, one process after another and under load.
 //!
 //! The load comes from both versions: this version's client library and the `kv` of version 0.2.
+//! `kv store can-stop` alone decides when the next store or placement member stops, and no request
+//! may fail. To upgrade to packaged programs, set `FLOTILLA_BIN` to their directory, and
+//! `FLOTILLA_RELEASED` to the directory `released` that `make released` has filled.
 
 use flotilla_client::mq::MqClient;
 use flotilla_client::watch::{Keys, Watcher};
 use flotilla_client::{Client, Session};
 use flotilla_harness::cluster::replica_contents;
 use flotilla_harness::playground::Kv;
-use flotilla_harness::process::{Process, free_address, free_ports, released, run_within};
+use flotilla_harness::process::{Process, command, free_address, free_ports, released, run_within};
 use flotilla_harness::wait::{require, until, until_async};
 use flotilla_harness::{http, not_run};
 use flotilla_tests::load::RegisterWorkload;
@@ -22,6 +25,8 @@ use tokio::task::JoinHandle;
 
 /// Only a failing test waits so long.
 const WAIT_MAX: Duration = Duration::from_secs(60);
+/// A put or get that takes longer has failed.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const COUNTER: &str = "counter";
 const COUNTER_PAUSE: Duration = Duration::from_millis(10);
 const SESSION_TTL: Duration = Duration::from_secs(30);
@@ -67,6 +72,7 @@ async fn upgrade_under_load(mut cluster: Deployment) {
     let rollback = [(0, None), (0, Some(cluster.old_programs.clone()))];
     let upgrades = (0..cluster.servers.len()).map(|index| (index, None));
     for (index, programs) in rollback.into_iter().chain(upgrades) {
+        cluster.wait_until_stoppable(index);
         let (address, server) = &mut cluster.servers[index];
         load.registers.rotate_keys();
         assert!(server.terminate().success(), "{}", server.log_tail());
@@ -134,6 +140,25 @@ impl Deployment {
         process
     }
 
+    /// A gate is in no Raft group, so it can always stop.
+    fn wait_until_stoppable(&self, index: usize) {
+        let address = &self.servers[index].0;
+        if self.stores.contains(address) || self.placement.split(',').any(|it| it == address) {
+            let mut kv = command("kv");
+            kv.args([
+                "--placement",
+                &self.placement,
+                "store",
+                "can-stop",
+                address,
+                "--wait",
+                "60s",
+            ]);
+            let said = Kv::from(run_within(kv, 2 * WAIT_MAX));
+            assert_eq!(said.code, 0, "{said:?}");
+        }
+    }
+
     fn try_old_kv(&self, words: &[&str]) -> Result<String, String> {
         let mut kv = Command::new(self.old_programs.join("kv"));
         kv.env_clear().args(["--placement", &self.placement, "--timeout", "30s"]).args(words);
@@ -180,7 +205,7 @@ impl Load {
         let old_watcher = cluster.start_old("watch", "kv", &words);
         let stop_counter = Arc::new(AtomicBool::new(false));
         Load {
-            registers: RegisterWorkload::start(client),
+            registers: RegisterWorkload::start_with_timeout(client, REQUEST_TIMEOUT),
             counter: tokio::spawn(count(client.clone(), Arc::clone(&stop_counter))),
             stop_counter,
             watcher,
@@ -240,7 +265,9 @@ impl Load {
         assert_eq!(self.session.end().await.unwrap(), 2);
         cluster.old_kv(&["session", "end", &self.old_session]);
         assert_eq!(client.multi_get(ephemeral).await.unwrap().iter().flatten().count(), 0);
-        println!("{counted} transactions, {:?}", self.registers.stop_and_check(client).await);
+        let summary = self.registers.stop_and_check(client).await;
+        println!("{counted} transactions, {summary:?}");
+        assert_eq!((summary.unknown, summary.not_applied), (0, 0), "failed requests: {summary:?}");
     }
 }
 
