@@ -6,6 +6,7 @@ mod api;
 mod backup;
 mod bad_input;
 mod benches;
+mod check;
 mod cli;
 mod configuration;
 mod connections;
