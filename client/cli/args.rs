@@ -9,6 +9,7 @@ use flotilla_client::settings::{all_given, given};
 
 use crate::admin::GroupCommand;
 use crate::auth::AuthCommand;
+use crate::backup::whole::{restore, take};
 use crate::backup::{dump, load};
 use crate::cert::CertCommand;
 use crate::cluster::RegionsArgs;
@@ -94,10 +95,16 @@ pub enum Command {
     /// Run a command while holding a lock, and stop the command if the lock is lost
     #[command(after_help = lock::HELP)]
     Lock(LockArgs),
-    /// Restore a backup, or put every record of JSON-lines files
+    /// Back up one moment of the whole cluster into a directory, or verify such a backup
+    #[command(after_help = take::HELP)]
+    Backup(take::Backup),
+    /// Restore a backup of `kv backup` into an empty cluster
+    #[command(after_help = restore::HELP)]
+    Restore(restore::Restore),
+    /// Load a dump, or put every record of JSON-lines files
     #[command(after_help = load::HELP)]
     Load(load::Load),
-    /// Write a backup, or print the records of a range (default: all) as JSON lines
+    /// Write a dump to a file, or print the records of a range (default: all) as JSON lines
     #[command(after_help = dump::HELP)]
     Dump(dump::Dump),
     /// Store the metadata files of another system as records
@@ -189,7 +196,10 @@ impl Mode {
     /// `kv cert` must also work while the files that a variable names are missing or invalid.
     pub fn uses_credentials(&self) -> bool {
         match self {
-            Mode::Command(command) => !matches!(**command, Command::Cert(_)),
+            Mode::Command(command) => match &**command {
+                Command::Backup(args) => args.needs_cluster(),
+                other => !matches!(other, Command::Cert(_)),
+            },
             Mode::Shell(_) => true,
             Mode::Completions { .. } => false,
         }

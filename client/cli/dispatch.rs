@@ -30,6 +30,8 @@ async fn dispatch(command: &Command, cx: &mut Context<'_>) -> Result<(), Failure
     match command {
         Command::Data(command) => command.run(cx).await,
         Command::Lock(args) => args.run(cx).await.map_err(Failure::with_advice),
+        Command::Backup(args) => Box::pin(args.run(cx)).await,
+        Command::Restore(args) => Box::pin(args.run(cx)).await,
         Command::Load(args) => args.run(cx).await,
         Command::Dump(args) => args.run(cx).await,
         Command::Import(args) => match args.system {
