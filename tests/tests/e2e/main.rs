@@ -12,6 +12,7 @@ mod configuration;
 mod connections;
 mod damage;
 mod disk;
+mod doctor;
 mod documents;
 mod examples;
 mod faults;
