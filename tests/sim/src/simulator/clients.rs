@@ -168,7 +168,7 @@ pub struct Clients {
     pub now: u64,
     /// The last moment at each time that had one, ascending.
     moments: Vec<(u64, Moment)>,
-    read_modes: bool,
+    pub(super) read_modes: bool,
     regions_change: bool,
     next_value: u64,
     next_id: u64,

@@ -46,6 +46,7 @@ pub mod node;
 pub mod older;
 pub mod placement;
 mod planted;
+mod refusals;
 mod requests;
 mod reshape;
 mod room;

@@ -112,6 +112,9 @@ impl World {
         if self.plan.lease_challenge_interval > 0 {
             self.after(self.plan.lease_challenge_interval, Event::LeaseChallenge);
         }
+        if self.plan.fast_failover_at.is_some() {
+            self.after(2 * SECONDS, Event::FalseRefusal);
+        }
         if self.plan.change_interval > 0 {
             self.after(self.plan.change_interval, Event::Change);
         }
@@ -308,7 +311,7 @@ impl World {
     }
 
     /// The members of a group, and the status of every replica.
-    fn describe(&self, group: GroupId) -> String {
+    pub(super) fn describe(&self, group: GroupId) -> String {
         let mut text = format!("\n  {:?}", self.invariants.members(group));
         for node in 0..self.nodes.len() {
             let status = self.status_on(node, group);

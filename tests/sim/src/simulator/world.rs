@@ -81,6 +81,10 @@ pub enum Event {
     Deliver(StoreId, usize, Vec<Envelope>),
     /// A node's transport reports a store as unreachable.
     Unreachable(usize, StoreId),
+    /// A node's transport reports that a store has refused a connection.
+    Refused(usize, StoreId),
+    /// The next refusals for a store that is alive.
+    FalseRefusal,
     /// A request of a client arrives at a node.
     Request(usize, u64),
     /// An answer arrives at its client.
@@ -301,6 +305,8 @@ impl World {
             Event::Process(node, incarnation, work) => self.process_step(node, incarnation, work),
             Event::Deliver(from, node, envelopes) => self.deliver(from, node, envelopes),
             Event::Unreachable(node, store) => self.unreachable(node, store),
+            Event::Refused(node, store) => self.report_refusal(node, store),
+            Event::FalseRefusal => self.next_false_refusal(),
             Event::Request(node, ticket) => self.request(node, ticket),
             Event::Answer(ticket, outcome) => self.client_answer(ticket, outcome),
             Event::ReadAnswer(ticket, seen) => self.client_read_answer(ticket, seen),
@@ -420,6 +426,7 @@ impl World {
         }
         if !power_cut {
             self.save_histories(node);
+            self.refuse_connections_to(node);
         }
         let (log, engine_lost) = self.nodes[node].crash(power_cut, &mut self.rng);
         self.note("crash", node, [u64::from(power_cut), log.lost as u64, engine_lost as u64]);

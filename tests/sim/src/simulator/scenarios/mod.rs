@@ -9,6 +9,7 @@
 
 mod api;
 mod disks;
+mod failover;
 mod lost;
 mod members;
 mod merges;
@@ -107,6 +108,20 @@ pub const SCENARIOS: &[Scenario] = &[
         about: "a follower restarts just as another one campaigns: nobody is elected within the lease",
         plan: older::one_group,
         script: partitions::restarted_voter,
+        heals: true,
+    },
+    Scenario {
+        name: "failover",
+        about: "leaders of busy and of hibernating groups are killed or fall silent: a successor leads in time",
+        plan: failover::plan,
+        script: failover::in_time,
+        heals: true,
+    },
+    Scenario {
+        name: "false-refusals",
+        about: "a firewall refuses connections to a leader: one follower cannot depose it, and promises bind",
+        plan: failover::one_group_plan,
+        script: failover::false_refusals,
         heals: true,
     },
     Scenario {

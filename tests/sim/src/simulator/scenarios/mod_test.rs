@@ -65,6 +65,16 @@ fn a_promise_outlasts_a_restart() {
 }
 
 #[test]
+fn a_failed_leader_is_replaced_in_time() {
+    holds("failover");
+}
+
+#[test]
+fn false_refusals_break_no_promise() {
+    holds("false-refusals");
+}
+
+#[test]
 fn nodes_are_added_and_removed_at_random() {
     holds("members");
 }

@@ -96,7 +96,9 @@ impl World {
 
     fn member_round(&mut self, member: usize) -> Result<(), Fatal> {
         let moment = self.member_clocks(member).read(self.now);
+        let level = self.known_feature_level(member);
         let Some(process) = process_mut(&mut self.placement, member) else { return Ok(()) };
+        process.shard.raise_feature_level(level);
         process.scheduled = false;
         let round = process.shard.round(std::mem::take(&mut process.inbox), moment)?;
         process.log.queue.extend(round.log);
@@ -212,9 +214,13 @@ impl World {
         }
     }
 
-    /// The transport notices an outage now and then.
+    /// The transport notices an outage now and then. It is always refused then: falsely, if only
+    /// the link is cut.
     fn report_member_unreachable(&mut self, member: usize, other: usize) {
         if self.rng.random_bool(0.1) {
+            if let Some(process) = process_mut(&mut self.placement, member) {
+                process.shard.connection_refused(store_of(other));
+            }
             self.send_to_member(member, ShardMessage::Unreachable(store_of(other)));
         }
     }
