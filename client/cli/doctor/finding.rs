@@ -79,7 +79,7 @@ remedies! {
     CLOCK: "runbooks/clock-skew.md", "Synchronise the machine's clock, for example with NTP.";
     DISK_FULL: "runbooks/disk-full.md", "Free space on the disk, enlarge it, or add stores.";
     DISK_SLOW: "runbooks/disk-slow.md", "Check the device, and other programs that use it.";
-    LOG_SYNC: "deploy.md", "Turn the sync of the log on, and restart the store.";
+    LOG_SYNC: "deploy.md", "Set `sync = true` in the table [log] of the settings file, and restart the store.";
     STORE_DOWN: "runbooks/store-down.md", "Start the store. If it runs, check the network between this machine and the store.";
     STORE_UNUSED: "runbooks/store-down.md", "Start the store, or remove it with `kv store remove`.";
     NOT_SERVING: "runbooks/store-down.md", "Wait until the server has started or stopped. If that does not end, read its log.";
