@@ -39,7 +39,7 @@ Exit codes: 0 yes; 3 no, or not known; 2 wrong usage; 5 no server answers.
 
 Examples:
   kv store can-stop 3
-  kv store can-stop 10.0.0.3:7110 --wait 5m && systemctl restart flotilla";
+  kv store can-stop 10.0.0.3:7110 --wait 5m && systemctl restart flotilla-store";
 
 #[derive(Args, Debug)]
 pub struct CanStop {
