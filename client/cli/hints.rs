@@ -28,7 +28,7 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["elect"], "whoever holds a lock leads: `kv lock NAME --context TEXT`"),
     (
         &["snapshot", "save", "bgsave"],
-        "`kv dump --file FILE` writes a backup, and `kv load FILE` restores it",
+        "`kv backup DIR` writes a backup, and `kv restore DIR` restores it",
     ),
     (&["endpoint", "alarm", "ping", "info"], "use `kv status`"),
     (&["member"], "use `kv stores`, or `kv placement members`"),
@@ -122,7 +122,7 @@ mod tests {
             ("kv get --prefix a", "kv scan --prefix"),
             ("kv get a --prefix=true", "kv scan --prefix"),
             ("kv lease grant 30", "kv session open"),
-            ("kv snapshot save file", "kv dump --file"),
+            ("kv snapshot save file", "kv backup DIR"),
             ("kv --endpoints=h:2379 get a", "--placement"),
             ("kv get a --endpoints h:2379", "--placement"),
         ] {
