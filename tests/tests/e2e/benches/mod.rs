@@ -2,6 +2,7 @@
 
 mod interrupt;
 mod pulsar_programs;
+mod restored;
 mod rocketmq_differential;
 mod rocketmq_follow;
 mod rocketmq_migration;

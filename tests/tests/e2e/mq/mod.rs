@@ -33,3 +33,4 @@ mod registry;
 mod rooms;
 mod servers;
 mod standby;
+mod whole_backup;

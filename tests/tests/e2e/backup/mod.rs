@@ -1,6 +1,8 @@
 //! Backups that are safe to restore, as described in docs/guides/backup.md: the folders of all
 //! processes together, or the records of a dump.
 
+mod whole;
+
 use flotilla_harness::cluster::{Cluster, Options, PLACEMENT, store_name};
 use flotilla_harness::process::copy_folder;
 use std::time::Duration;

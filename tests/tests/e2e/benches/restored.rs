@@ -1,0 +1,115 @@
+//! Real RocketMQ and Pulsar clusters continue after their Flotilla cluster is lost and restored.
+
+use flotilla_benches::Error;
+use flotilla_benches::pulsar::{Part, Program, Pulsar};
+use flotilla_benches::rocketmq::credentials::{TOPIC, create_topic};
+use flotilla_benches::rocketmq::{Broker, Release, Traffic, ask, eventually};
+use flotilla_harness::playground::Playground;
+use flotilla_harness::process::{Process, command, free_address, run_within};
+use flotilla_harness::{not_run, oxia};
+use std::path::Path;
+use std::time::Duration;
+
+/// A cluster, and an `mqgate` whose address stays the same after a restore.
+struct Flotilla {
+    _gate: Process,
+    cluster: Playground,
+}
+
+impl Flotilla {
+    /// `gate` is the gate's flag with its address.
+    fn start(dir: &Path, gate: &str) -> Flotilla {
+        let cluster = Playground::start(&dir.join("old"), &["--stores=1", "--regions=2"]);
+        Flotilla::with_gate(cluster, dir, gate)
+    }
+
+    fn with_gate(cluster: Playground, dir: &Path, gate: &str) -> Flotilla {
+        let args = vec![format!("--placement={}", cluster.placement()), gate.to_owned()];
+        let mut gate = Process::new("gate", "mqgate", args, dir.join("gate.log"));
+        gate.start();
+        Flotilla { _gate: gate, cluster }
+    }
+
+    /// Takes a backup, kills the cluster and its gate, and restores the backup into a new cluster.
+    fn replace(self, dir: &Path, gate: &str) -> Flotilla {
+        let backup = dir.join("backup").display().to_string();
+        let new = Playground::start(&dir.join("new"), &["--stores=1", "--regions=1"]);
+        let taken = self.cluster.kv(&["backup", &backup]);
+        assert_eq!(taken.code, 0, "{taken:?}");
+        drop(self);
+        let restored = new.kv(&["restore", &backup]);
+        assert_eq!(restored.code, 0, "{restored:?}");
+        Flotilla::with_gate(new, dir, gate)
+    }
+}
+
+/// The brokers and clients keep running. The failover at the end needs the restored broker set.
+#[tokio::test(flavor = "multi_thread")]
+async fn rocketmq_continues_after_a_restore_long() -> Result<(), Error> {
+    let Ok(release) = Release::find(Release::CURRENT).inspect_err(|why| not_run(why)) else {
+        return Ok(());
+    };
+    let (temporary, address) = (tempfile::tempdir().unwrap(), free_address());
+    let (dir, gate) = (temporary.path(), format!("--rocketmq-addr={address}"));
+    let flotilla = Flotilla::start(dir, &gate);
+    eventually("the gate answers", async || ask::members(&address, "").await).await?;
+    let broker = Broker { name: "broker-a", name_servers: &address, controllers: Some(&address) };
+    let mut brokers = [broker.start(&release, dir)?, broker.start(&release, dir)?];
+    let in_sync = async || ask::roles(&address, "broker-a").await.filter(|roles| roles.1 == 2);
+    let (master, _) = eventually("both brokers are in sync", &in_sync).await?;
+    let master = usize::from(brokers[0].address != master);
+    create_topic(&brokers[master]).await?;
+    let slave = brokers[1 - master].address.clone();
+    eventually("the slave has the topic", async || ask::topic_config(&slave, TOPIC).await).await?;
+    let mut traffic = Traffic::start(&release, &address, TOPIC, dir)?;
+    traffic.flows_through("broker-a", 50).await?;
+
+    let _flotilla = flotilla.replace(dir, &gate);
+    let roles = eventually("the restored cluster knows the broker set", &in_sync).await?;
+    assert_eq!(roles.0, brokers[master].address);
+    traffic.flows_through("broker-a", 50).await?;
+    brokers[master].kill();
+    let elected = async || ask::roles(&address, "broker-a").await.filter(|roles| roles.0 == slave);
+    eventually("the slave becomes the master", elected).await?;
+    traffic.flows_through("broker-a", 50).await?;
+    traffic.finish().await.map(drop)
+}
+
+/// Pulsar's servers are stopped during the restore, as the manual requires.
+#[tokio::test(flavor = "multi_thread")]
+async fn pulsar_continues_after_a_restore_long() -> Result<(), Error> {
+    let Ok(part) = Part::find(Part::SERVER).inspect_err(|why| not_run(why)) else { return Ok(()) };
+    let (temporary, address) = (tempfile::tempdir().unwrap(), free_address());
+    let (dir, gate) = (temporary.path(), format!("--oxia-addr={address}"));
+    let flotilla = Flotilla::start(dir, &gate);
+    oxia::wait_ready(&address);
+    let mut pulsar = Pulsar::start(&part, &format!("oxia://{address}/default"), dir).await?;
+    let mut java = part.java(dir);
+    let mut traffic =
+        Program::start("traffic", java.args(["Traffic", &pulsar.service_url()]), dir)?;
+    traffic.ask(&format!("start http://{}", pulsar.brokers[0].web)).await?;
+    pulsar.brokers.iter_mut().for_each(|broker| broker.server.kill());
+    pulsar.bookie.kill();
+
+    let _flotilla = flotilla.replace(dir, &gate);
+    oxia::wait_ready(&address);
+    pulsar.bookie.start()?;
+    let listens = async || tokio::net::TcpStream::connect(&pulsar.bookie.address).await.ok();
+    eventually("the bookie listens", listens).await?;
+    pulsar.brokers[0].server.start()?;
+    // New messages need new ledgers. The paused subscription reads the old ledgers, from its old position.
+    for step in ["flow", "finish", "resume"] {
+        println!("{}", traffic.ask(step).await?);
+    }
+    Ok(())
+}
+
+#[test]
+fn the_backup_benchmark_prints_both_rows_long() {
+    let mut bench = command("bench");
+    bench.args(["backup", "--keys", "3000"]);
+    let run = run_within(bench, Duration::from_secs(300));
+    let [out, err] = [&run.stdout, &run.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(out.contains("| 3000 | backup |") && out.contains("| 3000 | restore |"), "{out}{err}");
+    assert!(run.status.success(), "{out}{err}");
+}
