@@ -1,11 +1,12 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
-//! linked. Each but `api`, `compare`, `demo-pulsar`, `demo-rocketmq`, `grow`, `mq`, `oxia`,
+//! linked. Each but `api`, `backup`, `compare`, `demo-pulsar`, `demo-rocketmq`, `grow`, `mq`, `oxia`,
 //! `soak` and `timeline` can also be run by its own name (`../alias.rs`; `demo` is a program of its own).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
 
 mod active;
 mod api;
+mod backup;
 mod budget;
 mod compare;
 mod counts;
@@ -44,6 +45,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 enum Cli {
     Active(active::Cli),
     Api(api::Cli),
+    Backup(backup::Cli),
     Budget(budget::Cli),
     Compare(compare::Cli),
     Counts(counts::Cli),
@@ -70,6 +72,7 @@ fn main() -> ExitCode {
     let result = match Cli::parse_from(arguments) {
         Cli::Active(cli) => block_on(or_interrupted(active::run(&cli))),
         Cli::Api(cli) => block_on(or_interrupted(api::run(&cli))),
+        Cli::Backup(cli) => block_on(or_interrupted(backup::run(&cli))),
         Cli::Budget(cli) => block_on(or_interrupted(budget::run(&cli))),
         Cli::Compare(cli) => block_on(or_interrupted(compare::run(&cli))),
         Cli::Counts(cli) => counts::run(&cli),
