@@ -19,19 +19,19 @@ use tonic::Status;
 
 /// How long a store waits and keeps. Only tests change them.
 #[derive(Clone, Copy)]
-pub(super) struct Timeouts {
+pub(in crate::service) struct Timeouts {
     /// From Prepare until Arm, and from a failure until the client hears of it.
-    pub(super) step: Duration,
+    pub(in crate::service) step: Duration,
     /// From Arm until Pause. No checkpoint begins meanwhile.
-    pub(super) armed: Duration,
+    pub(in crate::service) armed: Duration,
     /// Writes wait for at most 200 ms. The rest is for a late timer.
-    pub(super) pause: Duration,
+    pub(in crate::service) pause: Duration,
     /// A new moment may replace a view that was not used for so long.
-    pub(super) replace: Duration,
+    pub(in crate::service) replace: Duration,
     /// An unused view is dropped after this time.
-    pub(super) unused: Duration,
+    pub(in crate::service) unused: Duration,
     /// Any view is dropped after this time.
-    pub(super) view: Duration,
+    pub(in crate::service) view: Duration,
 }
 
 impl Default for Timeouts {

@@ -50,7 +50,7 @@ type Answer<T> = Result<Response<T>, Status>;
 /// Implements `flotilla.kv.v1.Backup`.
 pub struct BackupService {
     core: Arc<Core>,
-    timeouts: Timeouts,
+    pub(super) timeouts: Timeouts,
     moments: Mutex<Vec<Moment>>,
     /// One permit for each thread.
     threads: Arc<Semaphore>,
