@@ -1,5 +1,7 @@
 //! The service over a real store with one replica a group.
 
+#[path = "backup_test.rs"]
+mod backups;
 #[path = "released_texts_test.rs"]
 mod released_texts;
 #[path = "txn_test.rs"]

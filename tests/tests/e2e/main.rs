@@ -20,6 +20,7 @@ mod full_disk;
 mod kills;
 mod metrics;
 mod modules;
+mod moment;
 mod mq;
 mod older_copy;
 mod operator;
