@@ -3,11 +3,15 @@
 //! is reclaimed, one key range at a time.
 //! [`flotilla_raftstore::disk`] has the table of what is refused when.
 //!
-//! Two threads, `disk` and `reclaim`: a measurement must not wait for a compaction.
+//! Two threads, `disk` and `reclaim`: a measurement must not wait for a compaction. With RocksDB, a
+//! third thread samples its metrics.
 
 use crate::PROGRAM;
 use crate::kv::{KvStateMachine, Urgency};
+use crate::metrics::RocksMetrics;
+use flotilla_placement::disk_metrics::{self, DiskMetrics};
 use flotilla_raftstore::{DiskGauge, Store};
+use prometheus::{IntGauge, Registry};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
@@ -15,16 +19,20 @@ use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 const INTERVAL: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// While the disk has enough free space, a compaction is followed by a pause so many times as long.
 const PAUSE_FACTOR: u32 = 4;
 
 /// What a measurement tells the thread `reclaim`: the urgency, and the free bytes of the fullest disk.
 type Measurement = (Urgency, u64);
 
-/// The two threads. Dropping it stops and joins them: quickly, if the state machine was closed.
+/// The threads. Dropping it stops and joins them: quickly, if the state machine was closed.
 pub struct DiskMonitor {
-    /// Dropped to stop them.
+    /// Takes a new reserve. Dropped to stop `disk` and `reclaim`.
+    reserve: Option<Sender<Option<u64>>>,
+    /// Dropped to stop the sampling.
     stop: Option<Sender<()>>,
+    metrics: Registry,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -37,21 +45,51 @@ impl DiskMonitor {
         machine: Arc<KvStateMachine>,
     ) -> io::Result<DiskMonitor> {
         let (stop, stopped) = channel();
+        let (reserve, reserves) = channel();
+        let metrics = Registry::new();
+        let rocks = RocksMetrics::new(Arc::clone(&machine), &metrics);
         // Nothing is queued: a measurement from before a compaction would be outdated after it.
         let (wake, woken) = sync_channel(0);
-        let mut check = DiskCheck { gauge, store, wake, failed: false };
+        let mut check = DiskCheck {
+            gauge,
+            store,
+            wake,
+            failed: false,
+            metrics: DiskMetrics::new(&metrics),
+            reserve: disk_metrics::gauge(&metrics, "flotilla_disk_reserve_bytes", "The reserve."),
+            full: disk_metrics::gauge(&metrics, "flotilla_disk_full", "1 while space is short."),
+        };
         check.run_once();
         let reclaim_loop = move || reclaim(&machine, &woken);
-        let threads = vec![
-            Builder::new().name("disk".to_owned()).spawn(move || check.run(&stopped))?,
+        let mut threads = vec![
+            Builder::new().name("disk".to_owned()).spawn(move || check.run(&reserves))?,
             Builder::new().name("reclaim".to_owned()).spawn(reclaim_loop)?,
         ];
-        Ok(DiskMonitor { stop: Some(stop), threads })
+        if let Some(rocks) = rocks {
+            let sample_loop = move || sample(&rocks, &stopped);
+            threads.push(Builder::new().name("rocks-metrics".to_owned()).spawn(sample_loop)?);
+        }
+        Ok(DiskMonitor { reserve: Some(reserve), stop: Some(stop), metrics, threads })
+    }
+
+    /// The metrics of the disk, and of RocksDB.
+    #[must_use]
+    pub fn metrics(&self) -> Registry {
+        self.metrics.clone()
+    }
+
+    /// Changes the reserve, and measures again. `None` is the default.
+    pub fn set_reserve(&self, bytes: Option<u64>) {
+        if let Some(reserve) = &self.reserve {
+            // The thread receives until the sender is dropped.
+            let _ = reserve.send(bytes);
+        }
     }
 }
 
 impl Drop for DiskMonitor {
     fn drop(&mut self) {
+        self.reserve = None;
         self.stop = None;
         for thread in self.threads.drain(..) {
             // A panic of the thread was printed when it happened.
@@ -66,11 +104,19 @@ struct DiskCheck {
     wake: SyncSender<Measurement>,
     /// The last measurement failed.
     failed: bool,
+    metrics: DiskMetrics,
+    reserve: IntGauge,
+    full: IntGauge,
 }
 
 impl DiskCheck {
-    fn run(mut self, stopped: &Receiver<()>) {
-        while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+    fn run(mut self, reserves: &Receiver<Option<u64>>) {
+        loop {
+            match reserves.recv_timeout(INTERVAL) {
+                Ok(bytes) => self.gauge.set_reserve(bytes),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
             self.run_once();
         }
     }
@@ -80,6 +126,9 @@ impl DiskCheck {
             Ok(shortage) => {
                 self.failed = false;
                 self.store.set_disk(shortage);
+                self.metrics.update(&self.gauge);
+                disk_metrics::set(&self.reserve, self.gauge.limit_bytes());
+                self.full.set(shortage.is_some().into());
                 let urgency = if shortage.is_some() { Urgency::DiskFull } else { Urgency::Routine };
                 // This fails while a compaction runs. The next measurement tries again.
                 let _ = self.wake.try_send((urgency, self.gauge.free_bytes()));
@@ -90,6 +139,13 @@ impl DiskCheck {
             }
             Err(_) => {}
         }
+    }
+}
+
+fn sample(rocks: &RocksMetrics, stopped: &Receiver<()>) {
+    rocks.sample();
+    while stopped.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        rocks.sample();
     }
 }
 

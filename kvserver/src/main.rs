@@ -32,8 +32,8 @@ enum Command {
     /// and HTTP (/livez, /readyz, /status as JSON, /metrics for Prometheus).
     ///
     /// On SIGTERM, the store transfers its leaders to other stores and exits cleanly. On SIGUSR2,
-    /// it writes describe.json into its data directory. On SIGHUP, it reloads its TLS files. It
-    /// ignores SIGUSR1. It logs to standard error, and does not rotate logs itself.
+    /// it writes describe.json into its data directory. On SIGHUP, it reloads its --config file and
+    /// its TLS files. It ignores SIGUSR1. It logs to standard error, and does not rotate logs itself.
     ///
     /// Exit codes: 0 after a clean stop; 1 after an error (the store may be restarted); 2 for wrong
     /// usage; 4 if the data directory must never be used again, because it is an older copy of a
@@ -153,10 +153,12 @@ fn free_in_background() -> Result<(), tikv_jemalloc_ctl::Error> {
 }
 
 fn run(args: RunArgs) -> Result<(), Failure> {
-    let settings = Settings::load(args).map_err(|e| Failure::wrong_usage(&e))?;
+    let settings = Settings::load(args.clone()).map_err(|e| Failure::wrong_usage(&e))?;
     start_logging(&settings.log_level, settings.log_format).map_err(|e| Failure::other(&e))?;
     flotilla_server::diagnostics::set_settings(&settings);
     flotilla_server::budget::configure(settings.memory_budget_mib);
+    flotilla_server::requests::set_threshold_ms(settings.slow_request_ms);
+    node::enable_reload(args);
     if let Err(error) = free_in_background() {
         tracing::warn!(%error, "memory that is free may stay with this process while it rests");
     }

@@ -1,71 +1,64 @@
 //! `/metrics`: the metrics of the parts of a store, and of the process.
+//!
+//! A scrape reads only memory and `/proc`. Values that can wait for the disk are sampled by the
+//! threads of `disk.rs`.
 
+use crate::kv::KvStateMachine;
+use flotilla_placement::disk_metrics::{gauge, set};
 use parking_lot::Mutex;
-use procfs::process::Process;
+use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
-use prometheus::{Counter, IntCounter, IntGauge, Registry, TextEncoder};
+use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
+use std::sync::Arc;
 use tikv_jemalloc_ctl::{Access, AsName, epoch, stats};
 
-const CPU_SECONDS: &str = "process_cpu_seconds_total";
-const RESIDENT_BYTES: &str = "process_resident_memory_bytes";
-const THREADS: &str = "process_threads";
-const OPEN_FILES: &str = "process_open_fds";
 const ALLOCATIONS: &str = "process_heap_allocations_total";
 const HEAP_BYTES: &str = "process_heap_bytes";
+/// The name after `flotilla_rocksdb_`, RocksDB's property after `rocksdb.`, and the help text.
+const ROCKSDB: [(&str, &str, &str); 8] = [
+    ("sst_bytes", "total-sst-files-size", "Size of the SST files."),
+    ("keys", "estimate-num-keys", "Estimated number of keys."),
+    ("memtable_bytes", "size-all-mem-tables", "Size of RocksDB's own memtables."),
+    ("block_cache_bytes", "block-cache-usage", "Used part of the block cache."),
+    ("level0_files", "num-files-at-level0", "SST files at level 0."),
+    ("pending_compaction_bytes", "estimate-pending-compaction-bytes", "Bytes to be compacted."),
+    ("running_compactions", "num-running-compactions", "Compactions in progress."),
+    ("background_errors", "background-errors", "Failed flushes and compactions."),
+];
+/// RocksDB stops or delays writes if one of these properties is not 0.
+const STALLS: [&str; 2] = ["is-write-stopped", "actual-delayed-write-rate"];
 
 /// Gathers and prints all metrics of a store.
 pub struct Metrics {
     parts: Vec<Registry>,
-    process: Registry,
     /// Held while the values are read, since counters are increased by the difference to their last
     /// value.
     updating: Mutex<()>,
-    cpu_seconds: Counter,
-    resident_bytes: IntGauge,
-    threads: IntGauge,
-    open_files: IntGauge,
     allocations: IntCounter,
     heap_bytes: IntGauge,
 }
 
 impl Metrics {
     /// Adds the metrics of the process to those of `parts`, whose names differ.
-    pub fn new(parts: Vec<Registry>) -> Result<Metrics, prometheus::Error> {
-        let metrics = Metrics {
-            parts,
-            process: Registry::new(),
-            updating: Mutex::default(),
-            cpu_seconds: Counter::new(CPU_SECONDS, "User and system CPU time, in seconds.")?,
-            resident_bytes: IntGauge::new(RESIDENT_BYTES, "Memory in RAM, in bytes.")?,
-            threads: IntGauge::new(THREADS, "Threads.")?,
-            open_files: IntGauge::new(OPEN_FILES, "Open file descriptors.")?,
-            allocations: IntCounter::new(
-                ALLOCATIONS,
-                "Allocations so far, RocksDB's own apart; 0 without jemalloc.",
-            )?,
-            heap_bytes: IntGauge::new(
-                HEAP_BYTES,
-                "Bytes allocated and not freed, RocksDB's own apart; 0 without jemalloc.",
-            )?,
-        };
-        metrics.process.register(Box::new(metrics.cpu_seconds.clone()))?;
-        metrics.process.register(Box::new(metrics.resident_bytes.clone()))?;
-        metrics.process.register(Box::new(metrics.threads.clone()))?;
-        metrics.process.register(Box::new(metrics.open_files.clone()))?;
-        metrics.process.register(Box::new(metrics.allocations.clone()))?;
-        metrics.process.register(Box::new(metrics.heap_bytes.clone()))?;
-        Ok(metrics)
+    pub fn new(mut parts: Vec<Registry>) -> Result<Metrics, prometheus::Error> {
+        let heap = Registry::new();
+        let help = "Allocations so far, RocksDB's own apart; 0 without jemalloc.";
+        let allocations = IntCounter::new(ALLOCATIONS, help)?;
+        heap.register(Box::new(allocations.clone()))?;
+        let help = "Bytes allocated and not freed, RocksDB's own apart; 0 without jemalloc.";
+        let heap_bytes = gauge(&heap, HEAP_BYTES, help);
+        parts.push(heap);
+        Ok(Metrics { parts, updating: Mutex::default(), allocations, heap_bytes })
     }
 
     /// Everything in Prometheus' text format. Reads files under `/proc`.
     #[must_use]
     pub fn text(&self) -> String {
         self.update();
-        let mut families: Vec<MetricFamily> =
-            self.parts.iter().flat_map(Registry::gather).collect();
-        families.extend(self.process.gather());
+        let families: Vec<MetricFamily> = self.parts.iter().flat_map(Registry::gather).collect();
         let text = TextEncoder::new().encode_to_string(&families);
         text.expect("every registered metric has a name and values")
+            + &flotilla_server::metrics::text()
     }
 
     /// A metric whose value cannot be read keeps the last one.
@@ -73,19 +66,7 @@ impl Metrics {
         let _alone = self.updating.lock();
         if let Ok((allocations, bytes)) = heap() {
             self.allocations.inc_by(allocations.saturating_sub(self.allocations.get()));
-            self.heap_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
-        }
-        let Ok(process) = Process::myself() else { return };
-        if let Ok(stat) = process.stat() {
-            let ticks = procfs::ticks_per_second() as f64;
-            let seconds = (stat.utime + stat.stime) as f64 / ticks;
-            self.cpu_seconds.inc_by((seconds - self.cpu_seconds.get()).max(0.0));
-            let resident = stat.rss.saturating_mul(procfs::page_size());
-            self.resident_bytes.set(i64::try_from(resident).unwrap_or(i64::MAX));
-            self.threads.set(stat.num_threads);
-        }
-        if let Ok(count) = process.fd_count() {
-            self.open_files.set(i64::try_from(count).unwrap_or(i64::MAX));
+            set(&self.heap_bytes, bytes as u64);
         }
     }
 }
@@ -101,9 +82,82 @@ fn heap() -> Result<(u64, usize), tikv_jemalloc_ctl::Error> {
     Ok((small + large, stats::allocated::read()?))
 }
 
+/// The gauges of the RocksDB that holds the data.
+pub(crate) struct RocksMetrics {
+    machine: Arc<KvStateMachine>,
+    gauges: [IntGauge; ROCKSDB.len()],
+    stalled: IntGauge,
+}
+
+impl RocksMetrics {
+    /// Adds the gauges to `registry`. `None` if the store has another storage engine.
+    pub(crate) fn new(machine: Arc<KvStateMachine>, registry: &Registry) -> Option<RocksMetrics> {
+        machine.engine_property("rocksdb.is-write-stopped")?;
+        let add =
+            |name: &str, help: &str| gauge(registry, &format!("flotilla_rocksdb_{name}"), help);
+        let gauges = ROCKSDB.map(|(name, _, help)| add(name, help));
+        let stalled = add("write_stalled", "1 while RocksDB stops or delays writes.");
+        Some(RocksMetrics { machine, gauges, stalled })
+    }
+
+    /// Takes RocksDB's lock, so it may wait for the disk.
+    pub(crate) fn sample(&self) {
+        let read = |name: &str| self.machine.engine_property(&format!("rocksdb.{name}"));
+        for (gauge, (_, property, _)) in self.gauges.iter().zip(ROCKSDB) {
+            set(gauge, read(property).unwrap_or(0));
+        }
+        let is_stalled = STALLS.into_iter().any(|name| read(name).is_some_and(|value| value > 0));
+        self.stalled.set(is_stalled.into());
+    }
+}
+
+/// The sessions and TTLs of the regions that this store leads. They are read at each scrape.
+pub(crate) struct SessionMetrics {
+    machine: Arc<KvStateMachine>,
+    live: IntGaugeVec,
+    expired: IntCounterVec,
+    /// Keeps concurrent scrapes from adding the same events.
+    scrape: Mutex<()>,
+}
+
+impl SessionMetrics {
+    pub(crate) fn register(
+        machine: Arc<KvStateMachine>,
+        registry: &Registry,
+    ) -> prometheus::Result<()> {
+        let live = Opts::new("flotilla_kv_sessions", "Sessions and TTLs in the led regions.");
+        let expired = Opts::new("flotilla_kv_sessions_expired_total", "Those that have expired.");
+        registry.register(Box::new(SessionMetrics {
+            machine,
+            live: IntGaugeVec::new(live, &["kind"])?,
+            expired: IntCounterVec::new(expired, &["kind"])?,
+            scrape: Mutex::new(()),
+        }))
+    }
+}
+
+impl Collector for SessionMetrics {
+    fn desc(&self) -> Vec<&Desc> {
+        [self.live.desc(), self.expired.desc()].concat()
+    }
+
+    fn collect(&self) -> Vec<MetricFamily> {
+        let _scrape = self.scrape.lock();
+        for (kind, is_ttl) in [("session", false), ("ttl", true)] {
+            let (live, expired) = self.machine.leases().live_and_expired(is_ttl);
+            set(&self.live.with_label_values(&[kind]), live as u64);
+            let counter = self.expired.with_label_values(&[kind]);
+            counter.inc_by(expired - counter.get());
+        }
+        self.live.collect().into_iter().chain(self.expired.collect()).collect()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const RESIDENT_BYTES: &str = "process_resident_memory_bytes";
 
     #[test]
     fn the_process_and_the_engine_are_in_one_text() {
@@ -111,8 +165,8 @@ mod tests {
         let gauge = IntGauge::new("flotilla_raftstore_groups", "Groups.").unwrap();
         engine.register(Box::new(gauge)).unwrap();
         let text = Metrics::new(vec![Registry::new(), engine]).unwrap().text();
-        for name in [CPU_SECONDS, RESIDENT_BYTES, THREADS, OPEN_FILES, "flotilla_raftstore_groups"]
-        {
+        let process = ["process_cpu_seconds_total", "process_threads", "process_open_fds"];
+        for name in process.into_iter().chain([RESIDENT_BYTES, "flotilla_raftstore_groups"]) {
             assert!(text.contains(&format!("# TYPE {name} ")), "{name} in {text}");
         }
         let resident = text.lines().find(|l| l.starts_with(RESIDENT_BYTES)).unwrap();

@@ -8,6 +8,7 @@ use flotilla_server::connections::Connections;
 use flotilla_server::health::{Health, Phase};
 use flotilla_server::hosts::AllowedHosts;
 use flotilla_server::process::{self, Program, Stop};
+use flotilla_server::reload::{self, Common};
 use flotilla_server::router::ServerRouter;
 use flotilla_server::users::{self, users};
 use flotilla_server::{http_pages, reflection};
@@ -39,19 +40,22 @@ fn main() {
     flotilla_server::build_info::set_commit(flotilla_base::commit!());
     let cli = Cli::parse().args;
     let name = cli.settings.validate().and(cli.tls.validate()).and_then(|()| cli.name());
-    let name = name
+    let (name, common) = name
+        .and_then(|name| Ok((name, cli.reloadable()?)))
         .unwrap_or_else(|error| process::exit_with_message(&format!("error: setting {error}"), 2));
-    match run(cli, name) {
+    let args = cli.clone();
+    reload::enable(cli.gate_config.clone(), &[], move || args.reloadable());
+    match run(cli, name, common) {
         Ok(()) => process::exit(0),
         Err(error) => process::exit_with_message(&format!("error: {error}"), 1),
     }
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn run(cli: GateArgs, name: String) -> Result<(), String> {
-    let log_level = cli.log_level.as_deref().unwrap_or("info");
-    process::start_logging(log_level, cli.log_format.unwrap_or_default())?;
-    flotilla_server::budget::configure(cli.memory_budget_mib);
+async fn run(cli: GateArgs, name: String, common: Common) -> Result<(), String> {
+    process::start_logging(&common.log_level, cli.log_format.unwrap_or_default())?;
+    flotilla_server::budget::configure(common.memory_budget_mib);
+    flotilla_server::requests::set_threshold_ms(common.slow_request_ms);
     flotilla_server::start_security(&cli.tls)?;
     let stop = process::ignore_hangups().and_then(|()| Stop::listen());
     let stop = stop.map_err(|error| format!("cannot listen to signals: {error}"))?;
@@ -102,6 +106,7 @@ async fn listen(
     let metrics = move || {
         let families: Vec<_> = registries.iter().flat_map(|registry| registry.gather()).collect();
         TextEncoder::new().encode_to_string(&families).unwrap_or_default()
+            + &flotilla_server::metrics::text()
     };
     let routes = Routes::from(http_pages(health, status, metrics).merge(routes));
     let router = ServerRouter::new(health, routes.clone());

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use flotilla_client::mq::{
     Call, Effect, MESSAGE_BYTES_MAX, Method, MqError, MqResult, MqStream, Transport,
 };
+use flotilla_server::requests::{Api, Series};
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use prost::Message;
@@ -21,7 +22,7 @@ pub struct Handler {
 
 /// A function is dropped at any `await` when its caller goes away.
 #[derive(Default)]
-pub struct Methods(HashMap<&'static str, (Handler, Effect)>);
+pub struct Methods(HashMap<&'static str, (Handler, Effect, &'static Series)>);
 
 impl Methods {
     /// Adds a method, as in `methods.unary(&topics, Topics::put)` for
@@ -40,7 +41,7 @@ impl Methods {
                 Ok(stream::iter([Ok(response)]).boxed())
             })
         });
-        self.0.insert(M::PATH, (Handler { streams: false, serve }, M::EFFECT));
+        self.0.insert(M::PATH, (Handler { streams: false, serve }, M::EFFECT, series::<M>()));
     }
 
     /// Adds a method that streams. Its stream is polled at the pace of its caller.
@@ -55,17 +56,22 @@ impl Methods {
             let service = Arc::clone(&service);
             Box::pin(async move { Ok(serve(service, decode(request)?).await?.map(encode).boxed()) })
         });
-        self.0.insert(M::PATH, (Handler { streams: true, serve }, M::EFFECT));
+        self.0.insert(M::PATH, (Handler { streams: true, serve }, M::EFFECT, series::<M>()));
     }
 
     /// The method of this gRPC path.
     pub fn get(&self, path: &str) -> Option<&Handler> {
-        self.0.get(path).map(|(handler, _)| handler)
+        self.0.get(path).map(|(handler, ..)| handler)
     }
 
     /// Whether the method of this gRPC path changes nothing.
     pub(crate) fn only_reads(&self, path: &str) -> bool {
-        self.0.get(path).is_some_and(|(_, effect)| *effect == Effect::Read)
+        self.0.get(path).is_some_and(|(_, effect, _)| *effect == Effect::Read)
+    }
+
+    /// The request metrics of the method of this gRPC path.
+    pub(crate) fn series(&self, path: &str) -> Option<&'static Series> {
+        self.0.get(path).map(|(_, _, series)| *series)
     }
 }
 
@@ -79,6 +85,10 @@ impl Transport for Methods {
             served.map_err(|_| late("no answer in time"))?
         })
     }
+}
+
+fn series<M: Method>() -> &'static Series {
+    Series::of(Api::Mq, M::PATH.trim_start_matches("/flotilla.mq.v1."), M::EFFECT == Effect::Read)
 }
 
 fn decode<M: Method>(request: Bytes) -> MqResult<M> {

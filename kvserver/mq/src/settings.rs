@@ -10,9 +10,10 @@ use flotilla_client::settings::{given, unless_empty};
 use flotilla_client::{Address, Addresses, Credentials};
 use flotilla_server::hosts::HostPattern;
 use flotilla_server::process::{self, LogFormat};
+use flotilla_server::reload::Common;
 use flotilla_server::tls::TlsSettings;
 use serde::Deserialize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use tokio_rustls::rustls::ClientConfig;
 
 /// What differs from server to server. What holds for all of them is stored in the cluster.
@@ -236,8 +237,27 @@ impl Settings {
     }
 }
 
-/// The flags of `mqgate`. It has no settings file.
-#[derive(Args, Debug)]
+/// The settings file of `mqgate`. It has only the settings that SIGHUP reloads.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct GateFile {
+    #[serde(deserialize_with = "unless_empty")]
+    log_level: Option<String>,
+    slow_request_ms: Option<u64>,
+    memory_budget_mib: Option<u64>,
+}
+
+impl GateFile {
+    fn read(path: &Path) -> Result<GateFile, String> {
+        let invalid = |why: String| format!("gate_config = {}: {why}", path.display());
+        let text = std::fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
+        flotilla_server::units::from_toml(&text)
+            .map_err(|error| invalid(error.message().to_owned()))
+    }
+}
+
+/// The flags of `mqgate`.
+#[derive(Args, Clone, Debug)]
 #[command(mut_args(given))]
 pub struct GateArgs {
     /// The addresses of placement members or stores of the cluster, separated by commas
@@ -279,9 +299,28 @@ pub struct GateArgs {
     /// The format of the log lines on standard error [default: text]
     #[arg(long, env = "FLOTILLA_LOG_FORMAT")]
     pub log_format: Option<LogFormat>,
+    /// Log the requests that take at least this many milliseconds. 0 logs none [default: 500]
+    #[arg(long, env = "FLOTILLA_SLOW_REQUEST_MS", value_name = "MS")]
+    pub slow_request_ms: Option<u64>,
+    /// A TOML file with any of log_level, slow_request_ms and memory_budget_mib. The gate reads it
+    /// again on SIGHUP. Flags and environment variables override it
+    #[arg(long, env = "FLOTILLA_GATE_CONFIG", value_name = "FILE")]
+    pub gate_config: Option<PathBuf>,
 }
 
 impl GateArgs {
+    /// Reads the settings file, and lays the flags over it. The error names the setting.
+    pub fn reloadable(&self) -> Result<Common, String> {
+        let file = self.gate_config.as_deref().map(GateFile::read).transpose()?.unwrap_or_default();
+        let log_level = self.log_level.clone().or(file.log_level);
+        let log_level = process::level(log_level.as_deref().unwrap_or("info"))
+            .map_err(|why| format!("log_level = {why}"))?;
+        let memory_budget_mib = self.memory_budget_mib.or(file.memory_budget_mib);
+        flotilla_server::budget::check_mib("memory_budget_mib", memory_budget_mib)?;
+        let slow_request_ms = self.slow_request_ms.or(file.slow_request_ms);
+        Ok(Common { log_level, slow_request_ms, memory_budget_mib })
+    }
+
     /// An address that no other server has.
     pub fn name(&self) -> Result<String, String> {
         let addresses =

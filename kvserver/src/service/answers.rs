@@ -12,6 +12,7 @@ use crate::kv::command::{KEY_BYTES_MAX, writes};
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::{self, op};
 use flotilla_server::budget::{Account, Busy, Charge, Meter, off_thread};
+use flotilla_server::requests::Trace;
 use prost::Message;
 use std::sync::Arc;
 use tonic::Status;
@@ -104,6 +105,7 @@ pub(super) struct Deferred {
     pub(super) work: Work,
     pub(super) answer_bytes: usize,
     pub(super) memory: usize,
+    pub(super) trace: Trace,
 }
 
 /// A transaction is prepared only when it starts, because its command has the time.

@@ -4,6 +4,7 @@
 //! three outcomes mean what they always do. Only stores of the directory are ever dialled.
 
 use super::core::Core;
+use super::measure::KvSeries;
 use super::refuse::{error, refused};
 use crate::config::MESSAGE_BYTES_MAX;
 use flotilla_client::pb::error::Kind;
@@ -50,7 +51,27 @@ pub(super) enum Addressee {
     Other(Arc<Hop>),
 }
 
+/// What the metadata of a call says about its requests.
+pub(super) struct Target {
+    pub(super) addressee: Addressee,
+    /// Where the requests are counted.
+    pub(super) series: &'static KvSeries,
+}
+
+#[cfg(test)]
+impl Default for Target {
+    fn default() -> Target {
+        Target { addressee: Addressee::Unnamed, series: KvSeries::of(&MetadataMap::new()) }
+    }
+}
+
 impl Core {
+    /// Checks the metadata of a call.
+    #[inline]
+    pub(super) fn target(&self, metadata: &MetadataMap) -> Result<Target, Status> {
+        Ok(Target { addressee: self.addressee(metadata)?, series: KvSeries::of(metadata) })
+    }
+
     /// Checks the cluster of a call, and says for which of its stores it is.
     pub(super) fn addressee(&self, metadata: &MetadataMap) -> Result<Addressee, Status> {
         self.check_cluster(metadata)?;

@@ -3,7 +3,8 @@
 use super::access;
 use super::answers::{answer_bytes_max, busy, response_bytes};
 use super::core::{Core, NextStep};
-use super::forward::Addressee;
+use super::forward::{Addressee, Target};
+use super::measure;
 use super::refuse::refused;
 use super::stream::{self, ClientStreams};
 use crate::config::Limits;
@@ -14,8 +15,10 @@ use flotilla_client::pb::kv_server::Kv;
 use flotilla_raftstore::{Outcome, Reply, Store};
 use flotilla_server::access::Caller;
 use flotilla_server::budget::{Busy, Charge, HEAVY_BYTES, Meter};
+use flotilla_server::requests::{Micros, Reason, Timer};
 use flotilla_server::router::meter;
 use futures::Stream;
+use prost::Message;
 use std::pin::Pin;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
@@ -41,20 +44,21 @@ impl KvService {
         limits: Limits,
         streams: Arc<ClientStreams>,
     ) -> Self {
+        measure::register();
         KvService { core: Core::new(store, machine, directory), limits, streams }
     }
 
     /// The response frames for the request `frames` of a stream.
     pub(super) fn serve_frames(
         &self,
-        addressee: Addressee,
+        target: Target,
         caller: &Caller,
         meter: Meter,
         frames: impl Stream<Item = Result<pb::RequestFrame, Status>> + Send + 'static,
     ) -> <Self as Kv>::StreamStream {
         access::until_revoked(caller, frames, |frames| {
             let (core, caller) = (self.core.clone(), caller.clone());
-            stream::serve(core, self.limits, &self.streams, addressee, caller, meter, frames)
+            stream::serve(core, self.limits, &self.streams, target, caller, meter, frames)
         })
     }
 }
@@ -65,11 +69,11 @@ impl Kv for KvService {
         Pin<Box<dyn Stream<Item = Result<pb::ResponseFrame, Status>> + Send + 'static>>;
 
     async fn call(&self, request: Request<pb::Request>) -> Result<Response<pb::Response>, Status> {
-        let addressee = self.core.addressee(request.metadata())?;
+        let target = self.core.target(request.metadata())?;
         let (caller, meter) = (Caller::of(request.extensions()), meter(request.extensions()));
         let mut charge = meter.account().empty();
         self.core
-            .call(request.into_inner(), addressee, &caller, &meter, &mut charge)
+            .call(request.into_inner(), target, &caller, &meter, &mut charge)
             .await
             .map(Response::new)
     }
@@ -78,9 +82,9 @@ impl Kv for KvService {
         &self,
         request: Request<Streaming<pb::RequestFrame>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        let addressee = self.core.addressee(request.metadata())?;
+        let target = self.core.target(request.metadata())?;
         let (caller, meter) = (Caller::of(request.extensions()), meter(request.extensions()));
-        Ok(Response::new(self.serve_frames(addressee, &caller, meter, request.into_inner())))
+        Ok(Response::new(self.serve_frames(target, &caller, meter, request.into_inner())))
     }
 
     async fn routes(
@@ -104,10 +108,29 @@ impl Core {
     pub(super) async fn call(
         self: &Arc<Self>,
         request: pb::Request,
+        target: Target,
+        caller: &Caller,
+        meter: &Meter,
+        charge: &mut Charge,
+    ) -> Result<pb::Response, Status> {
+        let mut timer = Timer::new(target.series.trace(&request, Micros::now()), caller.name());
+        let answer =
+            self.answer(request, target.addressee, caller, meter, charge, &mut timer).await;
+        match &answer {
+            Ok(response) => timer.end(measure::failure(response), || response.encoded_len()),
+            Err(_) => timer.end(Some(Reason::Unavailable), || 0),
+        }
+        answer
+    }
+
+    async fn answer(
+        self: &Arc<Self>,
+        request: pb::Request,
         addressee: Addressee,
         caller: &Caller,
         meter: &Meter,
         charge: &mut Charge,
+        timer: &mut Timer<'_>,
     ) -> Result<pb::Response, Status> {
         let id = request.id;
         if let Err(denial) = access::check(caller, &request) {
@@ -121,6 +144,8 @@ impl Core {
             return Ok(busy(id, why));
         }
         if let Some(hop) = hop {
+            // The other store counts it.
+            timer.discard();
             return Ok(Box::pin(hop.call(request, caller)).await);
         }
         let (reply, outcome) = Reply::pending();
@@ -128,6 +153,7 @@ impl Core {
             Ok(prepared) => prepared.split(reply),
             Err(error) => return Ok(refused(id, *error)),
         };
+        inflight.describe(&mut timer.trace);
         answer_bytes += inflight.answer_bytes;
         let more = inflight.answer_bytes + inflight.memory;
         if more > COVERED_BYTES

@@ -23,8 +23,9 @@ use super::answers::{
     response_bytes,
 };
 use super::core::{Core, InflightRequest, NextStep, PreparedRequest};
-use super::forward::{Addressee, Hop};
+use super::forward::{Addressee, Hop, Target};
 use super::inflight::{InflightRequests, StreamMemory};
+use super::measure::{self, KvSeries};
 use super::refuse::{error, refused};
 use crate::config::Limits;
 use flotilla_client::pb::error::Kind;
@@ -33,6 +34,7 @@ use flotilla_raftstore::wake_queue::WakeQueue;
 use flotilla_raftstore::{Completion, Outcome, Outcomes, Reply, Request};
 use flotilla_server::access::Caller;
 use flotilla_server::budget::{Blocked, Charge, Meter, Paused};
+use flotilla_server::requests::{Micros, Trace};
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -102,7 +104,7 @@ pub fn serve<S>(
     core: Arc<Core>,
     limits: Limits,
     streams: &ClientStreams,
-    addressee: Addressee,
+    Target { addressee, series }: Target,
     caller: Caller,
     meter: Meter,
     inbound: S,
@@ -114,6 +116,7 @@ where
         core,
         limits,
         addressee,
+        series,
         caller,
         inbound: Some(inbound),
         queue: streams.open(),
@@ -139,6 +142,7 @@ struct ClientStream<S> {
     core: Arc<Core>,
     limits: Limits,
     addressee: Addressee,
+    series: &'static KvSeries,
     caller: Caller,
     /// `None` once the client has sent its last frame.
     inbound: Option<S>,
@@ -262,29 +266,31 @@ where
             self.inflight.count -= 1;
             self.inflight.bytes -= deferred.memory;
             self.memory.remove(deferred.memory);
-            self.resume(deferred.work, deferred.answer_bytes, &mut submits);
+            self.resume(deferred.work, deferred.answer_bytes, &deferred.trace, &mut submits);
         }
+        let now = if frames.is_empty() { Micros::default() } else { Micros::now() };
         for request in frames.into_iter().flat_map(|frame| frame.requests) {
+            let trace = self.series.trace(&request, now);
             if let Err(error) =
                 super::access::check(&self.caller, &request).and_then(|()| self.admit())
             {
-                self.respond(refused(request.id, *error));
+                self.reject(&trace, refused(request.id, *error));
                 continue;
             }
             let hop = self.core.next_hop(&request, &self.addressee);
             let answer_bytes = answer_bytes_max(&request, hop.is_some());
             if answer_bytes > 0 || hop.is_some() {
-                self.start_large(Work::Request(request, hop), answer_bytes, &mut submits);
+                self.start_large(Work::Request(request, hop), answer_bytes, &trace, &mut submits);
                 continue;
             }
             let id = request.id;
             match self.core.prepare(request, &self.caller, &self.meter) {
                 Ok(prepared) if prepared.inflight.answer_bytes > 0 => {
                     let answer_bytes = prepared.inflight.answer_bytes;
-                    self.start_large(Work::Prepared(prepared), answer_bytes, &mut submits);
+                    self.start_large(Work::Prepared(prepared), answer_bytes, &trace, &mut submits);
                 }
-                Ok(prepared) => self.submit(prepared, &mut submits),
-                Err(error) => self.respond(refused(id, *error)),
+                Ok(prepared) => self.submit(prepared, &trace, &mut submits),
+                Err(error) => self.reject(&trace, refused(id, *error)),
             }
         }
         if !submits.is_empty() {
@@ -294,20 +300,32 @@ where
 
     /// Starts a request whose answer cannot wait for memory once it is started. While the answers of
     /// earlier ones have the stream's reservations, it is deferred.
-    fn start_large(&mut self, work: Work, answer_bytes: usize, submits: &mut Vec<Request>) {
+    fn start_large(
+        &mut self,
+        work: Work,
+        answer_bytes: usize,
+        trace: &Trace,
+        submits: &mut Vec<Request>,
+    ) {
         if self.deferred.is_empty() && self.reserved.has_space(answer_bytes) {
-            return self.resume(work, answer_bytes, submits);
+            return self.resume(work, answer_bytes, trace, submits);
         }
         let (id, memory) = work.id_and_memory();
         if let Err(why) = self.memory.reserve(memory) {
-            return self.respond(busy(id, why));
+            return self.reject(trace, busy(id, why));
         }
         self.inflight.count += 1;
         self.inflight.bytes += memory;
-        self.deferred.push_back(Deferred { work, answer_bytes, memory });
+        self.deferred.push_back(Deferred { work, answer_bytes, memory, trace: *trace });
     }
 
-    fn resume(&mut self, work: Work, answer_bytes: usize, submits: &mut Vec<Request>) {
+    fn resume(
+        &mut self,
+        work: Work,
+        answer_bytes: usize,
+        trace: &Trace,
+        submits: &mut Vec<Request>,
+    ) {
         let (id, prepared) = match work {
             Work::Request(request, Some(hop)) => return self.forward(hop, request, answer_bytes),
             Work::Request(request, None) => {
@@ -318,21 +336,24 @@ where
         match prepared {
             Ok(mut prepared) => {
                 prepared.inflight.answer_bytes = answer_bytes;
-                self.submit(prepared, submits);
+                self.submit(prepared, trace, submits);
             }
-            Err(error) => self.respond(refused(id, *error)),
+            Err(error) => self.reject(trace, refused(id, *error)),
         }
     }
 
     #[inline]
-    fn submit(&mut self, prepared: PreparedRequest, submits: &mut Vec<Request>) {
+    fn submit(&mut self, prepared: PreparedRequest, trace: &Trace, submits: &mut Vec<Request>) {
         let InflightRequest { id, memory, answer_bytes, .. } = prepared.inflight;
         if let Err(why) = self.memory.reserve(memory + answer_bytes) {
-            return self.respond(busy(id, why));
+            return self.reject(trace, busy(id, why));
         }
         self.reserved.bytes += answer_bytes;
         let ticket = self.inflight.next_ticket();
-        let (request, inflight) = prepared.split(Reply::new(self.queue.clone(), ticket));
+        let (request, mut inflight) = prepared.split(Reply::new(self.queue.clone(), ticket));
+        let mut trace = *trace;
+        inflight.describe(&mut trace);
+        inflight.trace = trace;
         self.inflight.insert(ticket, inflight);
         submits.push(request);
     }
@@ -342,6 +363,13 @@ where
         let bytes = response_bytes(&response);
         self.memory.add(bytes);
         self.responses.push_back((response, bytes));
+    }
+
+    /// Answers a request that was not submitted.
+    #[cold]
+    fn reject(&mut self, trace: &Trace, response: pb::Response) {
+        measure::finish(trace, Micros::now(), &response, &self.caller);
+        self.respond(response);
     }
 
     fn admit(&self) -> Result<(), Box<pb::Error>> {
@@ -357,15 +385,20 @@ where
     }
 
     fn take_events(&mut self, events: Vec<Event>) {
-        let mut reads = Vec::new();
+        let (mut reads, mut now) = (Vec::new(), None);
         for event in events {
             match event {
                 Event::Outcome(ticket, outcome) => {
                     let inflight = self.inflight.remove(ticket);
                     self.memory.remove(inflight.memory + inflight.answer_bytes);
                     self.reserved.bytes -= inflight.answer_bytes;
+                    let trace = inflight.trace;
                     match self.core.outcome(inflight, outcome) {
-                        NextStep::Respond(response) => self.respond(response),
+                        NextStep::Respond(response) => {
+                            let now = *now.get_or_insert_with(Micros::now);
+                            measure::finish(&trace, now, &response, &self.caller);
+                            self.respond(response);
+                        }
                         NextStep::Read(inflight) if inflight.may_block() => {
                             self.read_later(inflight)
                         }
@@ -399,6 +432,10 @@ where
             total += bytes;
             total < STEP_BYTES_MAX
         });
+        let now = Micros::now();
+        for (inflight, (response, _)) in reads.iter().zip(self.responses.range(before..)) {
+            measure::finish(&inflight.trace, now, response, &self.caller);
+        }
         for inflight in reads.drain(self.responses.len() - before..) {
             self.read_later(inflight);
         }
@@ -427,7 +464,9 @@ where
         for inflight in reads.drain(responses.len()..).rev() {
             self.waiting_reads.push_front(inflight);
         }
+        let now = Micros::now();
         for (inflight, response) in reads.into_iter().zip(responses) {
+            measure::finish(&inflight.trace, now, &response, &self.caller);
             self.inflight.count -= 1;
             self.inflight.bytes -= inflight.bytes;
             self.memory.remove(inflight.memory);

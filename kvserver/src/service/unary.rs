@@ -39,15 +39,15 @@ impl KvService {
     ) -> impl Future<Output = Response<Body>> + use<> {
         let (head, body) = request.into_parts();
         let mut intake = Intake::new(body, meter(&head.extensions), method);
-        let addressee = self.core.addressee(&MetadataMap::from_headers(head.headers));
+        let target = self.core.target(&MetadataMap::from_headers(head.headers));
         let (core, caller) = (self.core.clone(), Caller::of(&head.extensions));
         async move {
             let mut charge = match intake.meter().account().charge(CALL_BYTES) {
                 Ok(charge) => charge,
                 Err(busy) => return Status::from(busy).into_http(),
             };
-            let (addressee, message) = match (addressee, read(&mut intake).await) {
-                (Ok(addressee), Ok(message)) => (addressee, message),
+            let (target, message) = match (target, read(&mut intake).await) {
+                (Ok(target), Ok(message)) => (target, message),
                 (Err(status), _) | (_, Err(status)) => return status.into_http(),
             };
             let Received { bytes, item_bytes, charge: _message } = message;
@@ -57,7 +57,7 @@ impl KvService {
             };
             let meter = intake.meter();
             let response = match request {
-                Ok(request) => core.call(request, addressee, &caller, meter, &mut charge).await,
+                Ok(request) => core.call(request, target, &caller, meter, &mut charge).await,
                 Err(status) => Err(status),
             };
             response.map_or_else(Status::into_http, |response| {
@@ -70,12 +70,12 @@ impl KvService {
 
     fn serve_stream(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
-        let addressee = self.core.addressee(&MetadataMap::from_headers(head.headers))?;
+        let target = self.core.target(&MetadataMap::from_headers(head.headers))?;
         let meter = meter(&head.extensions);
         let charge = meter.account().charge(2 * CALL_BYTES)?;
         let inbound = RequestFrames::new(Intake::new(body, meter.clone(), Method::of(STREAM_PATH)));
         let frames =
-            self.serve_frames(addressee, &Caller::of(&head.extensions), meter.clone(), inbound);
+            self.serve_frames(target, &Caller::of(&head.extensions), meter.clone(), inbound);
         Ok(respond(ResponseFrames::new(frames, meter, charge)))
     }
 }

@@ -22,6 +22,7 @@ mod commit;
 mod delay;
 mod ends;
 mod group;
+mod lag_metrics;
 mod layout;
 mod operate;
 mod policy;
@@ -54,6 +55,7 @@ impl Offsets {
             commits: commit::Commits::start(context),
             policies: policy::Policies::default(),
         });
+        lag_metrics::start(context);
         methods.unary(&offsets, Offsets::commit_one);
         methods.unary(&offsets, Offsets::commit_many);
         methods.unary(&offsets, Offsets::get);

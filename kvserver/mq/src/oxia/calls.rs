@@ -15,6 +15,7 @@ use bytes::Bytes;
 use flotilla_client::{Client, KeyRange, KvError};
 use flotilla_server::access::{Caller, Role};
 use flotilla_server::quota;
+use flotilla_server::requests::{Micros, Timer, Trace};
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use prost::Message;
@@ -36,15 +37,31 @@ pub struct Call {
     pub stream_shard: Option<i64>,
 }
 
+/// Waits for the response to one message of a write stream, and counts the request.
+async fn timed(
+    response: impl Future<Output = OxiaResult<pb::WriteResponse>>,
+    mut timer: Timer<'_>,
+) -> OxiaResult<pb::WriteResponse> {
+    let response = response.await;
+    timer.end(response.as_ref().err().map(Failure::reason), || 0);
+    response
+}
+
 impl Call {
     /// While `requests` exists, the memory budget has the charge for its message.
-    pub async fn serve(&self, method: &str, requests: &mut Streaming<Bytes>) -> OxiaResult<()> {
+    pub async fn serve(
+        &self,
+        method: &str,
+        requests: &mut Streaming<Bytes>,
+        trace: &mut Trace,
+    ) -> OxiaResult<()> {
         if method == "WriteStream" {
             return self.write_stream(requests).boxed().await;
         }
         let missing = || Failure::Invalid("the call has no request".to_owned());
         let request = requests.message().await?.ok_or_else(missing)?;
         requests.message().await?;
+        trace.bytes = request.len();
         let served = match method {
             "GetShardAssignments" => self.assignments(decode(request)?).boxed(),
             "Write" => self.write(request).boxed(),
@@ -156,16 +173,33 @@ impl Call {
         Ok(response)
     }
 
+    async fn submit_message(
+        &self,
+        shard: &Shard,
+        stream: &Stream,
+        message: Bytes,
+    ) -> OxiaResult<impl Future<Output = OxiaResult<pb::WriteResponse>> + use<>> {
+        quota::count_request(&self.caller).map_err(|it| Failure::Unavailable(it.to_string()))?;
+        let bytes = message.len();
+        self.submit(shard, stream, decode(message)?, bytes).await
+    }
+
     /// A request that is not valid ends the stream, after the earlier requests are answered.
     async fn write_stream(&self, requests: &mut Streaming<Bytes>) -> OxiaResult<()> {
         let (shard, stream) = (self.shard(self.stream_shard).await?, Stream::default());
         let (shard, stream) = (&*shard, &stream);
+        let series = self.shards.metrics.series("Write");
         let mut submitted = pin!(requests.then(move |message| async move {
             let message = message?;
-            quota::count_request(&self.caller)
-                .map_err(|it| Failure::Unavailable(it.to_string()))?;
-            let bytes = message.len();
-            self.submit(shard, stream, decode(message)?, bytes).await
+            let mut timer = Timer::new(Trace::new(series, Micros::now()), self.caller.name());
+            timer.trace.bytes = message.len();
+            match self.submit_message(shard, stream, message).await {
+                Ok(response) => Ok(timed(response, timer)),
+                Err(failure) => {
+                    timer.end(Some(failure.reason()), || 0);
+                    Err(failure)
+                }
+            }
         }));
         let exchange = async {
             let (mut in_flight, mut ended) = (FuturesOrdered::new(), None);

@@ -4,6 +4,7 @@ use flotilla_client::mq::MqError;
 use flotilla_client::{Error, KvError};
 use flotilla_server::access::Denial;
 use flotilla_server::budget::Busy;
+use flotilla_server::requests::Reason;
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -34,6 +35,21 @@ pub enum Failure {
     Unauthenticated(String),
     #[error("{0}")]
     Forbidden(String),
+}
+
+impl Failure {
+    /// The label `reason` in the request metrics.
+    pub(super) fn reason(&self) -> Reason {
+        match self {
+            Failure::Unavailable(_) => Reason::Unavailable,
+            Failure::Invalid(_) | Failure::InvalidSessionTimeout(_) => Reason::Invalid,
+            Failure::Unauthenticated(_) | Failure::Forbidden(_) => Reason::Denied,
+            Failure::Damaged(_) => Reason::Unknown,
+            Failure::NamespaceNotFound(_)
+            | Failure::ShardNotFound(_)
+            | Failure::SessionNotFound => Reason::Refused,
+        }
+    }
 }
 
 /// `google.rpc.Status`.

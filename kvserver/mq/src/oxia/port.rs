@@ -23,6 +23,7 @@ use flotilla_server::budget::Prepaid;
 use flotilla_server::connections::Connections;
 use flotilla_server::health::Health;
 use flotilla_server::process::descriptors;
+use flotilla_server::requests::{Micros, Timer, Trace};
 use flotilla_server::router::{ServerRouter, account};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -69,6 +70,8 @@ async fn serve(shards: Arc<Shards>, listener: TcpListener) {
     }
     let health = Health::new(&["oxia-readiness"]);
     health.serve_while(readiness::start(&shards.context));
+    let connections = Connections::new(Some(descriptors::raise() / DESCRIPTORS_SHARE));
+    shards.metrics.connections.get_or_init(|| connections.open_gauge());
     let mut calls = axum::Router::new();
     for service in pb::SERVICES {
         calls = calls.route(&format!("/{service}/{{method}}"), axum::routing::post(handle));
@@ -77,7 +80,6 @@ async fn serve(shards: Arc<Shards>, listener: TcpListener) {
     let routes = Routes::from(health.pages().merge(calls.with_state(shards)));
     router.amend_responses(with_reasons);
     router.set_routes(routes.add_service(health.service()));
-    let connections = Connections::new(Some(descriptors::raise() / DESCRIPTORS_SHARE));
     let (_open, server) = router.serve(connections.accept(listener), None);
     tracing::info!("serving Oxia's protocol");
     let ended = server.await;
@@ -155,11 +157,14 @@ impl StreamingService<Bytes> for Method {
 
 /// Each call has a task, so a client that does not read holds no turn of a shard.
 async fn run(call: Call, method: String, mut requests: Streaming<Bytes>) {
+    let trace = Trace::new(call.shards.metrics.series(&method), Micros::now());
+    let mut timer = Timer::new(trace, call.caller.name());
     let served = tokio::select! {
         biased;
         () = call.replies.sender.closed() => return,
-        served = call.serve(&method, &mut requests) => served,
+        served = call.serve(&method, &mut requests, &mut timer.trace) => served,
     };
+    timer.end(served.as_ref().err().map(Failure::reason), || 0);
     let Err(failure) = served else { return };
     if let Failure::Unavailable(reason) = &failure {
         tracing::debug!(method, reason, "an Oxia call ends as unavailable");

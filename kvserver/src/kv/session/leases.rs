@@ -32,6 +32,8 @@ struct State {
     led: FxHashMap<GroupId, Schedule>,
     /// Those of `led` that have sessions.
     active: BTreeSet<GroupId>,
+    /// The renewable and the transient sessions that have expired under this store's leadership.
+    expired: [u64; 2],
 }
 
 /// The parts of a command that a leader proposes by itself.
@@ -113,7 +115,7 @@ impl Leases {
 
     /// One [`TICK`](super::TICK) has passed. Returns what is to be proposed.
     pub(crate) fn tick(&self) -> Vec<Proposal> {
-        let State { now, led, active } = &mut *self.state.lock();
+        let State { now, led, active, .. } = &mut *self.state.lock();
         *now += 1;
         let tick = |group: &GroupId| {
             let schedule = led.get_mut(group)?;
@@ -150,6 +152,13 @@ impl Leases {
         self.state.lock().led.values().map(Schedule::len).sum()
     }
 
+    /// Of the transient sessions, or of the others: how many there are, and how many have expired.
+    pub(crate) fn live_and_expired(&self, transient: bool) -> (usize, u64) {
+        let State { led, active, expired, .. } = &*self.state.lock();
+        let schedules = active.iter().filter_map(|group| led.get(group));
+        (schedules.map(|schedule| schedule.count(transient)).sum(), expired[usize::from(transient)])
+    }
+
     /// The term in which this store leads `group`.
     pub(crate) fn term(&self, group: GroupId) -> Option<u64> {
         self.state.lock().led.get(&group).map(|schedule| schedule.term)
@@ -177,7 +186,7 @@ impl Leases {
     pub(crate) fn applied(&self, group: GroupId, uses: &Uses) {
         let state = &mut *self.state.lock();
         let Some(schedule) = state.led.get_mut(&group) else { return };
-        uses.iter().for_each(|event| schedule.applied(*event, state.now));
+        uses.iter().for_each(|event| schedule.applied(*event, state.now, &mut state.expired));
         let has_sessions = schedule.len() > 0;
         state.set_active(group, has_sessions);
     }

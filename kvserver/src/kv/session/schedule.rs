@@ -106,6 +106,11 @@ impl Schedule {
         self.leases.len()
     }
 
+    /// The number of transient sessions, or of the others.
+    pub(super) fn count(&self, transient: bool) -> usize {
+        self.queues[usize::from(transient)].len()
+    }
+
     /// The ticks that a session has left, without its slack.
     pub(super) fn remaining(&self, id: u64, now: u64) -> Option<u64> {
         Some(self.leases.get(&id)?.deadline.saturating_sub(self.clock(now) + SLACK_TICKS))
@@ -133,7 +138,8 @@ impl Schedule {
         skipped
     }
 
-    pub(super) fn applied(&mut self, event: Event, now: u64) {
+    /// `expired` counts the renewable and the transient sessions that have ended by their time.
+    pub(super) fn applied(&mut self, event: Event, now: u64, expired: &mut [u64; 2]) {
         match event {
             Event::Used(id, used) => {
                 let deadline = self.clock(now) + used.ttl_ticks;
@@ -143,7 +149,9 @@ impl Schedule {
                 self.grant(id, used, deadline, unlogged || !used.has_deadline);
             }
             Event::Ended(id) => {
-                self.remove(id);
+                if let Some(lease) = self.remove(id).filter(|lease| lease.expiring) {
+                    expired[usize::from(lease.used.transient)] += 1;
+                }
                 if self.leases.len() < self.leases.capacity() / 8 {
                     self.leases.shrink_to_fit();
                 }

@@ -55,7 +55,7 @@ pub(super) fn log(request: &Request<'_>) {
         key = (!key.is_empty()).then_some(key.as_str()),
         items = request.items,
         request_bytes = request.bytes,
-        answer_bytes = request.answer_bytes,
+        answer_bytes = (request.answer_bytes > 0).then_some(request.answer_bytes),
         skipped = (skipped > 0).then_some(skipped),
         "slow request"
     );

@@ -4,6 +4,7 @@ use super::arrival::{Arrival, ArrivalClock};
 use super::code;
 use super::command::{Command, ONEWAY_FLAG, RESPONSE_FLAG};
 use super::incoming::Request;
+use super::measure;
 use crate::context::Context;
 use crate::memory;
 use flotilla_client::mq::{ErrorKind, MqError, MqResult};
@@ -110,7 +111,9 @@ impl Dispatcher {
             return None;
         }
         self.requests.inc();
+        let mut timer = measure::begin(&request.command, &identity);
         let handled = self.handle(peer, &identity, request, &arrival).await;
+        measure::end(&mut timer, &handled);
         let response = handled.unwrap_or_else(|error| self.refuse(peer, Some(code), error));
         (flag & ONEWAY_FLAG == 0).then(|| self.respond(peer, &account, opaque, response))
     }

@@ -17,6 +17,7 @@ mod dispatch;
 mod frame;
 mod incoming;
 pub mod json;
+mod measure;
 mod probe;
 mod proxy;
 mod server;

@@ -1,0 +1,58 @@
+//! The settings of a store that SIGHUP changes.
+//!
+//! The thread of the reload reads and checks the settings, and publishes them. The running store then
+//! passes them to its parts. A store that is still starting does so when it begins to serve.
+
+use super::running::RunningStore;
+use crate::config::{RunArgs, Settings};
+use flotilla_server::connections::Connections;
+use flotilla_server::reload::{self, Common};
+use std::convert::Infallible;
+use std::sync::LazyLock;
+use tokio::sync::watch;
+
+/// What [`RunningStore::apply`] changes.
+const RELOADABLE: [&str; 7] = [
+    "server.connections_max",
+    "server.disk_reserve_mib",
+    "raft.snapshot_bytes_per_second",
+    "transport.snapshot_bytes_per_second",
+    "watch.history_bytes_max",
+    "watch.stream_bytes_max",
+    "watch.watchers_max",
+];
+
+/// The settings of the last successful reload.
+static RELOADED: LazyLock<watch::Sender<Option<Settings>>> =
+    LazyLock::new(|| watch::Sender::new(None));
+
+/// From now on SIGHUP reloads the settings file that `args` names.
+pub fn enable_reload(args: RunArgs) {
+    reload::enable(args.config.clone(), &RELOADABLE, move || {
+        let settings = Settings::load(args.clone()).map_err(|error| error.to_string())?;
+        RELOADED.send_replace(Some(settings.clone()));
+        let Settings { log_level, slow_request_ms, memory_budget_mib, .. } = settings;
+        Ok(Common { log_level, slow_request_ms, memory_budget_mib })
+    });
+}
+
+impl RunningStore {
+    /// Applies the settings of each reload.
+    pub(super) async fn follow_reloads(&self, connections: &Connections) -> Infallible {
+        let mut reloads = RELOADED.subscribe();
+        loop {
+            if let Some(settings) = &*reloads.borrow_and_update() {
+                self.apply(settings, connections);
+            }
+            reloads.changed().await.expect("the sender is never dropped");
+        }
+    }
+
+    fn apply(&self, settings: &Settings, connections: &Connections) {
+        connections.set_max(settings.server.connections_max);
+        self.disk.set_reserve(settings.server.disk_reserve_mib.map(|mib| mib << 20));
+        self.store.set_snapshot_rate(settings.raft.snapshot_bytes_per_second);
+        self.transport.set_snapshot_rate(settings.transport.snapshot_bytes_per_second);
+        self.machine.watches().set_limits(settings.watch);
+    }
+}
