@@ -163,6 +163,9 @@ pub struct RunArgs {
     /// The format of the log lines on standard error [default: text]
     #[arg(long, env = "FLOTILLA_LOG_FORMAT")]
     pub log_format: Option<LogFormat>,
+    /// Log the requests that take at least this many milliseconds. 0 logs none [default: 500]
+    #[arg(long, env = "FLOTILLA_SLOW_REQUEST_MS", value_name = "MS")]
+    pub slow_request_ms: Option<u64>,
 }
 
 /// What the TOML file may hold. Unknown fields are refused.
@@ -207,6 +210,8 @@ pub struct File {
     /// As `--log-format`.
     #[serde(deserialize_with = "unless_empty")]
     pub log_format: Option<LogFormat>,
+    /// As `--slow-request-ms`.
+    pub slow_request_ms: Option<u64>,
     /// The Raft engine: timing, memory limits, log truncation and snapshots.
     pub raft: flotilla_raftstore::Config,
     /// The Raft log on disk.
@@ -344,6 +349,8 @@ pub struct Settings {
     pub log_level: String,
     /// Look of log lines.
     pub log_format: LogFormat,
+    /// The threshold of the log of slow requests; `None` = the default.
+    pub slow_request_ms: Option<u64>,
     /// The engine of the Raft groups.
     pub raft: flotilla_raftstore::Config,
     /// The log on disk.
@@ -445,6 +452,7 @@ impl Settings {
             }),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
+            slow_request_ms: args.slow_request_ms.or(file.slow_request_ms),
             raft: file.raft,
             log: LogSettings { engine: args.log_engine.or(file.log.engine), ..file.log },
             kv,

@@ -14,6 +14,7 @@ mod admit;
 mod confirm;
 mod member;
 mod open;
+mod reload;
 mod running;
 mod serve;
 mod server;
@@ -40,6 +41,8 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
+
+pub use reload::enable_reload;
 
 /// The exit code of a store whose folder must never start again: supervisors must not restart it.
 pub const RETIRED: u8 = 4;

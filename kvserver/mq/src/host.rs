@@ -13,6 +13,7 @@ use bytes::Bytes;
 use flotilla_client::mq::{MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCodec};
 use flotilla_client::{Client, background};
 use flotilla_server::access::Caller;
+use flotilla_server::requests::{Micros, Reason, Timer, Trace};
 use flotilla_server::router::account;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -124,7 +125,7 @@ impl Host {
 
     async fn connect(&self) -> MqResult<Client> {
         loop {
-            let mut builder = Client::builder();
+            let mut builder = Client::builder().internal();
             if let Some(cluster) = self.cluster.get() {
                 builder = builder.cluster(cluster);
             }
@@ -163,7 +164,10 @@ impl Host {
         let (streams, who) = (handler.streams, Caller::of(request.extensions()));
         let (access, methods) = (services.access.clone(), services.methods.clone());
         let is_background = only_reads && request.metadata().contains_key(background::METADATA);
-        let served = access.serve(methods, who, path.to_owned(), request.into_inner());
+        let series = methods.series(path).filter(|_| !is_background);
+        let mut timer = Timer::new(Trace::new(series, Micros::now()), who.name());
+        timer.trace.bytes = request.get_ref().len();
+        let served = access.serve(methods, who.clone(), path.to_owned(), request.into_inner());
         let (mut caller, responses) = oneshot::channel();
         self.runtime()?.spawn(background::run_if(is_background, async move {
             let _memory = memory;
@@ -183,7 +187,10 @@ impl Host {
                 served => drop(caller.send(served)),
             }
         }));
-        Ok(responses.await.map_err(|_| MqError::unknown("the server has given the call up"))??)
+        let given_up = |_| Err(MqError::unknown("the server has given the call up"));
+        let responses = responses.await.unwrap_or_else(given_up);
+        timer.end(responses.as_ref().err().and_then(|error| Reason::of_mq(error.kind)), || 0);
+        Ok(responses?)
     }
 }
 

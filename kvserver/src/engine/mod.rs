@@ -336,6 +336,11 @@ pub trait Engine: Send + Sync {
         false
     }
 
+    /// A numeric property of RocksDB's data column family. `None` for other engines. May block.
+    fn property(&self, _name: &str) -> Option<u64> {
+        None
+    }
+
     /// Its metrics, for `/metrics`.
     fn metrics(&self) -> prometheus::Registry {
         prometheus::Registry::new()

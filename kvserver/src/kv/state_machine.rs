@@ -277,6 +277,11 @@ impl KvStateMachine {
         self.engine.metrics()
     }
 
+    /// See [`Engine::property`].
+    pub(crate) fn engine_property(&self, name: &str) -> Option<u64> {
+        self.engine.property(name)
+    }
+
     /// The engine below: for reads at one moment.
     pub(super) fn engine(&self) -> &dyn Engine {
         &*self.engine

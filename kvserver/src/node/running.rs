@@ -9,7 +9,7 @@ use crate::directory::Directory;
 use crate::disk::DiskMonitor;
 use crate::folder::{Folder, Identity, Member};
 use crate::kv::KvStateMachine;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, SessionMetrics};
 use crate::placement_agent::StartStatus;
 use crate::service::{self, BackupService, CheckService, ClientStreams, KvService, WatchService};
 use crate::status::StatusSource;
@@ -36,7 +36,7 @@ pub(super) struct RunningStore {
     pub(super) watch: WatchService,
     pub(super) check: CheckService,
     snapshots: Arc<SnapshotDir>,
-    _disk: DiskMonitor,
+    pub(super) disk: DiskMonitor,
 }
 
 impl RunningStore {
@@ -116,7 +116,7 @@ impl RunningStore {
             watch,
             check,
             snapshots,
-            _disk: disk,
+            disk,
         };
         Ok((running, folder))
     }
@@ -165,7 +165,9 @@ impl RunningStore {
         let backup = BackupService::new(&kv, folder.files().clone());
         let own = Registry::new();
         own.register(Box::new(self.snapshots.failures())).expect("it is alone there");
+        SessionMetrics::register(Arc::clone(&self.machine), &own).expect("the names are unique");
         let registries = vec![
+            self.disk.metrics(),
             self.store.metrics(),
             self.machine.metrics(),
             self.machine.watches().metrics(),

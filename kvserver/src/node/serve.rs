@@ -84,6 +84,7 @@ impl RunningStore {
             never = self.suspend_on(suspension, &server.health, &server.router) => match never {},
             never = raise_restored(&self.store, &self.machine, &self.directory) => match never {},
             never = self.check.run() => match never {},
+            never = self.follow_reloads(&server.connections) => match never {},
             never = self.watch.run() => match never {},
             error = agent.run(&mut folder) => Err(error.into()),
             error = server.mq.run_if_configured() => Err(error.into()),

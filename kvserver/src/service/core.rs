@@ -24,6 +24,7 @@ use flotilla_client::{pb, wrong_cluster_status};
 use flotilla_raftstore::{Answer, GroupId, Nanos, Outcome, ReadMode, Reply, Request, Store};
 use flotilla_server::access::Caller;
 use flotilla_server::budget::Meter;
+use flotilla_server::requests::Trace;
 use std::sync::Arc;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -67,6 +68,8 @@ pub struct InflightRequest {
     pub memory: usize,
     /// What is reserved for its answer. [`Core::prepare`] sets it only for a batch with updates.
     pub answer_bytes: usize,
+    /// For the metrics. [`Core::prepare`] sets only the number of writes in a batch.
+    pub trace: Trace,
     region: u64,
     epoch: Epoch,
     operation: Operation,
@@ -158,6 +161,13 @@ impl InflightRequest {
         }
     }
 
+    /// Adds to `trace` what the checks have found: the size, and the number of writes in a batch.
+    #[inline]
+    pub(super) fn describe(&self, trace: &mut Trace) {
+        trace.items = trace.items.max(self.trace.items);
+        trace.bytes = self.bytes;
+    }
+
     /// The region asked for.
     pub fn region(&self) -> u64 {
         self.region
@@ -234,6 +244,7 @@ impl Core {
             ));
         }
         let mut answer_bytes = 0;
+        let mut trace = Trace::default();
         let (operation, raft_request, bytes) = match (gets, scan, renew) {
             _ if !txns.is_empty() => {
                 self.prepare_txns(txns, &meta, mode, background, caller, meter)?
@@ -245,6 +256,7 @@ impl Core {
             (None, None, _) => {
                 let BatchNeeds { count, puts, level } = check_batch(&writes).map_err(invalid)?;
                 self.check_level(level)?;
+                trace.items = count;
                 // Only updates need a feature level.
                 if level > 0 {
                     answer_bytes = records_bytes_max(count);
@@ -272,7 +284,7 @@ impl Core {
         };
         let memory = REQUEST_BYTES + bytes + operation.item_bytes();
         let inflight =
-            InflightRequest { id, bytes, memory, answer_bytes, region, epoch, operation };
+            InflightRequest { id, bytes, memory, answer_bytes, trace, region, epoch, operation };
         Ok(PreparedRequest { inflight, group: meta.group, raft_request })
     }
 

@@ -23,6 +23,7 @@ mod forward;
 mod frames;
 mod inflight;
 mod kv;
+mod measure;
 mod not_serving;
 mod pause;
 mod refuse;

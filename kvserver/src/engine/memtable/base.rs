@@ -31,6 +31,11 @@ pub trait Base: Send + Sync {
     /// nothing, for a base with one key space.
     fn note_moves(&self, _moves: &[RangeMove]) {}
 
+    /// A numeric property of RocksDB's data column family. `None` for other engines. May block.
+    fn property(&self, _name: &str) -> Option<u64> {
+        None
+    }
+
     /// The value of `key`, if any. Blocks on the disk.
     fn get(&self, group: GroupId, column: Column, key: &[u8]) -> Result<Option<Bytes>, Fatal>;
 

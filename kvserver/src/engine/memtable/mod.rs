@@ -369,6 +369,10 @@ impl Engine for MemtableEngine {
         self.memtable.nearly_full()
     }
 
+    fn property(&self, name: &str) -> Option<u64> {
+        self.memtable.base.property(name)
+    }
+
     fn metrics(&self) -> prometheus::Registry {
         self.memtable.metrics.registry.clone()
     }

@@ -188,6 +188,10 @@ impl RocksBase {
 }
 
 impl Base for RocksBase {
+    fn property(&self, name: &str) -> Option<u64> {
+        crate::engine::Engine::property(&self.engine, name)
+    }
+
     fn checkpoint(
         &self,
         groups: &[GroupCheckpoint<'_>],

@@ -176,6 +176,10 @@ impl Engine for RocksEngine {
         self.cancel();
     }
 
+    fn property(&self, name: &str) -> Option<u64> {
+        self.db.property_int_value_cf(self.family(Column::Data), name).ok()?
+    }
+
     /// RocksDB slows writers down or stops them when its flushes and compactions lag.
     fn may_wait(&self) -> bool {
         ["rocksdb.is-write-stopped", "rocksdb.actual-delayed-write-rate"]
