@@ -387,7 +387,7 @@ fn routes(settings: &Settings, health: &Health, shared: &Arc<MemberState>) -> Ro
             seeds: addresses.clone().map(ToString::to_string).collect(),
         });
     }
-    crate::console::routes(pages, shared)
+    crate::console::routes(pages, shared, settings.advertise_addr.to_string())
         .add_service(health.service())
         .add_service(placement)
         .add_service(KvServer::new(clients.clone()))

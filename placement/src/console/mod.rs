@@ -4,12 +4,21 @@
 //! 1. `orders` reads an order, which the driver takes or refuses.
 //! 2. `heat` samples the load over the key space, in a task of the leading member.
 //! 3. `report` describes the driver's state, for the service and for `page`.
-//! 4. `queues` adds what the stores know of message queues, and `oxia` the namespaces of the Oxia gate.
+//! 4. `api` serves the reports that the page shows: those of `cluster`, and those of `mq` on message
+//!    queues. `query` selects their rows, and `key_label` makes keys readable.
+//! 5. `oxia` lists the namespaces of the Oxia gate. `queues` serves `/queues`, which scripts use.
+//!
+//! The page's files are in `web`. They are served as they are, with no build step.
 
+mod api;
+mod cluster;
 mod heat;
+mod key_label;
+mod mq;
 mod orders;
 pub(crate) mod oxia;
 mod page;
+mod query;
 pub(crate) mod queues;
 mod report;
 
@@ -29,11 +38,16 @@ use tonic::{Request, Response, Status};
 struct Console {
     shared: Arc<MemberState>,
     heat: Mutex<Heat>,
+    queues: Arc<mq::Queues>,
 }
 
 /// Adds the service and the page to `pages`. Samples are taken for as long as the routes exist.
-pub(crate) fn routes(pages: axum::Router, shared: &Arc<MemberState>) -> Routes {
-    let console = Arc::new(Console { shared: Arc::clone(shared), heat: Mutex::default() });
+/// `address` is that of this member.
+pub(crate) fn routes(pages: axum::Router, shared: &Arc<MemberState>, address: String) -> Routes {
+    let queues = Arc::new(mq::Queues::new(address));
+    let console = Arc::new(Console { shared: Arc::clone(shared), heat: Mutex::default(), queues });
+    tokio::spawn(sample_queues(Arc::downgrade(&console)));
+    let pages = api::routes(pages, Arc::clone(&console));
     tokio::spawn(take_samples(Arc::downgrade(&console)));
     let service = SchedulingServer::from_arc(Arc::clone(&console));
     Routes::from(page::routes(pages, move || console.overview())).add_service(service)
@@ -47,7 +61,31 @@ async fn take_samples(console: Weak<Console>) {
     }
 }
 
+async fn sample_queues(console: Weak<Console>) {
+    // A scan can take long, and must not keep the member's state alive.
+    let look = |console: Arc<Console>| (Arc::clone(&console.queues), console.clusters_to_sample());
+    while let Some((queues, with_offsets)) = console.upgrade().map(look) {
+        queues.sample(with_offsets).await;
+    }
+}
+
 impl Console {
+    /// The queue clusters that have offsets. Their first commit declares a key group, so placement
+    /// knows them without a read from the stores.
+    fn clusters_to_sample(&self) -> Vec<String> {
+        if !self.shared.replicated.is_leader() {
+            self.queues.sampler.clear();
+            return Vec::new();
+        }
+        let cluster_of = |prefix: &[u8]| {
+            let name = str::from_utf8(prefix).ok()?.strip_prefix("/mq/")?;
+            flotilla_client::rocketmq::keys::unescape(name.strip_suffix("/offset/")?)
+        };
+        self.shared.replicated.read(|map| {
+            map.policy.key_groups.iter().filter_map(|group| cluster_of(&group.prefix)).collect()
+        })
+    }
+
     fn sample(&self) {
         if !self.shared.replicated.is_leader() {
             *self.heat.lock() = Heat::default();

@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use flotilla_client::mq::{MqClient, MqError, MqResult, pb};
 use flotilla_client::pb::Region;
-use flotilla_client::{Client, KeyRange};
+use flotilla_client::{Client, KeyRange, background};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ pub(crate) fn routes(address: String) -> axum::Router {
 
 impl Namespaces {
     async fn serve(&self) -> Response {
-        let report = tokio::time::timeout(TIMEOUT, self.report()).await;
+        let report = tokio::time::timeout(TIMEOUT, background::run(self.report())).await;
         match report.unwrap_or_else(|_| Err(MqError::unavailable("the stores do not answer"))) {
             Ok(report) => super::page::respond("application/json", report.to_string()),
             Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.message).into_response(),

@@ -1,7 +1,7 @@
-//! The page at `/`: three files that are part of the program, and `/overview`, which they show.
+//! The page at `/`: the files in `web`, which are part of the program. Also `/overview`.
 
 use axum::Router;
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use flotilla_client::{json, pb};
@@ -10,6 +10,38 @@ use tonic::Status;
 /// The browser loads nothing from elsewhere, and refuses to take any text for markup.
 const SECURITY_POLICY: &str =
     "default-src 'self'; img-src data:; require-trusted-types-for 'script'";
+
+macro_rules! modules {
+    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("web/console/", $name)))),*] };
+}
+
+/// The modules that `page.js` imports.
+const MODULES: &[(&str, &str)] = modules![
+    "api.js",
+    "brokers.js",
+    "chart.js",
+    "cluster.js",
+    "dom.js",
+    "format.js",
+    "groups.js",
+    "heat.js",
+    "list.js",
+    "oxia.js",
+    "queues.js",
+    "region.js",
+    "route.js",
+    "store.js",
+    "tables.js",
+    "topics.js",
+];
+
+async fn module(uri: Uri) -> Response {
+    let wanted = uri.path().strip_prefix("/console/");
+    match MODULES.iter().find(|(name, _)| Some(*name) == wanted) {
+        Some((_, text)) => respond("text/javascript", *text),
+        None => StatusCode::NOT_FOUND.into_response(),
+    }
+}
 
 pub(super) fn routes(
     pages: Router,
@@ -23,9 +55,10 @@ pub(super) fn routes(
         }
     };
     pages
-        .route("/", file("text/html; charset=utf-8", include_str!("page.html")))
-        .route("/page.css", file("text/css", include_str!("page.css")))
-        .route("/page.js", file("text/javascript", include_str!("page.js")))
+        .route("/", file("text/html; charset=utf-8", include_str!("web/page.html")))
+        .route("/page.css", file("text/css", include_str!("web/page.css")))
+        .route("/page.js", file("text/javascript", include_str!("web/page.js")))
+        .route("/console/{file}", get(module))
         .route("/overview", get(overview))
 }
 

@@ -1,4 +1,4 @@
-//! `/queues?cluster=…&prefix=…`: what the page shows of message queues.
+//! `/queues?cluster=…&prefix=…`: the first brokers, topics and consumer groups, read for each request.
 //!
 //! Names are found in the keys, a few of each list. Only then are the stores' metadata services asked,
 //! since their first call starts them.
@@ -7,7 +7,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use flotilla_client::mq::{ErrorKind, MqClient, MqError, MqResult, pb};
 use flotilla_client::rocketmq::keys::{self, escape, unescape};
-use flotilla_client::{Client, KeyRange};
+use flotilla_client::{Client, KeyRange, background};
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 use percent_encoding::percent_decode_str;
@@ -74,7 +74,7 @@ impl Queues {
                 format!("the query takes cluster= and prefix= of up to {NAME_BYTES_MAX} bytes");
             return (StatusCode::BAD_REQUEST, usage).into_response();
         };
-        let report = tokio::time::timeout(TIMEOUT, self.report(selection)).await;
+        let report = tokio::time::timeout(TIMEOUT, background::run(self.report(selection))).await;
         match report.unwrap_or_else(|_| Err(MqError::unavailable("the stores do not answer"))) {
             Ok(report) => super::page::respond("application/json", report.to_string()),
             Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.message).into_response(),

@@ -11,11 +11,7 @@ const LINES_MAX: usize = 100;
 
 pub(super) fn overview(driver: &Driver, map: &ClusterMap, now: Nanos) -> pb::Overview {
     let busiest = driver.hot_regions().iter().filter_map(|region| map.regions.get(*region));
-    let busiest = busiest.map(|region| pb::RegionDetail {
-        region: Some(driver.route(region, now)),
-        usage: Some(add(pb::Usage::default(), driver.observed.stats(region.region))),
-        hot: driver.observed.is_hot(region.region),
-    });
+    let busiest = busiest.map(|one| region(driver, one, now));
     let stores = driver.stores(map, now);
     let routes: Vec<pb::Store> = stores.iter().map(|store| store.route.clone()).collect();
     let repair = "repair is turned off, so lost replicas stay lost: `kv schedulers on repair`";
@@ -38,8 +34,16 @@ pub(super) fn overview(driver: &Driver, map: &ClusterMap, now: Nanos) -> pb::Ove
     }
 }
 
+pub(super) fn region(driver: &Driver, region: &Region, now: Nanos) -> pb::RegionDetail {
+    pb::RegionDetail {
+        region: Some(driver.route(region, now)),
+        usage: Some(add(pb::Usage::default(), driver.observed.stats(region.region))),
+        hot: driver.observed.is_hot(region.region),
+    }
+}
+
 /// The problems of a running store that its route does not show.
-fn store_alerts(summary: &StoreSummary) -> Vec<String> {
+pub(super) fn store_alerts(summary: &StoreSummary) -> Vec<String> {
     let (store, mut alerts) = (summary.route.store, Vec::new());
     if summary.route.state != "up" {
         return alerts;
@@ -90,7 +94,7 @@ fn add(sum: pb::Usage, stats: Stats) -> pb::Usage {
     }
 }
 
-fn store(store: StoreSummary) -> pb::StoreDetail {
+pub(super) fn store(store: StoreSummary) -> pb::StoreDetail {
     pb::StoreDetail {
         store: Some(store.route),
         labels: store.labels,

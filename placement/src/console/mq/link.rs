@@ -1,0 +1,39 @@
+//! The console's connections to the stores. They are opened when they are first needed.
+
+use flotilla_client::mq::{MqClient, MqResult};
+use flotilla_client::{Client, KeyRange};
+use tokio::sync::OnceCell;
+
+/// The prefixes of the keys of two MQ services.
+pub(super) const REGISTRY: &str = "/mq-registry/";
+pub(super) const ELECTIONS: &str = "/mq-election/sets/";
+
+pub(super) struct Link {
+    address: String,
+    kv: OnceCell<Client>,
+    mq: OnceCell<MqClient>,
+}
+
+impl Link {
+    pub(super) fn new(address: String) -> Link {
+        Link { address, kv: OnceCell::new(), mq: OnceCell::new() }
+    }
+
+    pub(super) async fn kv(&self) -> MqResult<&Client> {
+        let connect = || Client::connect(std::slice::from_ref(&self.address));
+        Ok(self.kv.get_or_try_init(connect).await?)
+    }
+
+    /// `None` if no key has this prefix. The first call starts a store's MQ services, so a cluster
+    /// that does not use them gets no call.
+    pub(super) async fn mq_if_used(&self, prefix: &str) -> MqResult<Option<&MqClient>> {
+        let (kv, KeyRange { start, end }) = (self.kv().await?, KeyRange::prefix(prefix.to_owned()));
+        let mut scanner = kv.scanner(start, end).keys_only().limit(1);
+        while let Some(page) = scanner.page().await? {
+            if !page.records.is_empty() {
+                return Ok(Some(self.mq.get_or_try_init(|| MqClient::of(kv.clone())).await?));
+            }
+        }
+        Ok(None)
+    }
+}
