@@ -5,6 +5,7 @@ use super::report::RegionReport;
 use crate::kv::KvStateMachine;
 use crate::kv::stats::{PASS_INTERVAL, StatsCollector};
 use flotilla_placement::pb;
+use flotilla_server::requests;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -48,6 +49,9 @@ impl StatsReporter {
     /// Adds the figures that are new, and those of every region that `request` names as led or
     /// describes: placement keeps none of a region that it does not know yet.
     pub(super) fn fill(&self, request: &mut pb::HeartbeatRequest, regions: &RegionReport) {
+        let requests::Totals { reads, writes, errors } = requests::totals();
+        let bounds_seconds = requests::bounds_seconds();
+        request.requests = Some(pb::RequestTotals { bounds_seconds, reads, writes, errors });
         let mut shared = self.shared.lock();
         let mut due = std::mem::take(&mut shared.unsent);
         due.extend(request.leading.iter().map(|led| led.region));
