@@ -46,6 +46,7 @@ const DEFAULT_NAMESPACE: &str = "/mq-oxia/namespace/default";
 const NEXT_SHARD: &str = "/mq-oxia/next-shard";
 /// The locks of the gate's jobs.
 const OXIA_JOBS: &str = "/mq-oxia-job/";
+const BROKER_SETS: &str = "/mq-election/sets/";
 
 #[derive(Args, Debug)]
 pub struct Restore {
@@ -88,6 +89,7 @@ struct Survey {
     users: Vec<Record>,
     highest_sequence: Option<i64>,
     has_oxia: bool,
+    has_broker_sets: bool,
 }
 
 impl Restore {
@@ -139,6 +141,12 @@ impl Restore {
                         move them ahead with `kv seq skip`";
             print_note(json, note);
         }
+        if survey.has_broker_sets {
+            let note = "broker sets have the masters of the backup: if one has changed its master or \
+                        its in-sync members since, run `kv mq set remove SET --force` before its \
+                        brokers connect";
+            print_note(json, note);
+        }
         let (mut object, line) = archive.summary();
         object["revision"] = json!(revision);
         cx.out.result(&object, &format!("restored: {line}"))
@@ -164,6 +172,7 @@ impl Restore {
                 }
                 survey.highest_sequence = survey.highest_sequence.max(sequence_number(key, value));
                 survey.has_oxia |= key == NEXT_SHARD;
+                survey.has_broker_sets |= key.starts_with(BROKER_SETS.as_bytes());
             }
         })?;
         if survey

@@ -30,20 +30,22 @@ impl Flotilla {
         Flotilla { _gate: gate, cluster }
     }
 
-    /// Takes a backup, kills the cluster and its gate, and restores the backup into a new cluster.
-    fn replace(self, dir: &Path, gate: &str) -> Flotilla {
-        let backup = dir.join("backup").display().to_string();
-        let new = Playground::start(&dir.join("new"), &["--stores=1", "--regions=1"]);
-        let taken = self.cluster.kv(&["backup", &backup]);
+    fn back_up(&self, dir: &Path) {
+        let taken = self.cluster.kv(&["backup", &dir.join("backup").display().to_string()]);
         assert_eq!(taken.code, 0, "{taken:?}");
+    }
+
+    /// Kills the cluster and its gate, and restores the backup into a new cluster without a gate.
+    fn restore_into(self, dir: &Path, name: &str) -> Playground {
+        let new = Playground::start(&dir.join(name), &["--stores=1", "--regions=1"]);
         drop(self);
-        let restored = new.kv(&["restore", &backup]);
+        let restored = new.kv(&["restore", &dir.join("backup").display().to_string()]);
         assert_eq!(restored.code, 0, "{restored:?}");
-        Flotilla::with_gate(new, dir, gate)
+        new
     }
 }
 
-/// The brokers and clients keep running. The failover at the end needs the restored broker set.
+/// The brokers and clients keep running. The failover needs the restored broker set.
 #[tokio::test(flavor = "multi_thread")]
 async fn rocketmq_continues_after_a_restore_long() -> Result<(), Error> {
     let Ok(release) = Release::find(Release::CURRENT).inspect_err(|why| not_run(why)) else {
@@ -64,13 +66,24 @@ async fn rocketmq_continues_after_a_restore_long() -> Result<(), Error> {
     let mut traffic = Traffic::start(&release, &address, TOPIC, dir)?;
     traffic.flows_through("broker-a", 50).await?;
 
-    let _flotilla = flotilla.replace(dir, &gate);
+    flotilla.back_up(dir);
+    let flotilla = Flotilla::with_gate(flotilla.restore_into(dir, "new"), dir, &gate);
     let roles = eventually("the restored cluster knows the broker set", &in_sync).await?;
     assert_eq!(roles.0, brokers[master].address);
     traffic.flows_through("broker-a", 50).await?;
     brokers[master].kill();
     let elected = async || ask::roles(&address, "broker-a").await.filter(|roles| roles.0 == slave);
-    eventually("the slave becomes the master", elected).await?;
+    eventually("the slave becomes the master", &elected).await?;
+    traffic.flows_through("broker-a", 50).await?;
+
+    // The backup now names the wrong master. The manual says to remove such a broker set.
+    brokers[master].start()?;
+    eventually("the former master is in sync again", &in_sync).await?;
+    let cluster = flotilla.restore_into(dir, "second");
+    let removed = cluster.kv(&["mq", "set", "remove", "broker-a", "--force"]);
+    assert_eq!(removed.code, 0, "{removed:?}");
+    let _flotilla = Flotilla::with_gate(cluster, dir, &gate);
+    eventually("the present master is taken over", &elected).await?;
     traffic.flows_through("broker-a", 50).await?;
     traffic.finish().await.map(drop)
 }
@@ -91,7 +104,8 @@ async fn pulsar_continues_after_a_restore_long() -> Result<(), Error> {
     pulsar.brokers.iter_mut().for_each(|broker| broker.server.kill());
     pulsar.bookie.kill();
 
-    let _flotilla = flotilla.replace(dir, &gate);
+    flotilla.back_up(dir);
+    let _flotilla = Flotilla::with_gate(flotilla.restore_into(dir, "new"), dir, &gate);
     oxia::wait_ready(&address);
     pulsar.bookie.start()?;
     let listens = async || tokio::net::TcpStream::connect(&pulsar.bookie.address).await.ok();
