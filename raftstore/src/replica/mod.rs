@@ -100,6 +100,8 @@ use transfer::LeaderTransfers;
 use truncation::Truncation;
 
 pub(crate) use self::core::FAST_FAILOVER_LEVEL;
+#[cfg(test)]
+pub(crate) use lease::Stamp;
 pub(crate) use membership::members_message;
 pub(crate) use snapshot_install::UnfinishedInstall;
 pub(crate) use status::NotifyInterest;

@@ -203,6 +203,9 @@ impl Shard {
 #[path = "candidate_test.rs"]
 mod candidate_tests;
 #[cfg(test)]
+#[path = "failover_test.rs"]
+mod failover_tests;
+#[cfg(test)]
 #[path = "promise_test.rs"]
 mod promise_tests;
 #[cfg(test)]

@@ -295,6 +295,44 @@ fn a_store_that_restarts_elsewhere_is_reached_again() {
     b.stop();
 }
 
+/// Records only refused connections.
+struct Refusals(Sender<StoreId>);
+
+impl Inbound for Refusals {
+    fn deliver(&self, _: StoreId, _: Vec<Envelope>) {}
+
+    fn snapshot_block(&self, _: SnapshotId, _: u64) -> io::Result<Bytes> {
+        Err(io::Error::from(io::ErrorKind::NotFound))
+    }
+
+    fn unreachable(&self, _: StoreId) {}
+
+    fn connection_refused(&self, store: StoreId) {
+        let _ = self.0.send(store);
+    }
+}
+
+#[test]
+fn a_store_that_exits_is_found_refusing_without_a_message_or_a_backoff() {
+    let (own_runtime, other_runtime) = (runtime(), runtime());
+    let config =
+        GrpcConfig { backoff_ms_min: 60_000, backoff_ms_max: 60_000, ..GrpcConfig::default() };
+    let a = Node::start(&own_runtime, CLUSTER, 1, config);
+    let b = Node::start(&other_runtime, CLUSTER, 2, GrpcConfig::default());
+    let (sender, refusals) = unbounded();
+    a.transport.set_inbound(Arc::new(Refusals(sender)));
+    a.knows(&b, 2);
+    a.transport.send(StoreId(2), vec![raft(1, 1, 8)]);
+    b.receive(1);
+    assert!(refusals.is_empty());
+    // The listener closes first, so that the test does not depend on the speed of the rest.
+    b.server.abort();
+    let _ = own_runtime.block_on(b.server);
+    drop(other_runtime);
+    assert_eq!(refusals.recv_timeout(LONG), Ok(StoreId(2)));
+    a.stop();
+}
+
 #[test]
 fn an_outage_is_reported_once() {
     let runtime = runtime();

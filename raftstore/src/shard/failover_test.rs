@@ -1,0 +1,104 @@
+//! One voter in an early election. The simulator's scenarios test whole Raft groups.
+
+use super::promise_tests::{GROUP, OVER, Voter, message};
+use super::*;
+use crate::message::ShardMessage;
+use crate::replica::{Stamp, codec};
+use crate::transport::{Envelope, Payload};
+use crate::types::ReplicaId;
+use raft::eraftpb::MessageType::{self, MsgRequestPreVote, MsgRequestPreVoteResponse};
+use raft::eraftpb::{Entry, Message};
+
+/// A follower of replica 2 at feature level 4, whom no promise binds.
+fn follower() -> Voter {
+    let mut voter = Voter::following();
+    voter.now += OVER;
+    voter.shard.raise_feature_level(4);
+    voter.hear(message(MessageType::MsgHeartbeat, 2, 5));
+    voter
+}
+
+fn refuse(voter: &mut Voter, store: u64) -> Vec<Message> {
+    voter.shard.connection_refused(StoreId(store));
+    voter.work(Vec::new())
+}
+
+fn asks(sent: &[Message]) -> bool {
+    sent.iter().any(|it| it.get_msg_type() == MsgRequestPreVote && it.context.is_empty())
+}
+
+fn grants(sent: &[Message]) -> bool {
+    sent.iter().any(|it| it.get_msg_type() == MsgRequestPreVoteResponse && !it.reject)
+}
+
+/// The request of replica 3, which has more entries than any voter of these tests.
+fn better_candidate() -> Message {
+    Message { index: 9, log_term: 5, ..message(MsgRequestPreVote, 3, 6) }
+}
+
+#[test]
+fn only_a_voter_that_was_refused_by_its_leader_takes_part() {
+    let mut voter = follower();
+    assert!(!asks(&refuse(&mut voter, 3)));
+    assert!(!grants(&voter.hear(better_candidate())));
+    assert!(asks(&refuse(&mut voter, 2)));
+    assert!(grants(&voter.hear(better_candidate())));
+}
+
+#[test]
+fn a_message_of_the_leader_ends_the_suspicion_until_the_next_refusal() {
+    let mut voter = follower();
+    refuse(&mut voter, 2);
+    voter.hear(message(MessageType::MsgHeartbeat, 2, 5));
+    assert!(!grants(&voter.hear(better_candidate())));
+    assert!(asks(&refuse(&mut voter, 2)));
+}
+
+#[test]
+fn a_mixed_cluster_ignores_refusals() {
+    let mut voter = Voter::following();
+    voter.now += OVER;
+    voter.shard.raise_feature_level(3);
+    assert!(!asks(&refuse(&mut voter, 2)));
+    assert!(!grants(&voter.hear(better_candidate())));
+}
+
+#[test]
+fn a_candidate_with_a_short_log_is_asked_for_its_own_vote() {
+    let mut voter = follower();
+    let entries = vec![Entry { index: 1, term: 5, ..Entry::default() }].into();
+    voter.hear(Message { entries, ..message(MessageType::MsgAppend, 2, 5) });
+    refuse(&mut voter, 2);
+    let sent = voter.hear(message(MsgRequestPreVote, 3, 6));
+    assert!(asks(&sent) && !grants(&sent), "{sent:?}");
+}
+
+#[test]
+fn a_promise_binds_after_a_refusal_and_after_messages_that_ask_for_none() {
+    let mut voter = follower();
+    let heartbeat = message(MessageType::MsgHeartbeat, 2, 5);
+    let bytes = codec::encode(&heartbeat, Some(Stamp { sent: 1, promise_ms: 900 }));
+    let payload = Payload::Raft { bytes, bulk: false };
+    let envelopes = vec![Envelope { group: GROUP, from: ReplicaId(2), to: ReplicaId(1), payload }];
+    voter.work(vec![ShardMessage::Deliver { from: StoreId(2), envelopes }]);
+    voter.now += OVER - 1;
+    voter.hear(heartbeat);
+    assert!(!asks(&refuse(&mut voter, 2)));
+    assert!(!asks(&voter.work(vec![ShardMessage::Tick])));
+    assert!(!grants(&voter.hear(better_candidate())));
+    voter.now += 1;
+    assert!(asks(&voter.work(vec![ShardMessage::Tick])));
+    assert!(grants(&voter.hear(better_candidate())));
+}
+
+#[test]
+fn a_restarted_voter_waits_for_the_promise_that_it_may_have_given() {
+    let mut voter = Voter::over(Arc::clone(&follower().shard.parts.log));
+    voter.shard.raise_feature_level(4);
+    voter.hear(message(MessageType::MsgHeartbeat, 2, 5));
+    voter.now += OVER - 1;
+    assert!(!asks(&refuse(&mut voter, 2)));
+    assert!(!grants(&voter.hear(better_candidate())));
+    voter.now += 1;
+    assert!(grants(&voter.hear(better_candidate())));
+}
