@@ -1,78 +1,37 @@
 //! etcd: starts three nodes as child processes, and uses its client as a [`Target`].
 
+use super::etcd_nodes::Nodes;
 use crate::error::Error;
-use crate::files;
 use crate::load::{Call, Ended, Target};
 use crate::processes::Server;
 use crate::workload::BATCH_OPS_MAX;
 use etcd_client::{Client, KvClient, Txn, TxnOp};
-use flotilla_harness::child::{ChildProcess, clear_settings};
-use flotilla_harness::ports;
 use flotilla_harness::wait;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Number of nodes.
-const NODES: u16 = 3;
 /// Limit for the time until the first put succeeds.
 const READY_MAX: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(200);
-/// Space for all revisions of a run; with the default limit etcd would refuse writes at 2 GiB.
-const QUOTA_BYTES: &str = "8589934592";
 
 /// A running cluster with default settings; dropping it stops the nodes.
 pub struct Cluster {
-    nodes: Vec<ChildProcess>,
-    endpoints: Vec<String>,
-    dir: tempfile::TempDir,
+    nodes: Nodes,
 }
 
 impl Cluster {
     /// Starts the nodes and waits until a put succeeds.
     pub async fn start() -> Result<Self, Error> {
-        let dir = files::temp_dir("flotilla-etcd-")?;
-        let base = ports::reserve(2 * NODES)?;
-        let client_url = |node: u16| format!("http://127.0.0.1:{}", base + node);
-        let peer_url = |node: u16| format!("http://127.0.0.1:{}", base + NODES + node);
-        let members: Vec<String> =
-            (0..NODES).map(|node| format!("n{node}={}", peer_url(node))).collect();
-        let mut nodes = Vec::new();
-        for node in 0..NODES {
-            // Unlike Flotilla's servers, a node does not watch its standard input. The kernel sends
-            // it this signal when the thread that has started it ends. Here that is the main
-            // thread, so it is sent however the process ends.
-            let mut command = Command::new("setpriv");
-            clear_settings(&mut command, "ETCD_");
-            command.args(["--pdeathsig", "TERM", "--"]).arg(super::program("etcd")?);
-            command.args(["--name", &format!("n{node}"), "--log-level", "error"]);
-            command.arg("--data-dir").arg(dir.path().join(format!("n{node}")));
-            command.args(["--listen-client-urls", &client_url(node)]);
-            command.args(["--advertise-client-urls", &client_url(node)]);
-            command.args(["--listen-peer-urls", &peer_url(node)]);
-            command.args(["--initial-advertise-peer-urls", &peer_url(node)]);
-            command.args([
-                "--initial-cluster",
-                &members.join(","),
-                "--initial-cluster-state",
-                "new",
-            ]);
-            command.args(["--quota-backend-bytes", QUOTA_BYTES]);
-            command.stdin(Stdio::null()).stdout(Stdio::null());
-            command.stderr(files::log(dir.path(), &format!("n{node}"))?);
-            nodes.push(ChildProcess::spawn("etcd (through setpriv of util-linux)", &mut command)?);
-        }
-        let endpoints = (0..NODES).map(client_url).collect();
-        let cluster = Cluster { nodes, endpoints, dir };
+        let cluster = Cluster { nodes: Nodes::start(super::program("etcd")?)? };
         cluster.wait_ready().await?;
         Ok(cluster)
     }
 
     async fn wait_ready(&self) -> Result<(), Error> {
         let put = async || {
-            let mut client = Client::connect(&self.endpoints, None).await?;
+            let mut client = Client::connect(self.nodes.endpoints(), None).await?;
             client.put("ready", "", None).await
         };
         let ready = async || match tokio::time::timeout(READY_MAX, put()).await {
@@ -84,7 +43,7 @@ impl Cluster {
 
     /// The endpoint of the node that leads.
     pub async fn leader(&self) -> Result<&str, Error> {
-        for endpoint in &self.endpoints {
+        for endpoint in self.nodes.endpoints() {
             let status = async { Client::connect([endpoint], None).await?.status().await }.await;
             if status.is_ok_and(|status| {
                 status.header().is_some_and(|own| own.member_id() == status.leader())
@@ -98,23 +57,19 @@ impl Cluster {
     /// The folder with its data.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        self.dir.path()
+        self.nodes.dir()
     }
 
     /// Its processes.
     #[must_use]
     pub fn servers(&self) -> Vec<Server> {
-        let name = |(i, node): (usize, &ChildProcess)| Server {
-            name: format!("etcd-{}", i + 1),
-            pid: node.pid(),
-        };
-        self.nodes.iter().enumerate().map(name).collect()
+        self.nodes.servers()
     }
 
     /// A client with its own connections to every node. With `batching`, a transaction has 100
     /// puts.
     pub async fn connect(&self, batching: bool) -> Result<Etcd, Error> {
-        let client = Client::connect(&self.endpoints, None)
+        let client = Client::connect(self.nodes.endpoints(), None)
             .await
             .map_err(|error| Error::Cluster(format!("cannot connect to etcd: {error}")))?;
         let puts_per_call = if batching { BATCH_OPS_MAX } else { 1 };

@@ -6,6 +6,7 @@
 
 #[cfg(feature = "peers")]
 pub mod etcd;
+pub mod etcd_nodes;
 #[cfg(feature = "peers")]
 pub mod run;
 
