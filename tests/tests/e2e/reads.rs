@@ -129,8 +129,12 @@ async fn a_leader_that_stood_still_serves_nothing_old() {
         let leader = put_through_leader(&mut stores, &region, &value).await;
         let index = u16::try_from(leader).expect("few stores");
         let before = reads_by_lease(&cluster.store_address(index));
-        expect(&mut stores[leader].1, &region, (Consistency::Lease, 0), &value).await;
-        assert!(reads_by_lease(&cluster.store_address(index)) > before, "it had a lease");
+        // The first such read makes the leader ask for a lease.
+        let has_lease = async || {
+            expect(&mut stores[leader].1, &region, (Consistency::Lease, 0), &value).await;
+            wait::require(reads_by_lease(&cluster.store_address(index)) > before, "no lease")
+        };
+        wait::until_async(WAIT_MAX, has_lease).await.unwrap();
 
         cluster.store(index).pause();
         let mut others: Vec<_> = stores.iter().filter(|(p, _)| *p != leader).cloned().collect();
