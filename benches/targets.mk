@@ -26,10 +26,13 @@ GROW_FLAGS ?=
 PROFILE_FLAGS ?=
 ## BUDGET_FLAGS: for budget: BUDGET_FLAGS="--rows unary-puts-512 --seconds 20"
 BUDGET_FLAGS ?=
+## FAILOVER_FLAGS: for bench-failover, bench-failover-peers: FAILOVER_FLAGS="--kills 20 --cases killed --programs DIR"
+FAILOVER_FLAGS ?=
 ## SOAK_FLAGS: for soak: SOAK_FLAGS="--minutes 240 --json samples.jsonl"
 SOAK_FLAGS ?=
 
 .PHONY: bench bench-full build-peers bench-api bench-mq bench-rocketmq bench-credentials bench-peers bench-compare bench-report
+.PHONY: bench-failover bench-failover-peers
 .PHONY: bench-oxia idle move restart active plan-sim grow inside microbench counts counts-update profile budget timeline soak
 
 bench: build ## measure throughput and latency, beside the published figures
@@ -62,6 +65,13 @@ bench-oxia: build ## Oxia's Java client through the gate, beside the KV API (3 m
 
 bench-peers: build-peers ## the same load on etcd and Dragonboat, which it builds with Go (8 minutes)
 	$(BIN)/throughput peers --repeats 3 --seconds 4 --warmup 1 --out $(BENCH_OUT)/peers $(BENCH_FLAGS)
+
+bench-failover: build ## the write gap after 100 kills and 100 stops of a leader's store, busy and idle (30 minutes)
+	$(BIN)/bench failover $(FAILOVER_FLAGS)
+
+bench-failover-peers: build ## the same beside etcd, which it builds with Go (45 minutes)
+	@scripts/deps-peers '$(BIN)/peers'
+	$(BIN)/bench failover --etcd '$(BIN)/peers/etcd' $(FAILOVER_FLAGS)
 
 bench-compare: released build ## these servers and those of the earlier release in turns, 15 pairs a row (12 minutes)
 	$(BIN)/bench compare --old '$(CARGO_TARGET_DIR)/released/$(RELEASE)' $(COMPARE_FLAGS)

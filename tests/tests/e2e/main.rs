@@ -15,6 +15,7 @@ mod disk;
 mod doctor;
 mod documents;
 mod examples;
+mod failover;
 mod faults;
 mod full_disk;
 mod kills;

@@ -1,5 +1,6 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
 //! linked. Each but `api`, `backup`, `compare`, `demo-pulsar`, `demo-rocketmq`, `grow`, `mq`, `oxia`,
+//! linked. Each but `api`, `compare`, `demo-pulsar`, `demo-rocketmq`, `failover`, `grow`, `mq`, `oxia`,
 //! `soak` and `timeline` can also be run by its own name (`../alias.rs`; `demo` is a program of its own).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
@@ -13,6 +14,7 @@ mod counts;
 
 mod demo_pulsar;
 mod demo_rocketmq;
+mod failover;
 mod grow;
 mod idle;
 mod inside;
@@ -53,6 +55,7 @@ enum Cli {
     Demo(flotilla_demo::Cli),
     DemoPulsar(demo_pulsar::Cli),
     DemoRocketmq(demo_rocketmq::Cli),
+    Failover(failover::Cli),
     Grow(grow::Cli),
     Idle(idle::Cli),
     Inside(inside::Cli),
@@ -88,6 +91,7 @@ fn main() -> ExitCode {
             name = flotilla_demo::FAILED.to_owned();
             block_on(demo_rocketmq::run())
         }
+        Cli::Failover(cli) => block_on(or_interrupted(failover::run(&cli))),
         Cli::Grow(cli) => block_on(or_interrupted(grow::run(&cli))),
         Cli::Idle(cli) => block_on(or_interrupted(idle::run(&cli))),
         Cli::Inside(cli) => inside::run(cli),
