@@ -1,6 +1,5 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
-//! linked. Each but `api`, `backup`, `compare`, `demo-pulsar`, `demo-rocketmq`, `grow`, `mq`, `oxia`,
-//! linked. Each but `api`, `compare`, `demo-pulsar`, `demo-rocketmq`, `failover`, `grow`, `mq`, `oxia`,
+//! linked. Each but `api`, `backup`, `compare`, `demo-pulsar`, `demo-rocketmq`, `failover`, `grow`, `mq`, `oxia`,
 //! `soak` and `timeline` can also be run by its own name (`../alias.rs`; `demo` is a program of its own).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
