@@ -26,6 +26,9 @@ pub trait Jobs: Send + Sync + 'static {
     /// Is called again whenever it ends, and dropped when it is no longer wanted or the lock is lost.
     /// A paused server learns of that late.
     fn run(&self, name: &str) -> impl Future<Output = MqResult<()>> + Send;
+
+    /// Is called on every server when no record asks for the job any more.
+    fn forget(&self, _name: &str) {}
 }
 
 pub fn supervise<J: Jobs>(context: &Context, jobs: &Arc<J>) {
@@ -51,6 +54,7 @@ async fn follow_records<J: Jobs>(
         while let Some(page) = scanner.page().await? {
             wanted.extend(page.records.iter().filter_map(|record| J::wanted(&record.value)));
         }
+        running.keys().filter(|name| !wanted.contains(name)).for_each(|name| jobs.forget(name));
         running.retain(|name, _| wanted.contains(name));
         for name in wanted {
             let compete =

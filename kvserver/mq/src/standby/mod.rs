@@ -196,6 +196,10 @@ impl Jobs for Standbys {
         if role.addresses.is_empty() {
             return Ok(());
         }
+        // After a restart, the metric must exist even while the primary is unreachable.
+        if let Some(synced_ms) = role.synced_ms {
+            self.synced.with_label_values(&[cluster]).set(synced_ms as i64 / 1000);
+        }
         match self.work(&mut role).await {
             Err(error) if error.message == role.error => Err(error),
             Err(error) if error.kind != ErrorKind::Conflict => {
@@ -205,6 +209,12 @@ impl Jobs for Standbys {
             // After a conflict the record has new orders.
             _ => Ok(()),
         }
+    }
+
+    /// After a promotion, the metric would show a lag that grows for ever.
+    fn forget(&self, cluster: &str) {
+        // Only a server that has copied has this label.
+        let _ = self.synced.remove_label_values(&[cluster]);
     }
 }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use flotilla_client::Client;
 use flotilla_client::mq::{ErrorKind, MqClient, MqResult, pb};
 use flotilla_harness::cluster::{Cluster, Options};
-use flotilla_harness::playground::{Kv, kv};
+use flotilla_harness::playground::{Kv, http_get, kv};
 use std::time::{Duration, Instant};
 
 struct Site {
@@ -66,6 +66,11 @@ impl Site {
         status
     }
 
+    fn exports_its_lag(&self) -> bool {
+        let (_, metrics) = http_get(&self.gate.address, "/metrics");
+        metrics.contains("flotilla_mq_standby_synced_timestamp_seconds{")
+    }
+
     async fn offset(&self) -> i64 {
         let request = pb::GetOffsetsRequest { group: "billing".into(), ..Default::default() };
         self.gate.mq.get_offsets(request).await.unwrap().offsets[0].offset
@@ -111,7 +116,9 @@ async fn a_standby_follows_through_failures_and_is_promoted() {
     assert_eq!(commit(&b.gate.mq, 9).await.unwrap_err().kind, ErrorKind::Fenced);
 
     resumes_and_copies_anew(&a, &mut b).await;
+    assert!(b.exports_its_lag());
     promotion_loses_nothing(&a, &b).await;
+    eventually("the metric is gone", async || (!b.exports_its_lag()).then_some(())).await;
     a.order(&["follow", &b.cluster.placement_address(), "--overwrite"], "standby").await;
     a.caught_up(&b).await;
     forced_promotion_fences_later(&mut b, &mut a).await;
