@@ -3,4 +3,5 @@
 pub mod faults;
 pub mod load;
 pub mod power;
+pub mod prometheus;
 pub mod scans;

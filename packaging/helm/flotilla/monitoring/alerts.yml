@@ -1,0 +1,260 @@
+# Prometheus alert rules for Flotilla. docs/guides/monitoring.md explains how to install them.
+# Each cluster must have one job, and the name of that job must begin with "flotilla".
+#
+# The Helm chart replaces the job's selector, so keep its spelling. Give all durations in minutes,
+# because the fault run shortens them. packaging/tests/alerts.yml has the tests.
+groups:
+  - name: flotilla-availability
+    rules:
+      - alert: FlotillaServerDown
+        expr: up{job=~"flotilla.*"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer Prometheus."
+          runbook_url: docs/guides/runbooks/store-down.md
+
+      # A member that has lost the leadership of placement still exports its last counts.
+      - alert: FlotillaStoreDown
+        expr: |
+          max by (job) (
+            flotilla_placement_stores{job=~"flotilla.*", state="down"}
+            and on (job, instance) flotilla_placement_leads{job=~"flotilla.*"} == 1
+          ) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Placement receives no heartbeats from {{ $value }} stores of {{ $labels.job }}."
+          runbook_url: docs/guides/runbooks/store-down.md
+
+      - alert: FlotillaPlacementHasNoLeader
+        expr: |
+          count by (job) (up{job=~"flotilla.*"})
+          unless on (job) flotilla_placement_leads{job=~"flotilla.*"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Placement of {{ $labels.job }} has no leader."
+          runbook_url: docs/guides/runbooks/placement-down.md
+
+      - alert: FlotillaRegionHasNoLeader
+        expr: |
+          max by (job) (
+            flotilla_placement_regions{job=~"flotilla.*"} - flotilla_placement_region_leaders{job=~"flotilla.*"}
+            and on (job, instance) flotilla_placement_leads{job=~"flotilla.*"} == 1
+          ) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} regions of {{ $labels.job }} have no leader."
+          runbook_url: docs/guides/runbooks/majority-lost.md
+
+      # Leader transfers and splits cause elections too.
+      - alert: FlotillaLeadersUnstable
+        expr: |
+          sum by (job) (increase(flotilla_raft_elections_won_total{job=~"flotilla.*"}[5m]))
+            - sum by (job) (increase(flotilla_raft_transfers_done_total{job=~"flotilla.*"}[5m])) > 3
+          unless on (job) changes(flotilla_placement_regions{job=~"flotilla.*"}[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The Raft groups of {{ $labels.job }} elect new leaders again and again."
+          runbook_url: docs/guides/runbooks/leaders-unstable.md
+
+      - alert: FlotillaServerRestartsOften
+        expr: changes(process_start_time_seconds{job=~"flotilla.*"}[15m]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in 15 minutes."
+          runbook_url: docs/guides/runbooks/store-down.md
+
+  - name: flotilla-data
+    rules:
+      - alert: FlotillaReplicaDamaged
+        expr: flotilla_raft_failed_replicas{job=~"flotilla.*"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value }} damaged or stopped replicas."
+          runbook_url: docs/guides/runbooks/damaged-data.md
+
+      - alert: FlotillaReplicasDiffer
+        expr: flotilla_check_differing_replicas{job=~"flotilla.*"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A replica on {{ $labels.instance }} differed from the other replicas of its region."
+          runbook_url: docs/guides/runbooks/replicas-differ.md
+
+      - alert: FlotillaComparisonOverdue
+        expr: flotilla_check_overdue_replicas{job=~"flotilla.*"} > 0
+        for: 60m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} replicas on {{ $labels.instance }} were not compared for two intervals."
+          runbook_url: docs/guides/runbooks/replicas-differ.md#comparisons-are-overdue
+
+      # For daily backups. The value 0 means that the cluster has never had a backup.
+      - alert: FlotillaBackupTooOld
+        expr: time() - (max by (job) (flotilla_backup_last_success_timestamp_seconds{job=~"flotilla.*"}) > 0) > 26 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old."
+          runbook_url: docs/guides/runbooks/backup-too-old.md
+
+  - name: flotilla-disks
+    rules:
+      - alert: FlotillaDiskFull
+        expr: flotilla_disk_full{job=~"flotilla.*"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The free space of {{ $labels.instance }} is below its reserve."
+          runbook_url: docs/guides/runbooks/disk-full.md
+
+      # A placement member has no reserve.
+      - alert: FlotillaDiskSpaceLow
+        expr: |
+          flotilla_disk_free_bytes{job=~"flotilla.*"} < 2 * flotilla_disk_reserve_bytes{job=~"flotilla.*"}
+          or flotilla_disk_free_bytes{job=~"flotilla.*"} < 0.05 * flotilla_disk_size_bytes{job=~"flotilla.*"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of free space."
+          runbook_url: docs/guides/runbooks/disk-full.md
+
+      - alert: FlotillaDiskSlow
+        expr: flotilla_raft_log_disk_slow{job=~"flotilla.*"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of the Raft log of {{ $labels.instance }} is slow."
+          runbook_url: docs/guides/runbooks/disk-slow.md
+
+      - alert: FlotillaStorageStalled
+        expr: flotilla_rocksdb_write_stalled{job=~"flotilla.*"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "RocksDB on {{ $labels.instance }} delays writes."
+          runbook_url: docs/guides/runbooks/overloaded.md
+
+  - name: flotilla-requests
+    rules:
+      # The other reasons are redirects, or the caller's fault.
+      - alert: FlotillaRequestsFail
+        expr: |
+          sum by (job, api) (rate(flotilla_request_errors_total{job=~"flotilla.*", api!="internal", reason=~"busy|disk_full|unavailable|unknown"}[5m]))
+            / sum by (job, api) (rate(flotilla_requests_total{job=~"flotilla.*"}[5m])) > 0.05
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the {{ $labels.api }} requests of {{ $labels.job }} fail."
+          runbook_url: docs/guides/runbooks/overloaded.md
+
+      # The other APIs have calls that wait on purpose. Their key-value requests are `internal`.
+      - alert: FlotillaRequestsSlow
+        expr: |
+          histogram_quantile(0.99, sum by (job, le) (
+            rate(flotilla_request_seconds_bucket{job=~"flotilla.*", api=~"kv|internal"}[5m])
+          )) > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "1 % of the key-value requests of {{ $labels.job }} take over {{ $value | humanizeDuration }}."
+          runbook_url: docs/guides/runbooks/overloaded.md
+
+      - alert: FlotillaMemoryBudgetExhausted
+        expr: rate(flotilla_server_memory_rejections_total{job=~"flotilla.*"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejects requests for lack of memory budget."
+          runbook_url: docs/guides/runbooks/overloaded.md
+
+      - alert: FlotillaConnectionsRefused
+        expr: rate(flotilla_server_connections_refused_total{job=~"flotilla.*"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses connections."
+          runbook_url: docs/guides/runbooks/connections-refused.md
+
+  - name: flotilla-configuration
+    rules:
+      - alert: FlotillaCertificateExpiresSoon
+        expr: flotilla_tls_expiry_timestamp_seconds{job=~"flotilla.*"} - time() < 30 * 86400
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in less than 30 days."
+          runbook_url: docs/guides/runbooks/certificate-expires.md
+
+      - alert: FlotillaCertificateExpiresNow
+        expr: flotilla_tls_expiry_timestamp_seconds{job=~"flotilla.*"} - time() < 3 * 86400
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in less than 3 days."
+          runbook_url: docs/guides/runbooks/certificate-expires.md
+
+      - alert: FlotillaTlsFilesInvalid
+        expr: rate(flotilla_tls_reloads_total{job=~"flotilla.*", result="failed"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot load its TLS files, and uses the previous ones."
+          runbook_url: docs/guides/runbooks/reload-failed.md
+
+      - alert: FlotillaSettingsInvalid
+        expr: flotilla_settings_reload_ok{job=~"flotilla.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} could not reload its settings file."
+          runbook_url: docs/guides/runbooks/reload-failed.md
+
+  - name: flotilla-queues
+    rules:
+      # All servers report the same lag.
+      - alert: FlotillaConsumerLagGrows
+        expr: |
+          max by (job, cluster, group) (flotilla_mq_consumer_lag_messages{job=~"flotilla.*"}) > 100000
+          and max by (job, cluster, group) (deriv(flotilla_mq_consumer_lag_messages{job=~"flotilla.*"}[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} lags by {{ $value | humanize }} messages."
+          runbook_url: docs/guides/runbooks/consumer-lag.md
+
+      - alert: FlotillaGateRoutesStale
+        expr: flotilla_mq_routes_stale{job=~"flotilla.*"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The gate {{ $labels.instance }} reaches no majority, and serves old routes."
+          runbook_url: docs/guides/runbooks/rocketmq-gate.md
+
+      - alert: FlotillaStandbyBehind
+        expr: time() - max by (job, cluster) (flotilla_mq_standby_synced_timestamp_seconds{job=~"flotilla.*"}) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The standby {{ $labels.job }} is {{ $value | humanizeDuration }} behind in {{ $labels.cluster }}."
+          runbook_url: docs/guides/runbooks/mq-copy-behind.md
+
+      - alert: FlotillaFollowBehind
+        expr: flotilla_mq_follow_age_seconds{job=~"flotilla.*"} > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not copied a broker set for {{ $value | humanizeDuration }}."
+          runbook_url: docs/guides/runbooks/mq-copy-behind.md
+
+      - alert: FlotillaBrokerLostConfiguration
+        expr: flotilla_mq_follow_held_sets{job=~"flotilla.*"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The masters of {{ $value }} followed broker sets of {{ $labels.job }} have lost their configuration."
+          runbook_url: docs/guides/runbooks/mq-copy-behind.md
