@@ -1,5 +1,6 @@
 //! The faults. Each one is injected, proves that it had an effect, and is healed.
 
+use super::alerts::{Alerts, NO_PLACEMENT_LEADER, SERVER_DOWN, STORE_DOWN};
 use super::cluster::{Cluster, store_on};
 use super::security::Stage;
 use super::{PATIENCE, Result};
@@ -18,6 +19,8 @@ const SNAPSHOT_AGE: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Fault {
+    /// No fault. With --alerts, no alert may fire
+    Healthy,
     /// The deployment `secure` starts in plaintext, and moves to TLS and roles in two rounds
     MoveToTls,
     /// The deployment `secure` gets a new CA and new certificates
@@ -40,6 +43,25 @@ pub(super) enum Fault {
     OneWay,
     /// A machine restarts from a snapshot, every second time with only outdated machines running
     Rollback,
+}
+
+impl Fault {
+    /// Whether a round has only one injection, and a long run does not repeat the round.
+    pub fn runs_once(self) -> bool {
+        matches!(self, Fault::Healthy | Fault::MoveToTls)
+    }
+
+    /// The alerts that must fire while the fault lasts. For the other faults, it depends on
+    /// the position of placement's leader or on the timing.
+    pub fn alerts(self, variant: bool) -> &'static [&'static str] {
+        match (self, variant) {
+            (Fault::Kill, true) => &[SERVER_DOWN, NO_PLACEMENT_LEADER],
+            (Fault::Kill | Fault::StopStart | Fault::Pause, _) => &[SERVER_DOWN, STORE_DOWN],
+            (Fault::Partition, _) | (Fault::OneWay, false) => &[STORE_DOWN],
+            (Fault::AddRemove, _) => &[SERVER_DOWN],
+            _ => &[],
+        }
+    }
 }
 
 type Pairs = Vec<(usize, usize)>;
@@ -99,7 +121,7 @@ impl<'a, 'b> Injection<'a, 'b> {
     }
 
     /// Injects the fault and heals it. `variant` selects the second form of a fault that has two.
-    pub async fn run(mut self, fault: Fault, variant: bool) -> Result<()> {
+    pub async fn run(mut self, fault: Fault, variant: bool, alerts: Option<&Alerts>) -> Result<()> {
         let (victim, all) = (self.order[0], self.cluster.machines());
         let minority = self.order[..self.order.len() / 2].to_vec();
         let except = |excluded: &[usize]| -> Vec<usize> {
@@ -107,6 +129,7 @@ impl<'a, 'b> Injection<'a, 'b> {
         };
         let dropped = self.cluster.network.dropped()?;
         match fault {
+            Fault::Healthy => alerts.map_or(Ok(()), Alerts::observe_healthy)?,
             Fault::Partition => {
                 self.cluster.network.separate(&pairs(&minority, &except(&minority)))?;
             }
@@ -140,7 +163,10 @@ impl<'a, 'b> Injection<'a, 'b> {
                 self.await_new_leader(&minority).await?;
             }
             Fault::Bridge | Fault::Ring | Fault::AddRemove | Fault::Rollback => {}
-            Fault::MoveToTls | Fault::ChangeCa => {}
+            Fault::Healthy | Fault::MoveToTls | Fault::ChangeCa => {}
+        }
+        if let Some(alerts) = alerts {
+            alerts.await_firing(fault.alerts(variant))?;
         }
         self.cluster.network.heal()?;
         self.cluster.signal(&all, Signal::CONT);

@@ -3,11 +3,13 @@
 //! [`run`] starts a `cluster` for each deployment, on the machines of a [`network`]. It then runs
 //! one `round` for each kind of `fault`. In a round, the `workloads` send requests through a
 //! `driver` for each client library, while `reshape` splits, merges and moves regions. `security`
-//! has the certificates and credentials, and `tls_changes` changes them under load.
+//! has the certificates and credentials, and `tls_changes` changes them under load. `alerts`
+//! checks which alert rules fire.
 //!
 //! Each round has keys of its own. Its history is checked and dropped when the round ends, so the
 //! memory does not grow with the length of the run.
 
+mod alerts;
 mod cluster;
 mod driver;
 mod fault;

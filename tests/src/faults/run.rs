@@ -1,5 +1,6 @@
 //! A whole run: the rounds of each deployment, and the table of their results.
 
+use super::alerts::Alerts;
 use super::cluster::{Cluster, Deployment};
 use super::driver::{Python, TIMEOUT};
 use super::fault::{Fault, Injection};
@@ -9,6 +10,7 @@ use super::reshape::{self, Changes};
 use super::round::{Round, WORKERS_PER_KEY, Workload};
 use super::security::Stage;
 use super::{PATIENCE, Result, workloads};
+use crate::prometheus;
 use clap::{ValueEnum, value_parser};
 use flotilla_client::Client;
 use flotilla_harness::{programs, wait};
@@ -57,6 +59,9 @@ pub struct Options {
     /// A Python interpreter with the client [default: the one of `make faults-python`]
     #[arg(long, value_name = "FILE")]
     python: Option<PathBuf>,
+    /// Check the alert rules of this file with Prometheus, in the deployments without TLS
+    #[arg(long, value_name = "FILE")]
+    alerts: Option<PathBuf>,
 }
 
 fn or_all<T: ValueEnum>(chosen: &[T]) -> &[T] {
@@ -67,8 +72,8 @@ fn or_all<T: ValueEnum>(chosen: &[T]) -> &[T] {
 fn faults_of(deployment: Deployment, chosen: &[Fault]) -> Vec<Fault> {
     let (chosen, is_secure) = (or_all(chosen), deployment == Deployment::Secure);
     let moves = if is_secure && chosen.contains(&Fault::MoveToTls) { 2 } else { 0 };
-    let fits =
-        |fault: &Fault| *fault != Fault::MoveToTls && (is_secure || *fault != Fault::ChangeCa);
+    let unfit = if is_secure { Fault::Healthy } else { Fault::ChangeCa };
+    let fits = |fault: &Fault| *fault != Fault::MoveToTls && *fault != unfit;
     std::iter::repeat_n(Fault::MoveToTls, moves)
         .chain(chosen.iter().copied().filter(fits))
         .collect()
@@ -105,12 +110,18 @@ pub async fn run(options: &Options, directory: &Path) -> Result<()> {
     println!("seed {seed}");
     let python = programs::directory()?.with_file_name("faults-python").join("bin/python");
     let python = options.python.as_ref().unwrap_or(&python);
+    let mut rules = options.alerts.as_deref();
+    if let (Some(_), Err(why)) = (rules, prometheus::find("prometheus")) {
+        println!("faults: not run: the alerts: {why}");
+        rules = None;
+    }
     let members = usize::from(options.members);
     let mut network = Network::create(members + 1).await?;
     let mut run = Run {
         options,
         random: StdRng::seed_from_u64(seed),
         timeline: File::create(directory.join("timeline.log"))?,
+        alerts: None,
         rounds: 0,
         operations: 0,
         violations: 0,
@@ -128,7 +139,7 @@ pub async fn run(options: &Options, directory: &Path) -> Result<()> {
     print_row("deployment", "fault", header);
     let mut deployments = or_all(&options.deployments).to_vec();
     deployments.retain(|&deployment| !faults_of(deployment, &options.faults).is_empty());
-    wait::require(!deployments.is_empty(), "these faults need the deployment `secure`")?;
+    wait::require(!deployments.is_empty(), "these faults need another deployment")?;
     for (position, &deployment) in (1..).zip(&deployments) {
         let directory = directory.join(format!("{position}-{}", name(&deployment)));
         run.note("a new cluster starts")?;
@@ -136,6 +147,9 @@ pub async fn run(options: &Options, directory: &Path) -> Result<()> {
         let secure = deployment == Deployment::Secure && !moves_later;
         let cluster =
             Cluster::create(&mut network, deployment, secure, members, &directory).await?;
+        if let Some(rules) = rules.filter(|_| deployment != Deployment::Secure) {
+            run.alerts = Some(Alerts::start(&directory, rules, &cluster.addresses())?);
+        }
         let target = options.operations.div_ceil(deployments.len() as u64).saturating_mul(position);
         run.deployment(cluster, &name(&deployment), python, target).await?;
     }
@@ -150,6 +164,8 @@ struct Run<'a> {
     random: StdRng,
     /// The start of each round and injection, for a comparison with the servers' logs.
     timeline: File,
+    /// The alerts of the present deployment, if they are checked.
+    alerts: Option<Alerts>,
     rounds: u64,
     operations: u64,
     violations: u64,
@@ -166,7 +182,7 @@ impl Run<'_> {
     ) -> Result<()> {
         let (mut python, mut clients) = connect(&cluster, interpreter).await?;
         let faults = faults_of(cluster.deployment, &self.options.faults);
-        let repeated = faults.iter().filter(|fault| **fault != Fault::MoveToTls).cycle();
+        let repeated = faults.iter().filter(|fault| !fault.runs_once()).cycle();
         let changes = Arc::<Changes>::default();
         for (done, &fault) in faults.iter().chain(repeated).enumerate() {
             if done >= faults.len() && self.operations >= target {
@@ -189,6 +205,7 @@ impl Run<'_> {
             let random = StdRng::seed_from_u64(random);
             let reshaping =
                 tokio::spawn(reshape::run(client, Arc::clone(&round), changes.clone(), random));
+            let started = Instant::now();
             let mut result = self.inject(&mut cluster, &round, fault).await;
             if result.is_ok() {
                 result = await_progress(&round, &changes).await;
@@ -206,6 +223,9 @@ impl Run<'_> {
             }
             findings.merge("client", std::mem::take(&mut round.unexpected.lock()));
             self.report(deployment, fault, &round, &findings);
+            if let Some(alerts) = &self.alerts {
+                result = result.and(alerts.report(started));
+            }
             result.map_err(|error| format!("{deployment}, {}: {error}", name(&fault)))?;
         }
         let [splits, moves, merges, transfers] = changes.counts();
@@ -213,6 +233,9 @@ impl Run<'_> {
             "{deployment}: {splits} splits, {merges} merges, {moves} moves, \
              {transfers} leader transfers"
         );
+        if let Some(alerts) = self.alerts.take() {
+            alerts.await_silence()?;
+        }
         cluster.check_running()
     }
 
@@ -223,13 +246,17 @@ impl Run<'_> {
         fault: Fault,
     ) -> Result<()> {
         let register = round.key(Workload::Register, 0);
-        let injections = if fault == Fault::MoveToTls { 1 } else { self.options.injections };
+        let injections = if fault.runs_once() { 1 } else { self.options.injections };
         for injection in 0..injections {
+            let variant = injection % 2 == 1;
             tokio::time::sleep(CALM).await;
+            if let Some(alerts) = &self.alerts {
+                alerts.await_resolved(fault.alerts(variant))?;
+            }
             let hold = Duration::from_secs(self.options.hold);
             let prepared = Injection::prepare(cluster, &register, hold, &mut self.random).await?;
             self.note(&format!("injection, machines in the order {:?}", prepared.order))?;
-            prepared.run(fault, injection % 2 == 1).await?;
+            prepared.run(fault, variant, self.alerts.as_ref()).await?;
             self.note("healthy again")?;
         }
         Ok(())
@@ -252,7 +279,10 @@ impl Run<'_> {
             [&operations, &python, &unknown, lost, stale, duplicated, other, &gap];
         print_row(deployment, &name(&fault), cells);
         findings.examples.iter().for_each(|example| println!("  {example}"));
-        self.operations += operations;
+        // The total counts only the rounds with a fault.
+        if fault != Fault::Healthy {
+            self.operations += operations;
+        }
         self.violations += findings.counts.iter().sum::<u64>();
     }
 }
