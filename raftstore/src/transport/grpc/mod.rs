@@ -88,8 +88,8 @@ pub struct GrpcConfig {
     pub bulk_bytes_max: usize,
     /// Like `bulk_bytes_max`, for messages without log entries. Default: `"8 MiB"`.
     pub small_bytes_max: usize,
-    /// The first wait before a broken stream is connected again. The wait doubles after each
-    /// failure. Default: `"50ms"`.
+    /// The first wait before a broken stream is connected again, after six quick attempts. The wait
+    /// doubles after each failure. Default: `"50ms"`.
     pub backoff_ms_min: u64,
     /// The longest wait between two attempts to connect. Default: `"1s"`.
     pub backoff_ms_max: u64,
