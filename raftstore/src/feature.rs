@@ -16,6 +16,7 @@
 //! | 2 | groups that split and merge; placement's schedulers, rules and several members |
 //! | 3 | the key-value store's transactions, sessions, watches and key groups |
 //! | 4 | lifetimes that survive a change of leader; guards against old directories; restore marks |
+//! | 4 | early elections, and Raft messages that ask for no promise |
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

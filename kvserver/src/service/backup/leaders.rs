@@ -40,6 +40,8 @@ pub(super) fn wake(core: &Core) -> (Vec<LedRegion>, Vec<pb::MissedRegion>) {
             Err(_) => {}
         }
     }
+    // A leader has a lease only after a read has asked for one. With it, the pause needs no quorum.
+    let _ = catch_up(core, &led, Instant::now() + QUORUM_TIMEOUT);
     (led, missed)
 }
 
