@@ -130,7 +130,7 @@ clean: ## remove the build directory, with the build of RocksDB
 
 .PHONY: check test test-long fmt seams lint-scripts licences clippy crates doc doc-tests test-code test-peers
 .PHONY: unit rust-tests unit-long python sweep sweep-short sweep-scenarios sim mutants fuzz placement-kills log-set powercuts
-.PHONY: test-peers-long faults faults-python examples configuration
+.PHONY: prometheus test-peers-long faults faults-python examples configuration
 
 PACKAGE = flotilla-$(patsubst flotilla-%,%,$(notdir $(P:%/=%)))
 CHECK_FLAGS = --locked --package $(PACKAGE) $(if $(filter flotilla-raftstore,$(PACKAGE)),--features grpc)
@@ -182,7 +182,10 @@ doc-tests: prepare
 test-code: test-runner prepare
 	cargo nextest run $(TEST_FLAGS) --no-run
 
-test-peers: claim faults-python
+prometheus: claim
+	@scripts/deps-prometheus '$(CARGO_TARGET_DIR)/prometheus'
+
+test-peers: claim faults-python prometheus
 	@scripts/deps-rocketmq '$(CARGO_TARGET_DIR)/rocketmq' --if-java
 	@scripts/deps-pulsar '$(CARGO_TARGET_DIR)/pulsar' --if-java client
 
@@ -242,9 +245,9 @@ powercuts: build ## cut the power of stores 100 times, on file systems of their 
 faults-python: deps claim
 	@scripts/faults-python '$(CARGO_TARGET_DIR)/faults-python'
 
-faults: build faults-python ## check 10 million operations under partitions, kills and rollbacks; needs root
+faults: build faults-python prometheus ## check 10 million operations under partitions, kills and rollbacks; needs root
 	@mkdir -p '$(REPORTS)'
-	$(BIN)/faults $(FAULTS_FLAGS) | tee '$(REPORTS)/faults.log'
+	$(BIN)/faults --alerts packaging/helm/flotilla/monitoring/alerts.yml $(FAULTS_FLAGS) | tee '$(REPORTS)/faults.log'
 	@sed -n 's/^faults: not run: /faults\t/p' '$(REPORTS)/faults.log' >'$(REPORTS)/faults.skipped'
 
 examples: build ## run a replicated counter and a commit log of three processes each, with kill -9

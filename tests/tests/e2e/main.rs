@@ -22,6 +22,7 @@ mod kills;
 mod metrics;
 mod modules;
 mod moment;
+mod monitoring;
 mod mq;
 mod older_copy;
 mod operator;
