@@ -24,6 +24,7 @@ mod modules;
 mod moment;
 mod monitoring;
 mod mq;
+mod observe;
 mod older_copy;
 mod operator;
 mod peers;

@@ -8,6 +8,7 @@ mod catalog;
 mod election;
 mod faults;
 mod follow;
+mod gate_metrics;
 mod harness;
 mod import;
 mod incidents;
