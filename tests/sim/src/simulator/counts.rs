@@ -28,6 +28,8 @@ pub const REQUIRED: &[&str] = &[
     "frames duplicated",
     "frames reordered",
     "slow disks",
+    "true refusals",
+    "false refusals",
     "disks found slow",
     "disks fast again",
     "leaders moved off slow disks",
