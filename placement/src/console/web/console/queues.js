@@ -1,0 +1,103 @@
+// What the views of message queues share: the queue cluster's totals above each list, and the history of changes.
+
+import { lineChart } from './chart.js';
+import { alertList, badges, element, faint, figure, heading, link, name, section, showAlerts, slot, update } from './dom.js';
+import { count, dateTime, duration, visible } from './format.js';
+import { pagedList } from './list.js';
+import { currentRoute, href, param, withQuery } from './route.js';
+import { showTable } from './tables.js';
+
+/** @typedef {import('./api.js').View} View */
+/**
+ * @typedef {object} Summary
+ * @property {string[]} clusters
+ * @property {string} [cluster]
+ * @property {{role: string, lag_ms: number | null, error: string} | null} standby
+ * @property {{topics: number, groups: number, lagging_groups: number, lag: number | null} | null} totals
+ * @property {import('./chart.js').Point[]} lag_history
+ */
+/** @typedef {{time_ms: number, broker: string, version: number, action: string, actor: string, summary: string}} Change */
+
+/** The path and the title of each list. */
+const LISTS = { queues: 'Consumer groups', topics: 'Topics', 'broker-sets': 'Broker sets' };
+
+export const lagChart = () => lineChart('lag', [{ field: 'lag', label: 'messages', color: 'busy' }]);
+
+/** @param {number | null} lag @param {string} label */
+export const lagFigure = (lag, label) => figure(lag === null ? 'unknown' : count(lag), label);
+
+/** @param {string} path @param {string} cluster @param {string} target */
+export const nameLink = (path, cluster, target) => link(path, { cluster, name: target }, name(target));
+
+/**
+ * The heading of the page of one consumer group, topic or broker set.
+ * @param {keyof LISTS} list @param {import('./dom.js').Content[]} more
+ */
+export function subjectHeading(list, ...more) {
+  const cluster = param('cluster');
+  const back = element('nav', 'trail', link(list, { cluster }, `${LISTS[list]} of `, name(cluster)));
+  return [back, heading(name(param('name')), ' ', ...more)];
+}
+
+/**
+ * A list of the queue cluster that the URL names. Without a name, the server chooses one.
+ * @template Row
+ * @param {{id: string, label: string, report: string, sort: string, hint?: string}} options
+ * @param {(cluster: () => string) => import('./tables.js').Column<Row>[]} columns
+ * @returns {View}
+ */
+export function listView(options, columns) {
+  const { path } = currentRoute();
+  let cluster = param('cluster');
+  const list = pagedList({ ...options, params: () => (cluster ? { cluster } : null), columns: columns(() => cluster) });
+  const [role, alerts, figures, chart, tabs] = [faint(), alertList(), slot('totals'), lagChart(), element('nav', 'tabs')];
+  const choice = Object.assign(element('select', ''), { ariaLabel: 'Queue cluster', hidden: true });
+  choice.onchange = () => location.assign(href(path, { cluster: choice.value }));
+  const none = Object.assign(element('p', 'empty', 'This cluster has no message queues.'), { hidden: true });
+  const sections = [section('Lag of all consumer groups', chart.node), element('section', '', tabs, list.node)];
+  sections[0].hidden = path !== 'queues';
+
+  /** @param {Summary} summary */
+  function show({ clusters, cluster: chosen = '', standby, totals, lag_history }) {
+    cluster = chosen;
+    none.hidden = Boolean(cluster);
+    choice.hidden = sections[1].hidden = !cluster;
+    sections[0].hidden = !cluster || path !== 'queues';
+    if (!cluster) return;
+    update(choice, [...new Set([...clusters, cluster])].map((one) => new Option(visible(one), one, one === cluster)));
+    update(role, badges(standby?.role), standby && standby.lag_ms !== null && `${duration(standby.lag_ms)} behind its primary`);
+    showAlerts(alerts, [standby?.error]);
+    update(tabs, Object.entries(LISTS).map(([target, title]) => Object.assign(link(target, { cluster }, title), { ariaCurrent: target === path ? 'page' : null })));
+    update(figures, totals && [
+      figure(count(totals.topics), 'topics'),
+      figure(count(totals.groups), 'consumer groups'),
+      figure(count(totals.lagging_groups), 'consumer groups with lag'),
+      lagFigure(totals.lag, 'messages of lag'),
+    ]);
+    chart.show(lag_history);
+  }
+
+  return {
+    title: LISTS[/** @type {keyof LISTS} */ (path)],
+    nodes: [element('div', 'title', heading('Queues'), choice, role), none, alerts, figures, ...sections],
+    sources: [{ url: () => withQuery('api/queues', { cluster: param('cluster') }), show }, list],
+  };
+}
+
+/** The changes of the topic or consumer group that the URL names. @param {'topic' | 'group'} kind */
+export function changeHistory(kind) {
+  const table = slot('history');
+  return {
+    node: section('History', table),
+    url: () => withQuery('api/history', { cluster: param('cluster'), kind, name: param('name') }),
+    denied: (/** @type {string} */ message) => update(table, element('p', 'empty', message.replace('this page', 'the history'))),
+    /** @param {{changes: Change[]}} report */
+    show: ({ changes }) => showTable(table, changes, 'The catalog has no changes.', [
+      { title: 'Time', cell: (one) => (one.time_ms ? dateTime(one.time_ms) : faint('unknown')) },
+      { title: 'Broker set', style: 'minor', cell: (one) => name(one.broker) },
+      { title: 'Version', style: 'number minor', cell: (one) => one.version },
+      { title: 'By', style: 'minor', cell: (one) => name(one.actor) },
+      { title: 'Change', style: 'wide', cell: (one) => [...badges(one.action), visible(one.summary)] },
+    ]),
+  };
+}

@@ -1,0 +1,59 @@
+// The page of one store.
+
+import { trafficCharts } from './chart.js';
+import { alertList, badges, faint, figure, heading, name, section, showAlerts, slot, update } from './dom.js';
+import { count, size } from './format.js';
+import { regionList } from './region.js';
+import { param, withQuery } from './route.js';
+
+/**
+ * @typedef {object} Store
+ * @property {number} store
+ * @property {string} address
+ * @property {string} state
+ * @property {number} leaders
+ * @property {number} replicas
+ * @property {Record<string, string>} labels
+ * @property {number} capacity_bytes
+ * @property {number} available_bytes
+ * @property {number} region_bytes
+ * @property {number} reads_per_second
+ * @property {number} writes_per_second
+ * @property {boolean} slow
+ * @property {boolean} full
+ * @property {string} [unreachable]
+ * @property {{safe_to_stop: boolean} | null} drain
+ */
+
+/** @param {Store} one */
+export const storeStates = (one) =>
+  badges(one.state, one.drain && (one.drain.safe_to_stop ? 'drained' : 'draining'), one.slow && 'slow', one.full && 'full', one.unreachable && 'not reached');
+
+/** @param {Store} one */
+export const storeLabels = (one) => badges(...Object.entries(one.labels).map((label) => label.join('=')));
+
+/** @returns {import('./api.js').View} */
+export function storeView() {
+  const id = param('id');
+  const [about, figures, alerts, charts, regions] = [faint(), slot('totals'), alertList(), trafficCharts(), regionList({ store: id })];
+
+  /** @param {{store: Store, alerts: string[], traffic: import('./chart.js').Traffic}} report */
+  function show({ store, alerts: problems, traffic }) {
+    update(about, name(store.address), ' ', storeStates(store), storeLabels(store));
+    showAlerts(alerts, problems);
+    update(figures,
+      figure(count(store.leaders), 'leaders'),
+      figure(count(store.replicas), 'replicas'),
+      figure(size(store.region_bytes), 'of data'),
+      store.capacity_bytes > 0 && figure(size(store.available_bytes), `free of ${size(store.capacity_bytes)}`, store.full ? 'bad' : ''),
+      figure(count(store.reads_per_second), 'keys read per second'),
+      figure(count(store.writes_per_second), 'keys written per second'));
+    charts.show(traffic);
+  }
+
+  return {
+    title: `Store ${id}`,
+    nodes: [heading(`Store ${id} `, about), alerts, figures, ...charts.nodes, section('Regions with a replica here', regions.node)],
+    sources: [{ url: () => withQuery('api/store', { id }), show }, regions],
+  };
+}
