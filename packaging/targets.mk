@@ -4,7 +4,7 @@
 PACKAGE_OUT ?= dist
 
 # For `make lint-scripts`.
-PACKAGING_SCRIPTS := packaging/build packaging/tests/run $(wildcard packaging/debian/p*)
+PACKAGING_SCRIPTS := packaging/build packaging/tests/run packaging/settings/before-stop $(wildcard packaging/debian/p*)
 
 .PHONY: package test-packages
 

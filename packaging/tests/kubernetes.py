@@ -12,6 +12,7 @@ import secrets
 import signal
 import ssl
 import urllib.request
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from sandbox import (
     BRIDGE,
     PACKAGES,
     PACKAGING,
+    PATIENCE,
     Host,
     Process,
     Word,
@@ -94,6 +96,21 @@ class ApiServer:
         with urllib.request.urlopen(request, timeout=60, context=context) as response:
             return dict(json.load(response))
 
+    def add_kind(self, group: str, kind: str) -> None:
+        """Defines a custom resource that accepts any content."""
+        plural = f"{kind.lower()}s"
+        schema = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
+        version = {"name": "v1", "served": True, "storage": True}
+        spec = {
+            "group": group,
+            "scope": "Namespaced",
+            "names": {"kind": kind, "plural": plural},
+            "versions": [{**version, "schema": {"openAPIV3Schema": schema}}],
+        }
+        definition = {"metadata": {"name": f"{plural}.{group}"}, "spec": spec}
+        self.call("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
+        eventually(lambda: self.call(f"/apis/{group}/v1/{plural}"))
+
     def helm(self, *words: Word) -> str:
         """Runs Helm against this server."""
         server = [f"--kube-apiserver={self.URL}", f"--kube-ca-file={self.ca}"]
@@ -135,17 +152,29 @@ class Release:
         self.spec: Object = self.get("statefulsets", group="apis/apps/v1")["spec"]
         return notes
 
+    def run_job(self, name: str) -> str:
+        """Runs the pod of a CronJob once. It must succeed. Returns its output."""
+        job = self.get("cronjobs", name, "apis/batch/v1")["spec"]["jobTemplate"]
+        pod = Pod(self, name, job["spec"]["template"])
+        assert pod.process.child.wait(PATIENCE) == 0, pod.process.log.read_text()
+        return pod.process.log.read_text()
+
+    def start(self, number: int) -> None:
+        """Starts a pod of the StatefulSet."""
+        claims = [claim["metadata"]["name"] for claim in self.spec["volumeClaimTemplates"]]
+        self.pods[number] = Pod(self, f"flotilla-{number}", self.spec["template"], claims)
+
     def roll_out(self) -> None:
         """Starts all missing pods together, and then replaces the outdated ones one at a time."""
         assert self.spec["podManagementPolicy"] == "Parallel"
         for number in range(self.spec["replicas"]):
             if number not in self.pods:
-                self.pods[number] = Pod(self, number)
+                self.start(number)
         self.wait_ready()
         for number in sorted(self.pods, reverse=True):
             if self.pods[number].template != self.spec["template"]:
                 assert self.delete(number) == 0
-                self.pods[number] = Pod(self, number)
+                self.start(number)
                 self.wait_ready()
 
     def delete(self, number: int, how: signal.Signals = signal.SIGTERM) -> int:
@@ -180,15 +209,18 @@ class Release:
 
 
 class Pod(Host):
-    """The container of the StatefulSet's template. Each new pod has another address."""
+    """The container of a pod template. Each new pod has another address."""
 
-    def __init__(self, release: Release, number: int) -> None:
+    def __init__(
+        self, release: Release, name: str, template: Object, claims: Sequence[str] = ()
+    ) -> None:
         super().__init__()
-        self.pod_name, self.template = f"flotilla-{number}", release.spec["template"]
+        self.pod_name, self.template = name, template
         self.security = self.template["spec"]["securityContext"]
         (self.container,) = self.template["spec"]["containers"]
-        self.ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
-        self.root = self.mount(release)
+        ports = self.container.get("ports", [])
+        self.ports = {port["name"]: port["containerPort"] for port in ports}
+        self.root = self.mount(release, claims)
         self.env = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
         fields = {"metadata.name": self.pod_name}
         for entry in self.container["env"]:
@@ -198,14 +230,10 @@ class Pod(Host):
         words = [re.sub(r"\$\((\w+)\)", lambda found: self.env[found[1]], word) for word in words]
         self.process = Process(self.inside(*words), self.env)
 
-    def mount(self, release: Release) -> Path:
+    def mount(self, release: Release, claims: Sequence[str]) -> Path:
         """Mounts the image, read-only, and the volumes in it."""
         volumes = {v["name"]: self.project(release, v) for v in self.template["spec"]["volumes"]}
-        for claim in release.spec["volumeClaimTemplates"]:
-            name = claim["metadata"]["name"]
-            volumes[name] = release.claims / f"{name}-{self.pod_name}"
-            group = f"--group={self.security['fsGroup']}"
-            run("install", "--directory", group, "--mode=2770", volumes[name])
+        volumes |= {name: self.claim(release, f"{name}-{self.pod_name}") for name in claims}
         root = new_directory()
         bind(release.image, root)
         for entry in self.container["volumeMounts"]:
@@ -218,8 +246,16 @@ class Pod(Host):
             bind(f"/{path}", root / path)
         return root
 
+    def claim(self, release: Release, name: str) -> Path:
+        """The directory of a volume claim."""
+        group = f"--group={self.security['fsGroup']}"
+        run("install", "--directory", group, "--mode=2770", release.claims / name)
+        return release.claims / name
+
     def project(self, release: Release, volume: Object) -> Path:
-        """Writes the files of a ConfigMap or a Secret into a directory."""
+        """The directory of a volume. It writes the files of a ConfigMap or a Secret."""
+        if source := volume.get("persistentVolumeClaim"):
+            return self.claim(release, source["claimName"])
         if source := volume.get("secret"):
             data = release.get("secrets", source["secretName"])["data"]
             data = {key: base64.b64decode(value).decode() for key, value in data.items()}
@@ -243,6 +279,13 @@ class Pod(Host):
     def kv(self, *words: str) -> str:
         """Does what `kubectl exec POD -- kv WORDS` does."""
         return run(*self.inside("kv", *words), env=self.env)
+
+    def pre_stop(self) -> tuple[int, str]:
+        """Runs the preStop hook. Returns its exit code and its output."""
+        command = self.container["lifecycle"]["preStop"]["exec"]["command"]
+        hook = Process(self.inside(*command), self.env)
+        grace = self.template["spec"]["terminationGracePeriodSeconds"]
+        return hook.child.wait(grace), hook.log.read_text()
 
     def probe(self, name: str) -> None:
         """Raises an OSError if the probe fails."""

@@ -8,10 +8,11 @@ records the system calls that the unit's filter would reject.
 import os
 import re
 import shlex
+import string
 from collections import defaultdict
 from pathlib import Path
 
-from sandbox import Host, Process, Word, bind, new_directory, run
+from sandbox import PATIENCE, Host, Process, Word, bind, new_directory, run
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -97,15 +98,32 @@ class Service(Process):
         command: list[Word] = [*machine.enter, "chroot", root]
         command += ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", "--nnp"]
         command += ["strace", "-fqq", "--seccomp-bpf", "--signal=none", "--output=/tmp/rejected"]
+        command += ["--output-append-mode"]
         command += ["--trace=!" + ",".join(f"?{call}" for call in sorted(allowed))]
         umask = os.umask(int(self.unit["UMask"][0], 8))
-        super().__init__([*command, *shlex.split(self.unit["ExecStart"][0])], env)
+        start = string.Template(self.unit["ExecStart"][0]).substitute(env)
+        super().__init__([*command, *shlex.split(start)], env)
         os.umask(umask)
+        self.wrappers, self.env = command, env
+
+    def pid(self) -> str:
+        """The server's process id, or an empty string if it has exited."""
+        if self.child.poll() is not None:
+            return ""
+        return run("pgrep", "--parent", str(self.child.pid)).strip()
+
+    def before_stop(self) -> tuple[int, str]:
+        """Runs the unit's ExecStop. Returns its exit code and its output."""
+        (line,) = self.unit["ExecStop"]
+        assert line.startswith("-"), "a failure of ExecStop must not mark the unit as failed"
+        main = {"MAINPID": pid} if (pid := self.pid()) else {}
+        process = Process([*self.wrappers, *shlex.split(line[1:])], self.env | main)
+        limit = min(PATIENCE, int(self.unit["TimeoutStopSec"][0]))
+        return process.child.wait(limit), process.log.read_text()
 
     def reload(self) -> None:
         """Runs the unit's ExecReload."""
-        pid = run("pgrep", "--parent", str(self.child.pid)).strip()
-        self.machine.run(*shlex.split(self.unit["ExecReload"][0].replace("$MAINPID", pid)))
+        self.machine.run(*shlex.split(self.unit["ExecReload"][0].replace("$MAINPID", self.pid())))
 
     def finish(self) -> None:
         """Stops the service. It must exit with 0, and must have made only allowed system calls."""

@@ -1,5 +1,6 @@
 """Installs the Helm chart as docs/guides/packages.md says, and runs its pods."""
 
+import json
 import re
 import signal
 import subprocess
@@ -43,6 +44,8 @@ class Values(unittest.TestCase):
             ("flotilla", "replicas=10", "replicas"),
             ("flotilla", "tls.enabled=true", "enabled"),
             ("flotilla", "tls.mode=off", "mode"),
+            ("flotilla", "backup.enabled=true", "set backup.claimName"),
+            ("flotilla", "backup.keep=0", "keep"),
             ("x" * 50, "replicas=3", "shorter release name"),
         ]:
             command = ["helm", "template", name, str(CHART), f"--set=image.repository=a,{values}"]
@@ -99,6 +102,60 @@ class Pods(unittest.TestCase):
         assert release.spec["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "ssd"
         budget = release.get("poddisruptionbudgets", group="apis/policy/v1")["spec"]
         assert budget == {"maxUnavailable": 1, "selector": release.spec["selector"]}
+
+    def test_the_monitoring_objects_select_only_their_release(self) -> None:
+        release, group = self.release("watched"), "monitoring.coreos.com"
+        for kind in ("PodMonitor", "PrometheusRule"):
+            self.api.add_kind(group, kind)
+        site = "https://manual.example/"
+        options = {"labels": {"team": "queues"}, "runbookBaseUrl": site}
+        release.apply(monitoring={"prometheus": True, "dashboard": True, **options})
+        monitor = release.get("podmonitors", group=f"apis/{group}/v1")
+        assert monitor["metadata"]["labels"]["team"] == "queues"
+        assert monitor["spec"]["selector"] == release.spec["selector"]
+        endpoints = monitor["spec"]["podMetricsEndpoints"]
+        ports = release.spec["template"]["spec"]["containers"][0]["ports"]
+        assert {each["port"] for each in endpoints} == {port["name"] for port in ports}
+        (job,) = {endpoint["relabelings"][0]["replacement"] for endpoint in endpoints}
+
+        groups = release.get("prometheusrules", group=f"apis/{group}/v1")["spec"]["groups"]
+        rules = [rule for each in groups for rule in each["rules"]]
+        assert len(rules) == (CHART / "monitoring/alerts.yml").read_text().count("- alert:")
+        for rule in rules:
+            assert set(re.findall(r"\{(job[^,}]*)", rule["expr"])) == {f'job="{job}"'}, rule
+            assert rule["annotations"]["runbook_url"].startswith(f"{site}docs/"), rule
+        dashboard = release.get("configmaps", "flotilla-dashboard")["data"]["flotilla.json"]
+        assert json.loads(dashboard) == json.loads(
+            (CHART / "monitoring/dashboard.json").read_text()
+        )
+
+    def test_the_job_backs_up_and_the_hook_waits_for_the_quorum(self) -> None:
+        release = self.release("backups")
+        self.add_certificates(release)
+        backup = {**ON, "claimName": "backups", "keep": 1}
+        release.apply(tls={"secretName": "flotilla-tls"}, backup=backup, stopWaitSeconds=3)
+        release.roll_out()
+        pods = release.pods
+        eventually(lambda: pods[0].kv("put", "greeting", "hello"))
+        names = []
+        for _ in range(2):
+            release.run_job("flotilla-backup")
+            (kept,) = (release.claims / "backups/flotilla").glob("backup-*")
+            names.append(kept.name)
+        assert names[0] < names[1]
+        run(self.image / "usr/local/bin/kv", "backup", "verify", kept)
+
+        def check_can_stop() -> None:
+            code, output = pods[2].pre_stop()
+            assert code == 0, output
+
+        # The first stop keeps the quorum. The others do not, but their hooks end in time.
+        eventually(check_can_stop)
+        assert release.delete(2) == 0
+        for number in (1, 0):
+            code, output = pods[number].pre_stop()
+            assert code in (3, 5), (code, output)
+            assert release.delete(number) == 0
 
     def test_the_default_cluster_grows_and_moves_to_tls(self) -> None:
         release, service = self.release("plain"), "flotilla.plain.svc.cluster.local"

@@ -10,7 +10,8 @@ from machine import Machine, Service
 from sandbox import PACKAGES, PACKAGING, PATIENCE, eventually, new_directory, package, run
 
 PROGRAMS = ["kvserver", "placement", "kv", "mqgate"]
-UNITS = [f"flotilla-{name}.service" for name in ("store", "placement", "mqgate")]
+UNITS = [f"flotilla-{name}.service" for name in ("store", "placement", "mqgate", "backup")]
+BEFORE_STOP = "/etc/flotilla/before-stop"
 
 
 def with_deb() -> Machine:
@@ -39,6 +40,37 @@ def wait_ready(service: Service, port: int) -> None:
 def kv(machine: Machine, *words: str) -> str:
     address = f"{machine.address}:7110"
     return eventually(lambda: machine.run("kv", "--placement", address, *words))
+
+
+def check_can_stop(service: Service) -> None:
+    service.check_running()
+    code, output = service.before_stop()
+    assert code == 0, output
+    assert "can stop" in output, output
+
+
+def check_reload(service: Service, settings: str, port: int) -> None:
+    """Changes a setting of a server with TLS, and waits until the server has loaded it."""
+    service.machine.edit(settings, log_level="warn")
+    service.reload()
+    ca = service.machine.root / "etc/flotilla/tls/ca.pem"
+
+    def check() -> None:
+        metrics = run(
+            "curl", "-sS", "--cacert", ca, f"https://{service.machine.address}:{port}/metrics"
+        )
+        assert 'flotilla_settings_reloads_total{result="ok"} 1' in metrics
+
+    eventually(check)
+
+
+def back_up(machine: Machine) -> str:
+    """Runs the backup's unit. Returns the name of the only backup that is kept."""
+    service = Service(machine, "backup")
+    assert service.child.wait(PATIENCE) == 0, service.log.read_text()
+    assert not service.rejected_calls(), service.rejected_calls()
+    (kept,) = (machine.root / "var/lib/flotilla/backup").glob("backup-*")
+    return kept.name
 
 
 class Files(unittest.TestCase):
@@ -87,6 +119,26 @@ class Files(unittest.TestCase):
             for flag in re.findall(r"(?m)^ {6}(--[\w-]+)", usage):
                 assert flag in entries, f"{command} {flag}"
 
+    def test_both_packages_have_the_licences_the_rules_and_their_runbooks(self) -> None:
+        tarball, deb = new_directory(), new_directory()
+        run("tar", "-xf", package("flotilla-[0-9]*.tar.gz"), "-C", tarball, "--strip-components=1")
+        run("dpkg-deb", "--extract", package("flotilla_*.deb"), deb)
+        for share in (tarball / "share", deb / "usr/share"):
+            documents, monitoring = share / "doc/flotilla", share / "flotilla-monitoring"
+            licences = gzip.decompress((documents / "third-party-licences.gz").read_bytes())
+            for part in ["rocksdb/LICENSE.leveldb", "jemalloc/COPYING", "liblz4/lib/LICENSE"]:
+                assert f": {part}\n".encode() in licences, part
+            crates = set(re.findall(rb"(?m)^([\w-]+) \d\S* \(", licences))
+            assert {b"raft", b"raft-proto", b"ring", b"tokio", b"tonic-prost"} <= crates
+            assert not {b"criterion", b"flotilla-client"} & crates
+            assert b"GENERAL PUBLIC LICENSE" not in licences
+            run("diff", "--recursive", PACKAGING / "helm/flotilla/monitoring", monitoring)
+            runbooks = re.findall(
+                r"runbook_url: ([^#\s]+)", (monitoring / "alerts.yml").read_text()
+            )
+            assert runbooks
+            assert [name for name in runbooks if not (documents / name).is_file()] == []
+
     def test_the_chart_and_the_pages_name_this_version(self) -> None:
         version = run("dpkg-deb", "--field", package("flotilla_*.deb"), "Version").strip()
         for name in ["helm/flotilla/Chart.yaml", "Containerfile", "../docs/guides/packages.md"]:
@@ -98,7 +150,8 @@ class Units(unittest.TestCase):
     def test_systemd_accepts_the_units_as_hardened(self) -> None:
         for machine, prefix in [(with_deb(), ""), (with_tarball(), "/usr/local")]:
             files = [f"{prefix}/lib/systemd/system/{unit}" for unit in UNITS]
-            assert "flotilla" not in machine.run("systemd-analyze", "verify", *files)
+            timer = f"{prefix}/lib/systemd/system/flotilla-backup.timer"
+            assert "flotilla" not in machine.run("systemd-analyze", "verify", timer, *files)
             # The exposure is at most 2.0 on systemd's scale from 0 to 10.
             machine.run("systemd-analyze", "security", "--offline=true", "--threshold=20", *files)
 
@@ -159,6 +212,59 @@ class Units(unittest.TestCase):
         assert not (first.root / "usr/bin/kvserver").exists()
         assert not (first.root / "etc/flotilla").exists()
         assert any((first.root / "var/lib/flotilla/store").iterdir())
+
+    def test_peers_with_tls_reload_back_up_and_wait_before_they_stop(self) -> None:
+        machines = first, second, _ = [with_deb(), with_tarball(), with_deb()]
+        hosts, tls = [machine.address for machine in machines], "/etc/flotilla/tls"
+        peers = ",".join(f"{host}:7110" for host in hosts)
+        first.run("kv", "cert", "init", "/tmp/certs", "--hosts", ",".join(hosts))
+        for machine, host in zip(machines, hosts, strict=True):
+            run("cp", "-r", first.root / "tmp/certs/nodes" / host, machine.root / tls[1:])
+            machine.run("chown", "-R", "flotilla:", tls)
+            machine.edit("store.toml", addr=f"{host}:7110", peers=peers, tls_dir=tls)
+            machine.run("sed", "-i", "s/^wait_seconds=.*/wait_seconds=3/", BEFORE_STOP)
+        stores = [Service(machine, "store") for machine in machines]
+        for store in stores:
+            wait_ready(store, 7110)
+        kv(first, "--tls-dir", tls, "put", "greeting", "hello")
+
+        second.edit("mqgate.env", FLOTILLA_PLACEMENT=peers, FLOTILLA_TLS_DIR=tls)
+        second.edit("mqgate.env", FLOTILLA_ADDR=f"{second.address}:7120")
+        gate = Service(second, "mqgate")
+        wait_ready(gate, 7120)
+        check_reload(gate, "mqgate.toml", 7120)
+        check_reload(stores[1], "store.toml", 7110)
+        gate.finish()
+
+        first.edit("backup.env", FLOTILLA_PLACEMENT=peers, FLOTILLA_TLS_DIR=tls)
+        first.run("sed", "-i", "s/^BACKUP_KEEP=.*/BACKUP_KEEP=1/", "/etc/flotilla/backup.env")
+        older, newer = back_up(first), back_up(first)
+        assert older < newer
+        first.run("kv", "backup", "verify", f"/var/lib/flotilla/backup/{newer}")
+
+        # The first stop keeps the quorum. The others do not, but their wait has an end.
+        eventually(lambda: check_can_stop(stores[0]))
+        for number, store in enumerate(stores):
+            if number > 0:
+                code, output = store.before_stop()
+                assert code in (3, 5), (code, output)
+            store.finish()
+        # After a crash, nothing delays the restart.
+        assert stores[0].before_stop() == (0, "")
+
+    def test_a_placement_member_waits_before_it_stops(self) -> None:
+        machines = [with_deb() for _ in range(3)]
+        addresses = [f"{machine.address}:7100" for machine in machines]
+        for machine, address in zip(machines, addresses, strict=True):
+            machine.edit("placement.toml", addr=address, members='", "'.join(addresses))
+            machine.run("sed", "-i", "s/^wait_seconds=.*/wait_seconds=3/", BEFORE_STOP)
+        members = [Service(machine, "placement") for machine in machines]
+        eventually(lambda: check_can_stop(members[0]))
+        members[0].finish()
+        code, output = members[1].before_stop()
+        assert code == 3, (code, output)
+        for member in members[1:]:
+            member.finish()
 
     def test_separate_placement_and_gates_in_the_store_run_with_tls(self) -> None:
         machine = with_deb()

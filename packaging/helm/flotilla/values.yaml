@@ -63,6 +63,35 @@ antiAffinity: required
 # In a rolling update, the time for which a restarted peer must be ready before the next one stops.
 minReadySeconds: 15
 
+# Before a peer stops, it waits up to this long until every Raft group keeps its quorum without it.
+# Then it stops anyway. 0 turns the check off. With one or two peers there is no check.
+stopWaitSeconds: 60
+
+# A CronJob that runs `kv backup`.
+backup:
+  enabled: false
+  # Required: an existing PersistentVolumeClaim. The chart does not own it, so an uninstall keeps it.
+  claimName: ""
+  schedule: "0 2 * * *"
+  # How many complete backups to keep.
+  keep: 7
+  resources:
+    requests:
+      cpu: 100m
+      memory: 256Mi
+
+monitoring:
+  # A PodMonitor, and a PrometheusRule with the alerts. Both need the Prometheus Operator.
+  prometheus: false
+  # A ConfigMap with the Grafana dashboard, and with the label grafana_dashboard: "1".
+  dashboard: false
+  # More labels for these objects, such as the one by which your Prometheus selects them.
+  labels: {}
+  # If roles are on: a Secret whose key `token` has the token of a user with the grant `monitor`.
+  tokenSecretName: ""
+  # The address under which you publish the directory `docs`, with a final slash.
+  runbookBaseUrl: ""
+
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []

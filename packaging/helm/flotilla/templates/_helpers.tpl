@@ -47,3 +47,49 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 - {name: oxia, port: 6648, targetPort: oxia}
 {{- end }}
 {{- end }}
+
+{{/* The fields that the pods of the peers and of the backups share. */}}
+{{- define "flotilla.pod" -}}
+automountServiceAccountToken: false
+# The variables for a Service named flotilla would have the prefix of Flotilla's settings.
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The fields that their containers share. */}}
+{{- define "flotilla.container" -}}
+image: "{{ required "set image.repository to the repository of your image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* The volume with the node certificate, if the cluster has TLS. */}}
+{{- define "flotilla.tlsVolume" -}}
+{{- with .Values.tls }}
+{{- if .secretName -}}
+- name: tls
+  secret:
+    secretName: {{ .secretName | quote }}
+    defaultMode: 288 # 0440
+    items:
+      - {key: {{ .keys.ca | quote }}, path: ca.pem}
+      - {key: {{ .keys.cert | quote }}, path: cert.pem}
+      - {key: {{ .keys.key | quote }}, path: key.pem}
+{{- end }}
+{{- end }}
+{{- end }}

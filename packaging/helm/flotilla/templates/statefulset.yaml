@@ -27,20 +27,12 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      automountServiceAccountToken: false
-      # The variables for a Service named flotilla would have the prefix of Flotilla's settings.
-      enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+      {{- include "flotilla.pod" . | nindent 6 }}
+      # The hook's wait, the time for its last check, and 30 s for the stop itself.
+      terminationGracePeriodSeconds: {{ add .Values.stopWaitSeconds 50 }}
       containers:
         - name: store
-          image: "{{ required "set image.repository to the repository of your image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "flotilla.container" . | nindent 10 }}
           command: [kvserver, run]
           args:
             - --config=/etc/flotilla/settings/store.toml
@@ -93,12 +85,15 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
+          {{- if and .Values.stopWaitSeconds (gt (int .Values.replicas) 2) }}
+          # If the answer is still no after the wait, the hook fails, and the peer stops anyway.
+          lifecycle:
+            preStop:
+              exec:
+                command: [kv, store, can-stop, "127.0.0.1:7110", "--wait={{ .Values.stopWaitSeconds }}s"]
+          {{- end }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: settings, mountPath: /etc/flotilla/settings, readOnly: true}
@@ -111,18 +106,7 @@ spec:
       volumes:
         - name: settings
           configMap: {name: {{ $name }}}
-        {{- with .Values.tls }}
-        {{- if .secretName }}
-        - name: tls
-          secret:
-            secretName: {{ .secretName | quote }}
-            defaultMode: 288 # 0440
-            items:
-              - {key: {{ .keys.ca | quote }}, path: ca.pem}
-              - {key: {{ .keys.cert | quote }}, path: cert.pem}
-              - {key: {{ .keys.key | quote }}, path: key.pem}
-        {{- end }}
-        {{- end }}
+        {{- include "flotilla.tlsVolume" . | nindent 8 }}
         {{- with .Values.secretsKey.secretName }}
         - name: secrets-key
           secret:
@@ -137,12 +121,6 @@ spec:
           {{- else }}
           preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ toJson $term }}}]
           {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ quote . }}
-        {{- end }}
-      {{- end }}
       {{- range $key, $value := pick .Values "nodeSelector" "tolerations" "topologySpreadConstraints" "priorityClassName" }}
       {{- if $value }}
       {{ $key }}: {{ toJson $value }}
