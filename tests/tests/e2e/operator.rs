@@ -227,7 +227,8 @@ fn every_member_serves_the_page_and_keys_are_shown_as_text() {
         assert_eq!(part("id=\"stores").matches(">up<").count(), 3, "{page}");
         assert!(part("id=\"stores").contains("zone=north"), "{page}");
         assert!(part("id=\"operators").contains("split"), "{page}");
-        assert!(part("id=\"ranges").contains(r">&lt;b&gt;key&lt;/b&gt;\x1b[2J</code>"), "{page}");
+        let label = r#">&lt;b&gt;key&lt;/b&gt;<span class="hex">1b5b324a</span></code>"#;
+        assert!(part("id=\"ranges").contains(label), "{page}");
         let heat: Vec<&str> = page.split("class=\"heat\"").skip(1).collect();
         assert!(heat.len() == 2 && heat[1].split('>').next().unwrap().contains("oklch"), "{page}");
     }

@@ -52,6 +52,7 @@ async fn a_user_gets_only_its_own_rights_on_every_way_and_loses_them_at_once() {
     check_recipes(&peers, &connect(&peers, app.clone()).await).await;
     check_json_api(&peers, &app).await;
     check_queue_clusters(&peers, &app).await;
+    check_console(&peers, &app).await;
     check_revocation(&peers, &app).await;
 }
 
@@ -180,6 +181,21 @@ async fn check_json_api(peers: &Peers, app: &Credentials) {
     let end = format!(r#"{{"session":"{}","timeout_ms":60000}}"#, session.id());
     http(&channel, "/v1/session/end", Some(&end)).await;
     assert!(peers.root.get("other/ephemeral").await.unwrap().found());
+}
+
+/// The history of a topic needs the grant for its queue cluster, also at a member that does not lead.
+async fn check_console(peers: &Peers, app: &Credentials) {
+    for index in 0..3 {
+        let channel = peers.channel(&peers.store(index), app);
+        for (cluster, expected) in [("prod", 200), ("test", 403)] {
+            let path = format!("/api/history?cluster={cluster}&kind=topic&name=t");
+            let answers = async || {
+                let (status, body) = http(&channel, &path, None).await;
+                wait::require(status == expected, format!("{path}: {status} {body}"))
+            };
+            wait::until_async(WAIT_MAX, answers).await.unwrap();
+        }
+    }
 }
 
 fn mq_client(peers: &Peers, credentials: Credentials) -> MqClient {

@@ -7,7 +7,7 @@ use flotilla_client::auth::AuthMode;
 use flotilla_client::{Credentials, was_not_accepted};
 use flotilla_mq::ROCKETMQ_ROLES;
 use flotilla_mq::remoting::{Command, Connection, code};
-use flotilla_server::access::{Role, role_of};
+use flotilla_server::access::{Role, role_of, table};
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use tonic::body::Body;
@@ -102,6 +102,20 @@ async fn walk_pages(caller: &Caller, channel: &Channel) {
         };
         assert!(expected.contains(&status), "{} gets {path}: {status} {body}", caller.name);
     }
+    let reports = table().iter().filter(|(start, ..)| *start == "/api/");
+    for (role, name) in reports.flat_map(|(_, role, names)| names.iter().map(move |it| (role, it)))
+    {
+        let (status, body) = http(channel, &format!("/api/{name}"), None).await;
+        // Most reports need parameters.
+        let expected: &[u16] = match role {
+            role if caller.roles.contains(role) => &[200, 400, 503],
+            _ if caller.roles.contains(&User) => &[403],
+            _ => &[401],
+        };
+        assert!(expected.contains(&status), "{} gets {name}: {status} {body}", caller.name);
+    }
+    assert_eq!(http(channel, "/console/api.js", None).await.0, 200);
+    assert_eq!(http(channel, "/api/other", None).await.0, 404);
     assert_eq!(http(channel, "/other", None).await.0, 404);
 }
 

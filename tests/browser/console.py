@@ -1,0 +1,190 @@
+"""Drives the console of a cluster that tests/tests/e2e/console.rs has filled.
+
+usage: console.py pages ADDRESS HOSTILE_NAME | console.py large ADDRESS
+
+If CONSOLE_SCREENSHOTS names a directory, it gets two pictures of each page.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from pathlib import Path
+
+import webdriver
+from webdriver import ENTER, LEFT, RIGHT, TAB, Browser
+
+WINDOWS = {"phone": (360, 740), "desktop": (1280, 900)}
+# The page, and each table in it, must fit the window without scrolling sideways.
+OVERFLOWS = """[document.documentElement, ...document.querySelectorAll('.table, section')]
+    .filter((node) => node.scrollWidth > node.clientWidth).map((node) => node.innerText.slice(0, 80))"""
+
+
+def check_page(browser: Browser, name: str) -> None:
+    for window, size in WINDOWS.items():
+        browser.resize(*size)
+        if directory := os.environ.get("CONSOLE_SCREENSHOTS"):
+            browser.screenshot(Path(directory, f"{name}-{window}.png"))
+        overflows = browser.evaluate(OVERFLOWS)
+        assert not overflows, f"{name} overflows on a {window}: {overflows}"
+    assert not browser.texts("main img, td b"), f"{name} has taken a name for markup"
+    # An overloaded cluster may answer 503. The page then tries again.
+    errors = [error for error in browser.errors() if "status of 503" not in error]
+    assert not errors, f"{name}: {errors}"
+
+
+def first_row(browser: Browser, table: str, pattern: str) -> None:
+    browser.wait_for(f"#{table} tbody tr", pattern)
+
+
+def search(browser: Browser, text: str) -> None:
+    """The key `/` selects the text of the search field, unless that field has the focus."""
+    browser.evaluate("document.activeElement.blur()")
+    browser.press(f"/{text}")
+
+
+def check_cluster_and_stores(browser: Browser) -> None:
+    browser.wait_for("#totals", "3 of 3stores are up")
+    browser.wait_for("#ranges a:nth-child(31)")
+    browser.evaluate("document.querySelector('#rate .plot').focus()")
+    browser.press(LEFT)
+    browser.wait_for("#rate .legend", r"reads \d.* ago")
+    # The next tab stops are the other chart and the map of the key space.
+    browser.press(TAB + TAB + RIGHT)
+    browser.wait_for("#range", "/mq/ to ")
+    check_page(browser, "cluster")
+    browser.click("#stores tbody tr:nth-child(2) a")
+    browser.wait_for("h1", r"Store 2 127\.0\.0\.1:\d+ up")
+    browser.wait_for("#regions .pager", "1–25 of 3")
+    check_page(browser, "store")
+
+
+def check_regions(browser: Browser) -> None:
+    browser.follow("Regions")
+    first_row(browser, "regions", r"\(first key\)")
+    browser.wait_for("#ranges a")
+    assert "<b>key</b>1b5b324a" in browser.texts("#regions tbody code")
+    check_page(browser, "regions")
+    browser.follow("First key")
+    first_row(browser, "regions", "w{128}…")
+    check_page(browser, "regions-descending")
+    search(browser, r"u/\x00\xff\x11 and more")
+    browser.wait_for("#regions .pager", "1–1 of 1$")
+    first_row(browser, "regions", "u/00ff11")
+    browser.click("#regions tbody a")
+    browser.wait_for("#bounds", re.escape(r"u/\x00\xff\x11"))
+    browser.wait_for("#replicas", "leader")
+    check_page(browser, "region")
+
+
+def check_consumer_groups(browser: Browser) -> None:
+    browser.follow("Queues")
+    first_row(browser, "groups", "^group-37.*3,999$")
+    browser.wait_for("#totals", "61consumer groups")
+    check_page(browser, "groups")
+    browser.follow("Consumer group")
+    first_row(browser, "groups", "^<img")
+    check_page(browser, "groups-by-name")
+    browser.follow("Next")
+    first_row(browser, "groups", "^group-24")
+    # The link keeps the focus while the table changes.
+    browser.press(ENTER)
+    browser.wait_for("#groups .pager", "51–61 of 61")
+    browser.post("back")
+    browser.wait_for("#groups .pager", "26–50 of 61")
+    search(browser, "OUP-3")
+    browser.wait_for("#groups .pager", "1–10 of 10$")
+    browser.post("refresh")
+    first_row(browser, "groups", "^group-30")
+    assert browser.evaluate("document.querySelector('#groups input').value") == "OUP-3"
+    browser.follow("group-37")
+    first_row(browser, "queues", "^ordersbroker-a1no commit1,0001,000$")
+    browser.wait_for("#lag .legend", "messages 4K")
+    check_page(browser, "group")
+
+
+def check_topics_and_broker_sets(browser: Browser) -> None:
+    browser.follow("orders")
+    first_row(browser, "routes", "^broker-a192.0.2.1:10008north4 read, 4 write$")
+    first_row(browser, "groups", "^group-37")
+    first_row(browser, "history", "<b>deploy</b>create")
+    check_page(browser, "topic")
+    browser.click("#routes a")
+    first_row(browser, "brokers", "^master ?192.0.2.1:10008north$")
+    check_page(browser, "broker-set")
+    browser.click(".trail a")
+    browser.wait_for("#broker-sets .pager", "1–3 of 3")
+    check_page(browser, "broker-sets")
+    browser.follow("broker-b")
+    browser.wait_for("h1", "no master")
+    first_row(browser, "members", "^1")
+    check_page(browser, "election")
+
+
+def check_hostile_names(browser: Browser, hostile: str) -> None:
+    shown = "^" + re.escape(hostile.replace("\u202e", r"\u{202e}"))
+    browser.follow("Queues")
+    browser.wait_for(".tabs a")
+    browser.follow("Topics")
+    browser.wait_for("#topics .pager", "1–2 of 2")
+    check_page(browser, "topics")
+    search(browser, "a.b?c=d&e#f%2F+")
+    browser.wait_for("#topics .pager", "1–1 of 1")
+    for link, name in [("#topics tbody a", "topic"), ("#groups tbody a", "group"), ("#queues td:nth-child(2) a", "broker-set")]:
+        browser.wait_for(link, shown)
+        check_page(browser, f"before-hostile-{name}")
+        browser.click(link)
+        browser.wait_for("title", shown.replace("^", " "))
+        browser.post("refresh")
+        browser.wait_for("h1", shown)
+        browser.wait_for("#totals b")
+    check_page(browser, "hostile-broker-set")
+
+
+def check_oxia_and_failures(browser: Browser, url: str) -> None:
+    browser.follow("Oxia")
+    first_row(browser, "shards", "^pulsar")
+    browser.wait_for("#age", r"^data is \d+ s old$")
+    check_page(browser, "oxia")
+    browser.set_offline(True)
+    browser.wait_for("#failure", "^Cannot reach the server.* shows the last data")
+    first_row(browser, "shards", "^pulsar")
+    browser.set_offline(False)
+    browser.wait_for("#failure", "^$")
+    browser.post("url", url=f"{url}#/group?cluster=prod&name=absent")
+    browser.wait_for("#failure", "has no consumer group absent")
+
+
+def check_large_lists(browser: Browser) -> None:
+    browser.follow("Queues")
+    first_row(browser, "groups", "^group-073313.*1,000,000$")
+    browser.wait_for("#totals", "100,000topics")
+    check_page(browser, "large")
+    browser.follow("Topics")
+    browser.wait_for("#topics .pager", "1–25 of 100,000")
+    browser.follow("Last")
+    first_row(browser, "topics", "^topic-099975")
+    search(browser, "-04242")
+    browser.wait_for("#topics .pager", "1–10 of 10$")
+    check_page(browser, "large-search")
+
+
+def main(case: str, address: str, hostile: str = "") -> None:
+    url = f"http://{address}/"
+    with webdriver.start() as browser:
+        browser.resize(*WINDOWS["desktop"])
+        browser.post("url", url=url)
+        if case == "large":
+            check_large_lists(browser)
+            return
+        check_cluster_and_stores(browser)
+        check_regions(browser)
+        check_consumer_groups(browser)
+        check_topics_and_broker_sets(browser)
+        check_hostile_names(browser, hostile)
+        check_oxia_and_failures(browser, url)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
