@@ -10,6 +10,7 @@ mod check;
 mod cli;
 mod configuration;
 mod connections;
+mod console;
 mod damage;
 mod disk;
 mod doctor;
