@@ -224,10 +224,10 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{job="flotilla", instance="a", certificate="node", severity="warning"}', value: 1}]
 
-  # It expires after 3 days and 5 minutes.
+  # It expires after 7 days and 5 minutes.
   - interval: 1m
     input_series:
-      - {series: 'flotilla_tls_expiry_timestamp_seconds{job="flotilla", instance="a", certificate="ca"}', values: 259500x10}
+      - {series: 'flotilla_tls_expiry_timestamp_seconds{job="flotilla", instance="a", certificate="ca"}', values: 605100x10}
     alert_rule_test: [{alertname: FlotillaCertificateExpiresNow, eval_time: 5m}]
     promql_expr_test:
       - expr: sum without (alertname, alertstate) (ALERTS{alertname="FlotillaCertificateExpiresNow", alertstate="firing"})

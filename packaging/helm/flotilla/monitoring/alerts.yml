@@ -191,11 +191,11 @@ groups:
           runbook_url: docs/guides/runbooks/certificate-expires.md
 
       - alert: FlotillaCertificateExpiresNow
-        expr: flotilla_tls_expiry_timestamp_seconds{job=~"flotilla.*"} - time() < 3 * 86400
+        expr: flotilla_tls_expiry_timestamp_seconds{job=~"flotilla.*"} - time() < 7 * 86400
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in less than 3 days."
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in less than 7 days."
           runbook_url: docs/guides/runbooks/certificate-expires.md
 
       - alert: FlotillaTlsFilesInvalid
