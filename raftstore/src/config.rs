@@ -97,8 +97,8 @@ pub struct Config {
     /// How long syncs must stay slow before a store transfers its leaders. A lower value detects a
     /// slow disk sooner, but short stalls then move leaders too. Default: `"10s"`.
     pub slow_sync_s: u64,
-    /// A Raft group's log is truncated when this many entries are durable in all its state
-    /// machines. Default: `1024`.
+    /// A Raft group's log is truncated when this many entries, or entries of about 1 MiB, are
+    /// durable in all its state machines. Default: `1024`.
     pub truncate_entries_min: u64,
     /// The number of log entries that a Raft group keeps for a replica that lags or is down. Above
     /// it, half of the entries are removed, and that replica needs a snapshot. Default: `1000000`.

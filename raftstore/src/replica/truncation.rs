@@ -17,6 +17,8 @@ use crate::types::{LogPosition, ReplicaId};
 
 /// An unchanged index is sent again after this many ticks, because messages get lost.
 const REPEAT_TICKS: u64 = 20;
+/// So many bytes are truncated even if they are fewer entries than `truncate_entries_min`.
+const TRUNCATE_BYTES_MIN: u64 = 1 << 20;
 
 /// The durable applied indexes of the members, and what log truncation needs to know.
 pub(crate) struct Truncation {
@@ -150,7 +152,7 @@ impl Truncation {
         let held = self.log_needed.saturating_sub(1);
         let index = index.max(allowed).min(floor).min(held);
         let installing = installs.installing() || installs.awaits_install();
-        if installing || index < truncated.index + core.config.truncate_entries_min {
+        if installing || !is_worth_truncating(core, index.saturating_sub(truncated.index)) {
             return;
         }
         let term = core.raw.store().terms().term(index).expect("a durable index is in the log");
@@ -186,6 +188,17 @@ impl Truncation {
         self.must_free_space = true;
         self.changed = true;
     }
+}
+
+/// Whether the first `entries` of the log are many or large. Large entries that stay keep the log's
+/// old files alive, and the log then has to copy them.
+fn is_worth_truncating(core: &Core, entries: u64) -> bool {
+    if entries == 0 || entries >= core.config.truncate_entries_min {
+        return entries >= core.config.truncate_entries_min;
+    }
+    let terms = core.raw.store().terms();
+    let all = terms.last_index() - terms.truncated().index;
+    core.raw.store().log_bytes() / all.max(1) * entries >= TRUNCATE_BYTES_MIN
 }
 
 /// Frees cached entries that are durable and applied: first those that every peer has, and the

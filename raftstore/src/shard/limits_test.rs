@@ -288,3 +288,19 @@ fn levels_are_what_there_is() {
     assert!(levels.cache_bytes > 600, "{levels:?}");
     assert!(waits(&first));
 }
+
+#[test]
+fn a_few_large_entries_are_truncated_and_as_many_small_ones_are_not() {
+    let mut voter = SoleVoter::new(Config::default(), 2);
+    for (group, bytes, is_truncated) in [(1, 100 << 10, true), (2, 100, false)] {
+        for _ in 0..20 {
+            drop(voter.propose(group, bytes));
+            voter.work();
+        }
+        let (index, replica) = (voter.status(group).applied, ReplicaId(group * 10 + 1));
+        let durable = crate::message::DurableApplied { group: GroupId(group), replica, index };
+        voter.round(vec![ShardMessage::DurableApplied(vec![durable])]);
+        voter.hear(GroupId(group), Payload::DurableApplied(index));
+        assert_eq!(voter.status(group).first_index > index, is_truncated);
+    }
+}

@@ -192,7 +192,11 @@ impl RaftEngineLog {
         }
         writer.unpurged += written.map_err(|e| e.to_string())? as u64;
         self.end.store(self.files.end(), Ordering::Release);
-        if writer.unpurged >= self.options.file_bytes {
+        // While the files hold only live entries, a purge frees nothing. After ten such purges,
+        // raft-engine would copy entries that the next truncation removes anyway.
+        if writer.unpurged >= self.options.file_bytes
+            && self.full_files_bytes() > self.groups.live_bytes()
+        {
             writer.unpurged = 0;
             self.purger.wake();
         }
