@@ -38,6 +38,8 @@ pub(crate) struct Router {
     disk_slow: AtomicBool,
     /// See [`crate::Store::set_connections_full`].
     connections_full: AtomicBool,
+    /// See [`crate::Store::set_pace_interval`].
+    pub(crate) pace_nanos: AtomicU64,
     proposal_bytes: Arc<AtomicUsize>,
 }
 
@@ -66,6 +68,7 @@ impl Router {
             disk,
             disk_slow,
             connections_full,
+            pace_nanos: AtomicU64::new(0),
             proposal_bytes,
         }
     }
