@@ -169,7 +169,7 @@ fn page() -> String {
          differ:\n\n{}\n\
          ## `mqgate`\n\n\
          A gate needs `--placement`, and at least one of `--addr`, `--rocketmq-addr` and `--oxia-addr`. It reads \
-         flags and environment variables, and has no\nsettings file.\n\n{}",
+         flags and environment variables, and takes\nthree settings also from the file of `--gate-config`.\n\n{}",
         flags::<store::RunArgs>(),
         tables(),
         flags::<placement::RunArgs>(),
