@@ -298,7 +298,12 @@ fn a_few_large_entries_are_truncated_and_as_many_small_ones_are_not() {
             voter.work();
         }
         let (index, replica) = (voter.status(group).applied, ReplicaId(group * 10 + 1));
-        let durable = crate::message::DurableApplied { group: GroupId(group), replica, index };
+        let durable = crate::message::DurableApplied {
+            group: GroupId(group),
+            replica,
+            index,
+            log_needed: u64::MAX,
+        };
         voter.round(vec![ShardMessage::DurableApplied(vec![durable])]);
         voter.hear(GroupId(group), Payload::DurableApplied(index));
         assert_eq!(voter.status(group).first_index > index, is_truncated);
