@@ -101,6 +101,7 @@ pub(crate) async fn run_shard(
             messages = inbox.take_now().await;
             if let Some(pause) = pacer.pause(shell.clock.now()).filter(|_| messages.is_empty()) {
                 metrics.pauses.inc();
+                #[allow(clippy::disallowed_methods, reason = "the pause is to block the thread")]
                 std::thread::sleep(pause);
             }
         }
