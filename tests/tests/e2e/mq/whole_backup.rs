@@ -43,7 +43,7 @@ async fn first_shard(cluster: &Playground) -> Shard {
 
 /// Connects with a user's token, and waits until the servers accept it.
 async fn log_in(cluster: &Playground, token: &str) -> Client {
-    let ca = Credentials::from_ca(&cluster.tls_dir().unwrap().join(CA_FILE)).unwrap();
+    let ca = Credentials::from_ca(cluster.tls_dir().unwrap().join(CA_FILE)).unwrap();
     let builder = Client::builder().credentials(ca.with_token(token).unwrap());
     let connect = async || {
         let client = builder.clone().connect(&[cluster.placement()]).await?;
