@@ -94,6 +94,13 @@ fn reachability(facts: &Facts<'_>, findings: &mut Findings) {
                 }
             }
             Ok(status) => {
+                let advertised = &status.address;
+                let is_other = !advertised.is_empty() && *advertised != server.address;
+                if is_other && survey.answered_at.get(advertised) != Some(&name) {
+                    let problem =
+                        format!("{name} does not answer at its advertised address {advertised}");
+                    findings.add(Warning, remedy::NETWORK, problem);
+                }
                 if let Some(reason) = &status.waits_for {
                     let remedy = if name.is_store() { remedy::NOT_SERVING } else { down };
                     findings.add(Warning, remedy, format!("{name} does not serve: {reason}"));

@@ -232,6 +232,10 @@ fn metric(old: &'static str, new: &'static str) -> impl FnOnce(&mut Survey, &mut
 fn doctor_reports_lost_margins_and_quorums() {
     finds(|_, _| {}, &[]);
     finds(
+        |it, _| store(it, 2).address = "inner:7110".to_owned(),
+        &[(Warning, "store 2 does not answer at its advertised address inner:7110")],
+    );
+    finds(
         |it, _| silence(it, Name::Store(3)),
         &[(Warning, "store 3 at host3:7110"), (Warning, "ends the quorum of Raft group 7")],
     );
