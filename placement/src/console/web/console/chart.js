@@ -17,7 +17,10 @@ function shape(tag, attributes) {
   return node;
 }
 
-/** The next round number whose half is also round. @param {number} value */
+/**
+ * The next round number whose half is also round.
+ * @param {number} value
+ */
 function axisTop(value) {
   const power = 10 ** Math.floor(Math.log10(value));
   return power * ([1, 2, 4, 6, 8].find((factor) => factor * power >= value) ?? 10);

@@ -71,7 +71,10 @@ function patch(old, node) {
 /** @param {string} path @param {import('./route.js').Params} params @param {Content[]} content */
 export const link = (path, params, ...content) => Object.assign(element('a', '', ...content), { href: href(path, params) });
 
-/** A name that a user has chosen. @param {string} text */
+/**
+ * A name that a user has chosen.
+ * @param {string} text
+ */
 export const name = (text) => element('code', 'name', visible(text));
 
 /** @param {Content[]} content */
@@ -86,16 +89,25 @@ export const badges = (...texts) => texts.flatMap((text) => (text ? [badge(text)
 /** @param {Content[]} content */
 export const heading = (...content) => Object.assign(element('h1', '', ...content), { tabIndex: -1 });
 
-/** A place that a view fills later. @param {string} id */
+/**
+ * A place that a view fills later.
+ * @param {string} id
+ */
 export const slot = (id, className = '') => Object.assign(element('div', className), { id });
 
 /** @param {string} title @param {Content[]} content */
 export const section = (title, ...content) => element('section', '', element('h2', '', title), ...content);
 
-/** A section that shares its row on a wide screen. @param {string} title @param {Content[]} content */
+/**
+ * A section that shares its row on a wide screen.
+ * @param {string} title @param {Content[]} content
+ */
 export const halfSection = (title, ...content) => Object.assign(section(title, ...content), { className: 'half' });
 
-/** A headline figure. @param {Content} value @param {string} label */
+/**
+ * A headline figure.
+ * @param {Content} value @param {string} label
+ */
 export const figure = (value, label, tone = '') => element('div', '', element('b', tone, value), faint(label));
 
 /** @param {[string, Content][]} rows */

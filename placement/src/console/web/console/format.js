@@ -28,5 +28,8 @@ export const latency = (ms) => (ms < 1000 ? `${short(ms)} ms` : `${short(ms / 10
 /** @param {number} ms since 1970 */
 export const dateTime = (ms) => new Date(ms).toLocaleString('sv');
 
-/** Shows control characters, which could hide or reorder the text around them. @param {string} text */
+/**
+ * Shows control characters, which could hide or reorder the text around them.
+ * @param {string} text
+ */
 export const visible = (text) => text.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (one) => `\\u{${one.codePointAt(0)?.toString(16)}}`);

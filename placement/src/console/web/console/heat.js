@@ -24,7 +24,10 @@ const LEADER_LABEL_PX = 20;
 /** Operations per second. Without this floor, a single request would glow red in an idle cluster. */
 const HEAT_SCALE_MIN = 1000;
 
-/** The square root keeps a little load visible beside much load. @param {number} share */
+/**
+ * The square root keeps a little load visible beside much load.
+ * @param {number} share
+ */
 function heatColor(share) {
   const level = Math.sqrt(share);
   return share ? `oklch(${90 - 34 * level}% ${0.1 + 0.11 * level} ${95 - 70 * level} / ${0.3 + 1.4 * level})` : 'var(--page)';
@@ -49,7 +52,10 @@ export function heatMap() {
   let ranges = [];
   let selected = -1;
 
-  /** Only one column is a tab stop. The arrow keys reach the others. @param {number} index */
+  /**
+   * Only one column is a tab stop. The arrow keys reach the others.
+   * @param {number} index
+   */
   function select(index) {
     const range = ranges[index];
     selected = range ? index : -1;

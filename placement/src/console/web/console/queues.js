@@ -84,7 +84,10 @@ export function listView(options, columns) {
   };
 }
 
-/** The changes of the topic or consumer group that the URL names. @param {'topic' | 'group'} kind */
+/**
+ * The changes of the topic or consumer group that the URL names.
+ * @param {'topic' | 'group'} kind
+ */
 export function changeHistory(kind) {
   const table = slot('history');
   return {

@@ -10,7 +10,10 @@ export function currentRoute() {
 /** @param {string} name */
 export const param = (name) => currentRoute().params[name] ?? '';
 
-/** Leaves empty parameters out. @param {string} path @param {Params} params */
+/**
+ * Leaves empty parameters out.
+ * @param {string} path @param {Params} params
+ */
 export function withQuery(path, params) {
   const set = Object.entries(params).filter(([, value]) => value !== undefined && value !== '');
   const query = String(new URLSearchParams(set.map(([name, value]) => [name, String(value)])));
@@ -20,7 +23,10 @@ export function withQuery(path, params) {
 /** @param {string} path @param {Params} params */
 export const href = (path, params) => withQuery(`#/${path}`, params);
 
-/** The current page with some other parameters. @param {Params} changes */
+/**
+ * The current page with some other parameters.
+ * @param {Params} changes
+ */
 export function hrefWith(changes) {
   const { path, params } = currentRoute();
   return href(path, { ...params, ...changes });

@@ -45,7 +45,10 @@ export function withBar(value, format = count) {
   };
 }
 
-/** Neighbouring ids get distant hues, and none gets the red of a missing leader. @param {number} id */
+/**
+ * Neighbouring ids get distant hues, and none gets the red of a missing leader.
+ * @param {number} id
+ */
 export const storeColor = (id) => (id ? `oklch(55% .12 ${70 + ((id * 173) % 280)})` : 'var(--faint)');
 
 /** @param {number} id */
@@ -65,7 +68,10 @@ export function keyLabel({ parts, truncated }, whenEmpty = '(first key)') {
   return element('code', 'name', runs, truncated && '…');
 }
 
-/** The key, and below it what the key holds. @param {KeyLabel} label */
+/**
+ * The key, and below it what the key holds.
+ * @param {KeyLabel} label
+ */
 export const describedKey = (label, whenEmpty = '(first key)') => [keyLabel(label, whenEmpty), label.about && element('small', 'about', label.about)];
 
 /** @param {Element} parent @param {Operator[]} operators */

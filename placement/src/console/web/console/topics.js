@@ -1,6 +1,6 @@
 // The list of topics, and the page of one topic.
 
-import { badge, faint, figure, halfSection, name, section, slot, update } from './dom.js';
+import { badge, faint, figure, halfSection, name, slot, update } from './dom.js';
 import { count, visible } from './format.js';
 import { groupColumns } from './groups.js';
 import { pagedList } from './list.js';
