@@ -52,7 +52,7 @@ def check_cluster_and_stores(browser: Browser) -> None:
     browser.wait_for("#rate .legend", r"reads \d.* ago")
     # The next tab stops are the other chart and the map of the key space.
     browser.press(TAB + TAB + RIGHT)
-    browser.wait_for("#range", "/mq/ to ")
+    browser.wait_for("#range", r"^region \d+ .* · /\S+ to ")
     check_page(browser, "cluster")
     browser.click("#stores tbody tr:nth-child(2) a")
     browser.wait_for("h1", r"Store 2 127\.0\.0\.1:\d+ up")

@@ -1,6 +1,6 @@
 // The list of broker sets, and the page of one broker set.
 
-import { alertList, badges, faint, figure, halfSection, name, showAlerts, slot, update } from './dom.js';
+import { alertList, badges, countFigure, faint, figure, halfSection, name, showAlerts, slot, update } from './dom.js';
 import { count, visible } from './format.js';
 import { listView, nameLink, subjectHeading } from './queues.js';
 import { param, withQuery } from './route.js';
@@ -36,7 +36,7 @@ export function brokerSetView() {
     const inSync = election?.members.filter((member) => member.in_sync).length ?? 0;
     update(state, states(set));
     showAlerts(alerts, [election?.waiting_for]);
-    update(figures, figure(count(set.brokers.length), 'registered brokers'), figure(count(set.topics), 'topics'), election && [
+    update(figures, countFigure(set.brokers.length, 'registered broker'), countFigure(set.topics, 'topic'), election && [
       figure(`${inSync} of ${election.members.length}`, 'members are in sync', inSync < election.members.length ? 'warn' : 'good'),
       figure(count(election.epoch), 'master epoch'),
     ]);

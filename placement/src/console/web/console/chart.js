@@ -85,9 +85,13 @@ export function lineChart(id, series, format = short, topMin = 2) {
           // A line of no length is drawn as a dot.
           return continues ? `L${position}` : `M${position}h0`;
         });
-        return shape('path', { d: steps.join(''), stroke: `var(--${color})`, class: dashed ? 'dashed' : '' });
+        const [stroke, latest] = [`var(--${color})`, steps.at(-1)?.replace('L', 'M')];
+        return [
+          shape('path', { d: steps.join(''), stroke, class: dashed ? 'dashed' : '' }),
+          shape('path', { d: latest ? `${latest}h0` : '', stroke, class: 'latest' }),
+        ];
       };
-      lines.replaceChildren(...series.map(line).reverse());
+      lines.replaceChildren(...series.flatMap(line).reverse());
       update(yAxis, [top, top / 2, 0].map((value) => faint(value ? format(value) : '0')));
       update(xAxis, faint(`${duration(span)} ago`), faint('now'));
       select(selected);

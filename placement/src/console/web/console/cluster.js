@@ -1,7 +1,7 @@
 // The view of the whole cluster: its health, its load, its stores and what placement is doing.
 
 import { trafficCharts } from './chart.js';
-import { alertList, badge, badges, faint, figure, halfSection, heading, name, section, showAlerts, slot, update } from './dom.js';
+import { alertList, badge, badges, countFigure, faint, figure, halfSection, heading, name, section, showAlerts, slot, update } from './dom.js';
 import { count, plural, size } from './format.js';
 import { heatMap } from './heat.js';
 import { storeLabels, storeStates } from './store.js';
@@ -40,7 +40,7 @@ function totals({ stores, regions, ranges, operators_running }) {
     figure(size(sum(ranges, (one) => one.bytes)), `in about ${plural(sum(ranges, (one) => one.keys), 'key')}`),
     figure(count(sum(stores, (one) => one.reads_per_second)), 'keys read per second'),
     figure(count(sum(stores, (one) => one.writes_per_second)), 'keys written per second'),
-    figure(count(operators_running), 'operators are running'),
+    countFigure(operators_running, 'running operator'),
   ];
 }
 

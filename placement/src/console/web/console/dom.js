@@ -1,6 +1,6 @@
 // Builds and updates elements. A text of the cluster only ever becomes a text node, never markup.
 
-import { visible } from './format.js';
+import { count, visible } from './format.js';
 import { href } from './route.js';
 
 /** @typedef {Node | string | number | false | null | undefined} Leaf */
@@ -109,6 +109,9 @@ export const halfSection = (title, ...content) => Object.assign(section(title, .
  * @param {Content} value @param {string} label
  */
 export const figure = (value, label, tone = '') => element('div', '', element('b', tone, value), faint(label));
+
+/** @param {number} number @param {string} noun in the singular */
+export const countFigure = (number, noun, rest = '', tone = '') => figure(count(number), `${noun}${number === 1 ? '' : 's'} ${rest}`.trim(), tone);
 
 /** @param {[string, Content][]} rows */
 export const facts = (rows) => element('dl', '', rows.flatMap(([term, value]) => [element('dt', '', term), element('dd', '', value)]));

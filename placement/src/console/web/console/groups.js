@@ -1,6 +1,6 @@
 // The list of consumer groups, and the page of one consumer group.
 
-import { alertList, faint, figure, section, showAlerts, slot, update } from './dom.js';
+import { alertList, countFigure, faint, section, showAlerts, slot, update } from './dom.js';
 import { count, plural, visible } from './format.js';
 import { pagedList } from './list.js';
 import { changeHistory, lagChart, lagFigure, listView, nameLink, subjectHeading } from './queues.js';
@@ -50,7 +50,7 @@ export function groupView() {
       disabled.length > 0 && `Consuming is turned off on ${disabled.join(', ')}.`,
       queues_without_end > 0 && `The lag leaves out ${plural(queues_without_end, 'queue')} whose end no broker has reported.`,
     ]);
-    update(figures, lagFigure(lag, 'messages of lag'), figure(count(topics), 'topics'), figure(count(queueCount), 'queues'));
+    update(figures, lagFigure(lag, 'messages of lag'), countFigure(topics, 'topic'), countFigure(queueCount, 'queue'));
     chart.show(report.lag_history);
     queues.show(report);
   }

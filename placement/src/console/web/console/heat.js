@@ -50,7 +50,7 @@ export function heatMap() {
   const axis = element('div', 'axis', ['size', 'leader', 'load now'].map((text) => element('span', '', text)), oldest);
   /** @type {KeyRange[]} */
   let ranges = [];
-  let selected = -1;
+  let [selected, sampleMs] = [-1, 0];
 
   /**
    * Only one column is a tab stop. The arrow keys reach the others.
@@ -73,30 +73,36 @@ export function heatMap() {
     if (step) columns.querySelectorAll('a')[selected + step]?.focus();
   };
 
+  function draw() {
+    const hottest = Math.max(HEAT_SCALE_MIN, ...ranges.map((range) => Math.max(...range.heat)));
+    const biggest = Math.max(1, ...ranges.map((range) => range.bytes));
+    const width = Math.max(1, columns.clientWidth) / ranges.length;
+    const labelEvery = Math.ceil(KEY_LABEL_PX / width);
+    update(columns, ranges.map((range, index) => {
+      const bands = [...range.heat].reverse().map((load, age) => `${heatColor(load / hottest)} 0 ${(100 * (age + 1)) / range.heat.length}%`);
+      const leader = swatch('leader', range.leaderless ? 'var(--bad)' : storeColor(range.leader_store));
+      if (width >= LEADER_LABEL_PX) leader.append(range.leaderless ? '!' : String(range.leader_store || ''));
+      const labelled = Math.min(labelEvery, ranges.length - index);
+      const column = link('region', { id: range.first_region },
+        styled(element('span', 'size'), { height: `${(100 * range.bytes) / biggest}%` }),
+        leader,
+        swatch('heat', `linear-gradient(${bands})`),
+        index % labelEvery === 0 && styled(keyLabel(range.start), { width: `${100 * labelled}%` }));
+      return Object.assign(column, { ariaLabel: figures(range) });
+    }));
+    select(selected);
+    update(oldest, `${duration((ranges[0]?.heat.length ?? 0) * sampleMs)} ago`);
+    update(scale, '0', swatch('ramp', `linear-gradient(90deg, ${[0.001, 0.25, 0.5, 0.75, 1].map(heatColor)})`), `${count(hottest)} operations/s`);
+  }
+  // The number of labels depends on the width.
+  new ResizeObserver(() => requestAnimationFrame(draw)).observe(columns);
+
   return {
     node: section('Key space', element('div', 'scale', scale), element('div', 'heat-map', axis, columns), caption),
     /** @param {{ranges: KeyRange[], sample_interval_ms: number}} report */
     show(report) {
-      ranges = report.ranges;
-      const hottest = Math.max(HEAT_SCALE_MIN, ...ranges.map((range) => Math.max(...range.heat)));
-      const biggest = Math.max(1, ...ranges.map((range) => range.bytes));
-      const width = Math.max(1, columns.clientWidth) / ranges.length;
-      const labelEvery = Math.ceil(KEY_LABEL_PX / width);
-      update(columns, ranges.map((range, index) => {
-        const bands = [...range.heat].reverse().map((load, age) => `${heatColor(load / hottest)} 0 ${(100 * (age + 1)) / range.heat.length}%`);
-        const leader = swatch('leader', range.leaderless ? 'var(--bad)' : storeColor(range.leader_store));
-        if (width >= LEADER_LABEL_PX) leader.append(range.leaderless ? '!' : String(range.leader_store || ''));
-        const labelled = Math.min(labelEvery, ranges.length - index);
-        const column = link('region', { id: range.first_region },
-          styled(element('span', 'size'), { height: `${(100 * range.bytes) / biggest}%` }),
-          leader,
-          swatch('heat', `linear-gradient(${bands})`),
-          index % labelEvery === 0 && styled(keyLabel(range.start), { width: `${100 * labelled}%` }));
-        return Object.assign(column, { ariaLabel: figures(range) });
-      }));
-      select(selected);
-      update(oldest, `${duration((ranges[0]?.heat.length ?? 0) * report.sample_interval_ms)} ago`);
-      update(scale, '0', swatch('ramp', `linear-gradient(90deg, ${[0.001, 0.25, 0.5, 0.75, 1].map(heatColor)})`), `${count(hottest)} operations/s`);
+      [ranges, sampleMs] = [report.ranges, report.sample_interval_ms];
+      draw();
     },
   };
 }

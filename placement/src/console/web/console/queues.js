@@ -1,7 +1,7 @@
 // What the views of message queues share: the queue cluster's totals above each list, and the history of changes.
 
 import { lineChart } from './chart.js';
-import { alertList, badges, element, faint, figure, heading, link, name, section, showAlerts, slot, update } from './dom.js';
+import { alertList, badges, countFigure, element, faint, figure, heading, link, name, section, showAlerts, slot, update } from './dom.js';
 import { count, dateTime, duration, visible } from './format.js';
 import { pagedList } from './list.js';
 import { currentRoute, href, param, withQuery } from './route.js';
@@ -69,9 +69,9 @@ export function listView(options, columns) {
     showAlerts(alerts, [standby?.error]);
     update(tabs, Object.entries(LISTS).map(([target, title]) => Object.assign(link(target, { cluster }, title), { ariaCurrent: target === path ? 'page' : null })));
     update(figures, totals && [
-      figure(count(totals.topics), 'topics'),
-      figure(count(totals.groups), 'consumer groups'),
-      figure(count(totals.lagging_groups), 'consumer groups with lag'),
+      countFigure(totals.topics, 'topic'),
+      countFigure(totals.groups, 'consumer group'),
+      countFigure(totals.lagging_groups, 'consumer group', 'with lag'),
       lagFigure(totals.lag, 'messages of lag'),
     ]);
     chart.show(lag_history);

@@ -39,11 +39,11 @@ import { describedKey, regionLink, showOperators, showTable, storeLink, withBar 
 const COLUMNS = [
   { title: 'Region', sort: 'region', cell: (one) => [regionLink(one.region), ' ', one.hot && badge('hot')] },
   { title: 'First key', sort: 'start', style: 'wide', cell: (one) => describedKey(one.start) },
-  { title: 'Leader', sort: 'leader', cell: (one) => storeLink(one.leader_store) },
-  { title: 'Data', sort: '-bytes', style: 'number', cell: withBar((one) => one.bytes, size) },
+  { title: 'Leader', sort: 'leader', style: 'minor', cell: (one) => storeLink(one.leader_store) },
+  { title: 'Data', sort: '-bytes', style: 'number minor', cell: withBar((one) => one.bytes, size) },
   { title: 'Keys', sort: '-keys', style: 'number minor', cell: (one) => count(one.keys) },
-  { title: 'Reads/s', sort: '-reads', style: 'number minor', cell: withBar((one) => one.reads_per_second) },
-  { title: 'Writes/s', sort: '-writes', style: 'number minor', cell: withBar((one) => one.writes_per_second) },
+  { title: 'Reads/s', sort: '-reads', style: 'number', cell: withBar((one) => one.reads_per_second) },
+  { title: 'Writes/s', sort: '-writes', style: 'number', cell: withBar((one) => one.writes_per_second) },
 ];
 
 /** @param {import('./route.js').Params} params */

@@ -1,7 +1,7 @@
 // The page of one store.
 
 import { trafficCharts } from './chart.js';
-import { alertList, badges, faint, figure, heading, name, section, showAlerts, slot, update } from './dom.js';
+import { alertList, badges, countFigure, faint, figure, heading, name, section, showAlerts, slot, update } from './dom.js';
 import { count, size } from './format.js';
 import { regionList } from './region.js';
 import { param, withQuery } from './route.js';
@@ -42,8 +42,8 @@ export function storeView() {
     update(about, name(store.address), ' ', storeStates(store), storeLabels(store));
     showAlerts(alerts, problems);
     update(figures,
-      figure(count(store.leaders), 'leaders'),
-      figure(count(store.replicas), 'replicas'),
+      countFigure(store.leaders, 'leader'),
+      countFigure(store.replicas, 'replica'),
       figure(size(store.region_bytes), 'of data'),
       store.capacity_bytes > 0 && figure(size(store.available_bytes), `free of ${size(store.capacity_bytes)}`, store.full ? 'bad' : ''),
       figure(count(store.reads_per_second), 'keys read per second'),

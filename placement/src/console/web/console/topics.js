@@ -1,6 +1,6 @@
 // The list of topics, and the page of one topic.
 
-import { badge, faint, figure, halfSection, name, slot, update } from './dom.js';
+import { badge, countFigure, faint, halfSection, name, slot, update } from './dom.js';
 import { count, visible } from './format.js';
 import { groupColumns } from './groups.js';
 import { pagedList } from './list.js';
@@ -59,8 +59,8 @@ export function topicView() {
   /** @param {Report} report */
   function show(report) {
     update(figures,
-      figure(count(report.routes.length), 'broker sets serve it', report.routes.length ? '' : 'warn'),
-      figure(count(report.totals.queues), 'reported queues'),
+      countFigure(report.routes.length, 'broker set', 'in the route', report.routes.length ? '' : 'warn'),
+      countFigure(report.totals.queues, 'reported queue'),
       lagFigure(report.totals.lag, 'messages'));
     showTable(routes, report.routes, 'No registered broker has this topic.', [
       { title: 'Broker set', cell: (one) => nameLink('broker-set', cluster, one.name) },
