@@ -182,6 +182,7 @@ impl ClientBuilder {
         };
         let user = self.user.as_deref().map(str::parse).transpose();
         let context = Arc::new(ClientContext {
+            recent: Default::default(),
             user: user.map_err(|_| Error::invalid("the user's name is not ASCII"))?,
             internal: self.internal,
             ops_max: if self.batching { self.batch_ops_max } else { 1 },

@@ -9,8 +9,9 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{self, Endpoint};
 
 use super::dial::Dialer;
+use super::recent::Recent;
 use super::secure_channel::Channel;
-use crate::pb::kv_client::KvClient;
+use crate::pb::{self, kv_client::KvClient};
 use crate::security::{Credentials, is_tls_error};
 
 /// A page of a scan holds at most 4 MiB of records and a frame may hold several answers.
@@ -60,9 +61,11 @@ pub(crate) struct ClientContext {
     /// afterwards.
     pub(crate) cluster: OnceLock<String>,
     pub(crate) credentials: Credentials,
+    pub(crate) recent: Recent<Channel, ConnectError>,
 }
 
 /// Why a connection was not opened.
+#[derive(Clone)]
 pub(crate) struct ConnectError {
     /// The message for users.
     pub(crate) text: String,
@@ -116,16 +119,7 @@ impl ClientContext {
 
     /// Opens a connection to `address` itself, within [`CONNECT_TIMEOUT`].
     pub(crate) async fn direct_channel(&self, address: &str) -> Result<Channel, String> {
-        Ok(self.open(address).await?)
-    }
-
-    async fn open(&self, address: &str) -> Result<Channel, ConnectError> {
-        let channel = Channel::lazy(address, &self.credentials)
-            .map_err(|text| ConnectError { text, is_tls: false })?;
-        channel.connected().await.map_err(|error| ConnectError {
-            text: format!("cannot connect to {address}: {}", root_cause(&error)),
-            is_tls: is_tls_error(&error),
-        })
+        Ok(open(address.to_owned(), self.credentials.clone()).await?)
     }
 
     /// `address`, or that of a store that forwards there.
@@ -138,9 +132,27 @@ impl ClientContext {
 
     /// A [connection](Self::channel) for operations on keys.
     pub(crate) async fn connect(&self, address: &str) -> Result<KvClient<Channel>, ConnectError> {
-        Ok(KvClient::new(self.open(self.way_to(address)).await?)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+        open(self.way_to(address).to_owned(), self.credentials.clone()).await.map(kv_client)
+    }
+
+    /// Asks the server at `address` for routes. With TLS, it uses a recent connection if there is one.
+    pub(crate) async fn routes(
+        &self,
+        address: &str,
+        request: pb::RoutesRequest,
+    ) -> Result<Result<pb::RoutesResponse, tonic::Status>, ConnectError> {
+        let way = self.way_to(address);
+        let opening = open(way.to_owned(), self.credentials.clone());
+        let channel = match self.credentials.has_tls() {
+            true => self.recent.get(way, opening).await?,
+            false => opening.await?,
+        };
+        let routes = kv_client(channel).routes(self.request_to(address, request)).await;
+        // A status with a cause comes from the connection, not from the server.
+        if routes.as_ref().is_err_and(|status| std::error::Error::source(status).is_some()) {
+            self.recent.forget(way);
+        }
+        Ok(routes.map(tonic::Response::into_inner))
     }
 
     /// Stores the cluster's id from a response. `Err` when the server belongs to another cluster
@@ -155,6 +167,21 @@ impl ClientContext {
         }
         Err(format!("{address} belongs to cluster {name}, this client to {known}"))
     }
+}
+
+async fn open(address: String, credentials: Credentials) -> Result<Channel, ConnectError> {
+    let channel = Channel::lazy(&address, &credentials)
+        .map_err(|text| ConnectError { text, is_tls: false })?;
+    channel.connected().await.map_err(|error| ConnectError {
+        text: format!("cannot connect to {address}: {}", root_cause(&error)),
+        is_tls: is_tls_error(&error),
+    })
+}
+
+fn kv_client(channel: Channel) -> KvClient<Channel> {
+    KvClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 /// For servers: a channel that connects when it is used, and again after it broke.

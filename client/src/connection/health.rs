@@ -97,9 +97,8 @@ impl Health {
 
     /// A store gives routes only while it serves, and only to clients of its cluster.
     async fn probe(&self) -> Result<(), String> {
-        let mut client = self.context.connect(&self.address).await?;
         let request = pb::RoutesRequest { limit: 1, ..Default::default() };
-        let routes = client.routes(self.context.request_to(&self.address, request)).await;
+        let routes = self.context.routes(&self.address, request).await?;
         routes.map(drop).map_err(|status| format!("{}: {}", self.address, describe(&status)))
     }
 

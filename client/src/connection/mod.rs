@@ -1,7 +1,8 @@
 //! The connection to one store.
 //!
 //! 1. [`dial`] opens it, with `hedge` where a name has several addresses, and `channel` makes it a
-//!    gRPC channel. `secure_channel` replaces it when the credentials change.
+//!    gRPC channel. `secure_channel` replaces it when the credentials change. With TLS, route
+//!    queries and probes share a `recent` one.
 //! 2. `stream` sends the operations of all callers in frames, which `batch` packs; `unary` makes a
 //!    call for each, on a connection of `calls`. Both use `encode`, and `txn` for transactions and renewals.
 //! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
@@ -16,6 +17,7 @@ pub mod dial;
 mod encode;
 mod health;
 mod hedge;
+mod recent;
 mod secure_channel;
 mod status;
 mod stream;

@@ -244,18 +244,15 @@ async fn query_referred(
 }
 
 async fn query(context: &ClientContext, request: &pb::RoutesRequest, address: &str) -> QueryStep {
-    let mut client = match context.connect(address).await {
-        Ok(client) => client,
+    let routes = match context.routes(address, request.clone()).await {
+        Ok(routes) => routes,
         Err(error) => {
             let cause = if error.is_tls { Cause::Tls } else { Cause::Other };
             return QueryStep::Answer(Err(RouteError { text: error.text, cause }));
         }
     };
-    match client.routes(context.request_to(address, request.clone())).await {
-        Ok(routes) => QueryStep::Answer(Ok(RouteAnswer {
-            address: address.to_owned(),
-            routes: routes.into_inner(),
-        })),
+    match routes {
+        Ok(routes) => QueryStep::Answer(Ok(RouteAnswer { address: address.to_owned(), routes })),
         Err(status) => {
             if let Some(denial) = crate::connection::denial(&status) {
                 return QueryStep::Denied(denial);
