@@ -108,9 +108,10 @@ mod tests {
 
     #[test]
     fn every_runbook_exists() {
+        let client = std::env::var("CARGO_MANIFEST_DIR").unwrap_or_else(|_| ".".to_owned());
         for Remedy { runbook, .. } in ALL {
             let (file, anchor) = runbook.split_once('#').unwrap_or((runbook, ""));
-            let path = format!("{}/../{file}", env!("CARGO_MANIFEST_DIR"));
+            let path = format!("{client}/../{file}");
             let page = std::fs::read_to_string(path).unwrap_or_default().to_lowercase();
             let heading = format!("# {}", anchor.replace('-', " "));
             assert!(page.contains(&heading), "{runbook}");
