@@ -141,7 +141,7 @@ async fn too_many_held_bytes_fail_the_attempt_and_no_write() {
     let setup = Setup::start().await;
     setup.pause(1).await;
     let value = "v".repeat(1 << 20);
-    let writes = (0..16).map(|_| setup.succeeds(put(1, 1, &[("a", value.as_str())])));
+    let writes = (0..8).map(|_| setup.succeeds(put(1, 1, &[("a", value.as_str())])));
     let mut writes = Box::pin(join_all(writes));
     assert!(futures::poll!(&mut writes).is_pending());
     assert!(setup.has_metric("flotilla_backup_pauses_expired_total 1"));

@@ -3,21 +3,24 @@
 //! Every client request passes [`WritePause::submit`] on its network thread. During a pause, writes
 //! wait in a list, and are submitted in their order when it ends. Reads and renewals pass.
 //!
-//! Each waiting write keeps its charge in the memory budget. If the list grows too large, the pause
-//! ends early: the backup's attempt fails, and no write does.
+//! A waiting write is charged to the memory budget while its caller waits. If the list grows too
+//! large, the pause ends early: the backup's attempt fails, and no write does.
 
 use crate::kv::txn::TxnCommand;
-use flotilla_raftstore::{Request, Store};
+use flotilla_raftstore::{GroupId, Request, Store};
 use parking_lot::Mutex;
 use prometheus::{Histogram, HistogramOpts, IntCounter};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const PAUSE_SECONDS: &str = "flotilla_backup_pause_seconds";
 const PAUSES_EXPIRED: &str = "flotilla_backup_pauses_expired_total";
 
-/// Half of what one Raft group admits by default, so that the held writes are not rejected later.
-const HELD_BYTES_MAX: usize = 16 << 20;
+/// Half of what a store admits at once by default, so that the held writes are not rejected later.
+const HELD_BYTES_MAX: usize = 32 << 20;
+/// The same for one Raft group.
+const GROUP_BYTES_MAX: usize = 8 << 20;
 /// What a waiting write counts besides its command.
 const HELD_OVERHEAD: usize = 128;
 /// After a pause, writes run for so many times its length before the next one.
@@ -54,6 +57,7 @@ struct Pause {
     began: Instant,
     held: Vec<Request>,
     held_bytes: usize,
+    group_bytes: HashMap<GroupId, usize>,
 }
 
 impl WritePause {
@@ -86,16 +90,19 @@ impl WritePause {
     fn hold_writes(&self, requests: &mut Vec<Request>) {
         let mut state = self.state.lock();
         let Some(pause) = &mut state.pause else { return };
+        let mut is_full = false;
         for request in std::mem::take(requests) {
-            match write_bytes(&request) {
-                Some(bytes) => {
-                    pause.held_bytes += HELD_OVERHEAD + bytes;
-                    pause.held.push(request);
-                }
-                None => requests.push(request),
-            }
+            let Some(bytes) = write_bytes(&request) else {
+                requests.push(request);
+                continue;
+            };
+            let group_bytes = pause.group_bytes.entry(request.group()).or_default();
+            *group_bytes += HELD_OVERHEAD + bytes;
+            pause.held_bytes += HELD_OVERHEAD + bytes;
+            is_full |= *group_bytes > GROUP_BYTES_MAX || pause.held_bytes > HELD_BYTES_MAX;
+            pause.held.push(request);
         }
-        if pause.held_bytes > HELD_BYTES_MAX {
+        if is_full {
             self.release(&mut state, End::Expired);
         }
     }
@@ -110,8 +117,8 @@ impl WritePause {
     pub(super) fn begin(&self, moment: u64) {
         let mut state = self.state.lock();
         assert!(state.pause.is_none(), "one attempt at a time may pause writes");
-        state.pause =
-            Some(Pause { moment, began: Instant::now(), held: Vec::new(), held_bytes: 0 });
+        let (held, held_bytes, group_bytes) = Default::default();
+        state.pause = Some(Pause { moment, began: Instant::now(), held, held_bytes, group_bytes });
         self.is_paused.store(true, Ordering::SeqCst);
     }
 
