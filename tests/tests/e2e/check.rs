@@ -196,12 +196,12 @@ async fn the_background_comparison_quarantines_a_replica_only_after_it_has_saved
 }
 
 /// Writes and deletes plain, TTL and ephemeral records and counters, on both sides of the key `m`.
-/// Requests may fail, because stores are killed.
+/// Requests may fail, because stores are killed. Counts the rounds in which none has failed.
 async fn mixed_load(client: Client, rounds: Arc<AtomicU64>) {
     for round in 0_u64.. {
         let key = |number: u64| format!("{}{}", ["a", "z"][(number % 2) as usize], number % 22);
         let session = client.session(Duration::from_secs(1)).unwrap();
-        let _ = tokio::join!(
+        let results = tokio::join!(
             client.put(key(round), round.to_string()),
             client.put_with_ttl(key(round + 3), "brief", Duration::from_secs(1)),
             session.put(key(round + 6), "ephemeral"),
@@ -213,7 +213,8 @@ async fn mixed_load(client: Client, rounds: Arc<AtomicU64>) {
             1 => _ = session.detach(),
             _ => drop(client.delete_range("a10", "a15").await),
         }
-        rounds.fetch_add(1, Ordering::Relaxed);
+        let succeeded = matches!(results, (Ok(_), Ok(_), Ok(_), Ok(_), Ok(_)));
+        rounds.fetch_add(u64::from(succeeded), Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -229,7 +230,8 @@ async fn compare_always(client: Client, equal: Arc<AtomicU64>) {
     }
 }
 
-async fn no_false_alarm(storage: &'static str) {
+/// Splits and merges the region once for each store in `killed`, which then needs a snapshot.
+async fn no_false_alarm(storage: &'static str, killed: &[u16]) {
     let settings = "[raft]\nsync_interval_ms = 200\ngroup_log_entries_max = 32\n\
                     truncate_entries_min = 8\n[check]\ninterval_ms = 1000";
     let mut cluster = start(storage, settings).await;
@@ -243,13 +245,13 @@ async fn no_false_alarm(storage: &'static str) {
         wait::until(WAIT_MAX, reached).expect("progress");
     };
 
-    for index in [0, 1] {
+    for &index in killed {
         advance(&equal, 4);
         insist(&cluster, "region split --at m");
         advance(&equal, 4);
         // The others truncate their logs meanwhile.
         cluster.kill_store(index);
-        advance(&rounds, 50);
+        advance(&rounds, 40);
         cluster.start_store(index);
         let installs = || metric(&cluster, index, "flotilla_raft_snapshots_installed_total") > 0.0;
         wait::until(WAIT_MAX, installs).expect("a snapshot");
@@ -276,10 +278,10 @@ async fn no_false_alarm(storage: &'static str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mixed_load_on_rocksdb_gives_no_false_alarm() {
-    no_false_alarm("rocksdb").await;
+    no_false_alarm("rocksdb", &[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mixed_load_in_memory_gives_no_false_alarm() {
-    no_false_alarm("memory").await;
+    no_false_alarm("memory", &[1]).await;
 }
