@@ -10,6 +10,7 @@ use clap::Args;
 use flotilla_client::settings::{given, unless_empty};
 use flotilla_raftstore::Config as RaftConfig;
 use flotilla_server::hosts::HostPattern;
+use flotilla_server::requests::SLOW_MS_DEFAULT;
 use flotilla_server::tls::{Mode, TlsSettings};
 use flotilla_server::{process, units};
 use serde::{Deserialize, Serialize};
@@ -230,8 +231,8 @@ pub struct Settings {
     pub log_level: String,
     /// Form of log lines.
     pub log_format: LogFormat,
-    /// The threshold of the log of slow requests; `None` = the default.
-    pub slow_request_ms: Option<u64>,
+    /// The threshold of the log of slow requests.
+    pub slow_request_ms: u64,
     /// The engine's settings.
     pub raft: RaftConfig,
 }
@@ -283,7 +284,10 @@ impl Settings {
             }),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
-            slow_request_ms: args.slow_request_ms.or(file.slow_request_ms),
+            slow_request_ms: args
+                .slow_request_ms
+                .or(file.slow_request_ms)
+                .unwrap_or(SLOW_MS_DEFAULT),
             raft: raft(file.raft)?,
         };
         settings.check()?;

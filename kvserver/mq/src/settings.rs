@@ -11,6 +11,7 @@ use flotilla_client::{Address, Addresses, Credentials};
 use flotilla_server::hosts::HostPattern;
 use flotilla_server::process::{self, LogFormat};
 use flotilla_server::reload::Common;
+use flotilla_server::requests::SLOW_MS_DEFAULT;
 use flotilla_server::tls::TlsSettings;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
@@ -317,7 +318,8 @@ impl GateArgs {
             .map_err(|why| format!("log_level = {why}"))?;
         let memory_budget_mib = self.memory_budget_mib.or(file.memory_budget_mib);
         flotilla_server::budget::check_mib("memory_budget_mib", memory_budget_mib)?;
-        let slow_request_ms = self.slow_request_ms.or(file.slow_request_ms);
+        let slow_request_ms =
+            self.slow_request_ms.or(file.slow_request_ms).unwrap_or(SLOW_MS_DEFAULT);
         Ok(Common { log_level, slow_request_ms, memory_budget_mib })
     }
 

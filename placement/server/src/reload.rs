@@ -26,7 +26,7 @@ type Values = BTreeMap<String, toml::Value>;
 #[derive(Clone, Debug)]
 pub struct Common {
     pub log_level: String,
-    pub slow_request_ms: Option<u64>,
+    pub slow_request_ms: u64,
     pub memory_budget_mib: Option<u64>,
 }
 
@@ -61,12 +61,12 @@ fn apply(common: &Common, Report { changed, need_restart }: &Report) {
     if let Err(reason) = process::set_log_level(&common.log_level) {
         tracing::warn!(reason, "the log level has not changed");
     }
-    let slow_request_ms = requests::set_threshold_ms(common.slow_request_ms);
+    requests::set_threshold_ms(common.slow_request_ms);
     budget::configure(common.memory_budget_mib);
     tracing::info!(
         changed = changed.join(","),
         log_level = common.log_level,
-        slow_request_ms,
+        slow_request_ms = common.slow_request_ms,
         memory_budget_mib = budget::budget().limit() >> 20,
         "the settings are reloaded"
     );

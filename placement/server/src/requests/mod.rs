@@ -11,7 +11,7 @@ mod slow;
 
 pub(crate) use series::expose;
 pub use series::{Api, Reason, Series, Totals, bounds_seconds, totals};
-pub use slow::set_threshold_ms;
+pub use slow::{SLOW_MS_DEFAULT, set_threshold_ms};
 
 use flotilla_client::pb;
 use std::sync::LazyLock;

@@ -8,16 +8,15 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-const THRESHOLD_MS_DEFAULT: u64 = 500;
+/// The default of the setting `slow_request_ms`.
+pub const SLOW_MS_DEFAULT: u64 = 500;
 
-static THRESHOLD_MICROS: AtomicU64 = AtomicU64::new(THRESHOLD_MS_DEFAULT * 1_000);
+static THRESHOLD_MICROS: AtomicU64 = AtomicU64::new(SLOW_MS_DEFAULT * 1_000);
 static LINES: Mutex<Limiter> = Mutex::new(Limiter::NEW);
 
-/// Applies the setting `slow_request_ms`, and returns its value. With 0, no request is slow.
-pub fn set_threshold_ms(ms: Option<u64>) -> u64 {
-    let ms = ms.unwrap_or(THRESHOLD_MS_DEFAULT);
+/// Applies the setting `slow_request_ms`. With 0, no request is slow.
+pub fn set_threshold_ms(ms: u64) {
     THRESHOLD_MICROS.store(if ms == 0 { u64::MAX } else { ms.saturating_mul(1_000) }, Relaxed);
-    ms
 }
 
 #[inline]
