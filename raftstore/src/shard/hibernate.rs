@@ -26,6 +26,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// How many groups wake in one tick because of another store.
 const WAKES_PER_TICK: usize = 256;
+/// The longest time between two searches for new peer stores. A Raft group cannot hibernate before
+/// its stores send heartbeats to each other.
+const PEER_SCAN_TICKS_MAX: u64 = 10;
+
 /// Which groups hibernate, and which shards of other stores are alive.
 pub(super) struct Hibernation {
     awake: BTreeSet<GroupId>,
@@ -197,7 +201,7 @@ impl Shard {
         let timeout = self.parts.config.election_ticks as u64;
         self.hibernation.ticks += 1;
         let ticks = self.hibernation.ticks;
-        if ticks % timeout == 1 {
+        if ticks % timeout.min(PEER_SCAN_TICKS_MAX) == 1 {
             self.hibernation.peer_stores = self.peer_stores();
         }
         if ticks.is_multiple_of(self.parts.config.heartbeat_ticks as u64) {
