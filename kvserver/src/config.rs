@@ -17,6 +17,7 @@ use flotilla_placement::state::{Labels, check_labels, parse_labels};
 use flotilla_raftstore::log::LogEngine;
 use flotilla_raftstore::transport::grpc::GrpcConfig;
 use flotilla_server::hosts::HostPattern;
+use flotilla_server::requests::SLOW_MS_DEFAULT;
 use flotilla_server::tls::{Mode, TlsSettings};
 use flotilla_server::units;
 use serde::{Deserialize, Serialize};
@@ -354,8 +355,8 @@ pub struct Settings {
     pub log_level: String,
     /// Look of log lines.
     pub log_format: LogFormat,
-    /// The threshold of the log of slow requests; `None` = the default.
-    pub slow_request_ms: Option<u64>,
+    /// The threshold of the log of slow requests.
+    pub slow_request_ms: u64,
     /// The engine of the Raft groups.
     pub raft: flotilla_raftstore::Config,
     /// The log on disk.
@@ -457,7 +458,10 @@ impl Settings {
             }),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
-            slow_request_ms: args.slow_request_ms.or(file.slow_request_ms),
+            slow_request_ms: args
+                .slow_request_ms
+                .or(file.slow_request_ms)
+                .unwrap_or(SLOW_MS_DEFAULT),
             raft: file.raft,
             log: LogSettings { engine: args.log_engine.or(file.log.engine), ..file.log },
             kv,
