@@ -62,8 +62,8 @@ def check_cluster_and_stores(browser: Browser) -> None:
 
 def check_regions(browser: Browser) -> None:
     browser.follow("Regions")
-    first_row(browser, "regions", r"\(first key\)")
     browser.wait_for("#ranges a")
+    first_row(browser, "regions", r"\(first key\)")
     assert "<b>key</b>1b5b324a" in browser.texts("#regions tbody code")
     check_page(browser, "regions")
     browser.follow("First key")

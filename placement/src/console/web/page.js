@@ -133,11 +133,16 @@ function showStatus() {
   byId('login').hidden = !needsToken;
 }
 
-byId('login').onsubmit = (event) => {
-  event.preventDefault();
+function refreshNow() {
   feeds.forEach((feed) => (feed.url = ''));
   tick();
+}
+
+byId('login').onsubmit = (event) => {
+  event.preventDefault();
+  refreshNow();
 };
+window.ononline = window.onoffline = () => pauseBox.checked || refreshNow();
 window.onhashchange = navigate;
 document.onkeydown = (event) => {
   const search = byId('main').querySelector('input[type=search]');
