@@ -132,7 +132,6 @@ tests:
     input_series:
       - {series: 'flotilla_disk_free_bytes{job="flotilla", instance="a"}', values: 21x4 19x20}
       - {series: 'flotilla_disk_reserve_bytes{job="flotilla", instance="a"}', values: 10x25}
-      - {series: 'flotilla_disk_size_bytes{job="flotilla", instance="a"}', values: 200x25}
     alert_rule_test: [{alertname: FlotillaDiskSpaceLow, eval_time: 14m}]
     promql_expr_test:
       - expr: sum without (alertname, alertstate) (ALERTS{alertname="FlotillaDiskSpaceLow", alertstate="firing"})
@@ -142,8 +141,7 @@ tests:
   # A placement member has no reserve.
   - interval: 1m
     input_series:
-      - {series: 'flotilla_disk_free_bytes{job="flotilla", instance="a"}', values: 11x4 9x20}
-      - {series: 'flotilla_disk_size_bytes{job="flotilla", instance="a"}', values: 200x25}
+      - {series: 'flotilla_disk_free_bytes{job="flotilla", instance="a"}', values: 2000000000x4 1000000000x20}
     alert_rule_test: [{alertname: FlotillaDiskSpaceLow, eval_time: 14m}]
     promql_expr_test:
       - expr: sum without (alertname, alertstate) (ALERTS{alertname="FlotillaDiskSpaceLow", alertstate="firing"})

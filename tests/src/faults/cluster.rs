@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+const STORE_SETTINGS: &str = "store.toml";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Deployment {
     /// The programs placement and kvserver
@@ -56,6 +58,8 @@ impl<'a> Cluster<'a> {
         directory: &Path,
     ) -> Result<Cluster<'a>> {
         fs::create_dir(directory)?;
+        // With a small reserve, the free space of this machine fires no alert.
+        fs::write(directory.join(STORE_SETTINGS), "[server]\ndisk_reserve_mib = 256\n")?;
         let servers = (0..=members).map(|_| Vec::new()).collect();
         let directory = directory.to_owned();
         let mut security = Security::create(&directory, &Vec::from_iter(0..=members))?;
@@ -132,6 +136,9 @@ impl<'a> Cluster<'a> {
         let log = OpenOptions::new().create(true).append(true).open(log)?;
         let mut command = self.network.command(machine, programs::find(name)?.as_os_str());
         command.args(["run", "--addr", address, "--dir"]).arg(self.data(machine).join(name));
+        if name == "kvserver" {
+            command.arg("--config").arg(self.directory.join(STORE_SETTINGS));
+        }
         if let Some(dir) = self.security.tls_dir(machine) {
             command.arg("--tls-dir").arg(dir);
         }

@@ -2,7 +2,7 @@
 
 use flotilla_client::authority::{Authority, NODE_NAME};
 use flotilla_harness::cluster::{Cluster, Options};
-use flotilla_harness::process::{free_address, run_within};
+use flotilla_harness::process::{Process, free_address, run_within};
 use flotilla_harness::{not_run, wait};
 use flotilla_tests::prometheus::{self, JOB, Prometheus};
 use regex::Regex;
@@ -122,10 +122,16 @@ async fn every_panel_has_data_and_lost_servers_fire_alerts_long() {
     // With a small reserve, the free space of this machine fires no alert.
     let settings =
         format!("tls_dir = '{node}'\ntls_mode = 'accept'\n[server]\ndisk_reserve_mib = 64").leak();
-    let placement_flags = vec!["--tls-dir", node, "--tls-mode", "accept"].leak();
+    let tls_flags = ["--tls-dir", node, "--tls-mode", "accept"];
+    let placement_flags = tls_flags.to_vec().leak();
     let options = Options { regions: 2, settings, placement_flags, ..Options::default() };
     let mut cluster = Cluster::start(options).await;
-    let mut targets = vec![cluster.placement_address()];
+    let (placement, gate, rocketmq) = (cluster.placement_address(), free_address(), free_address());
+    let flags = ["--placement", &placement, "--addr", &gate, "--rocketmq-addr", &rocketmq];
+    let flags = flags.iter().chain(&tls_flags).map(ToString::to_string).collect();
+    let mut mqgate = Process::new("gate", "mqgate", flags, dir.path().join("gate.log"));
+    mqgate.start();
+    let mut targets = vec![placement, gate];
     targets.extend(cluster.store_indexes().map(|index| cluster.store_address(index)));
     let scrape = json!({
         "scheme": "https",

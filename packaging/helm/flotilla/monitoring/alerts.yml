@@ -116,7 +116,7 @@ groups:
       - alert: FlotillaDiskSpaceLow
         expr: |
           flotilla_disk_free_bytes{job=~"flotilla.*"} < 2 * flotilla_disk_reserve_bytes{job=~"flotilla.*"}
-          or flotilla_disk_free_bytes{job=~"flotilla.*"} < 0.05 * flotilla_disk_size_bytes{job=~"flotilla.*"}
+          or flotilla_disk_free_bytes{job=~"flotilla.*"} < 1024 ^ 3 unless flotilla_disk_reserve_bytes{job=~"flotilla.*"}
         for: 10m
         labels: {severity: warning}
         annotations:
