@@ -74,6 +74,8 @@ pub(super) struct Verdict {
     pub can_stop: bool,
     /// The Raft groups in which the server votes.
     pub groups: usize,
+    /// Whether placement's Raft group was checked too.
+    pub placement: bool,
     pub blocked_groups: usize,
     /// The first of the blocked Raft groups.
     pub blocked: Vec<Blocked>,
@@ -171,26 +173,27 @@ fn process_of(survey: &Survey, name: Name) -> (Vec<Name>, bool) {
     let Some(server) = survey.servers.get(&name).filter(|_| name.is_store()) else {
         return (vec![name], !name.is_store());
     };
-    let (address, is_peer) = match &server.status {
-        Ok(status) if status.waits_for.is_none() => {
-            (status.member_address.clone(), status.member_address.is_some())
-        }
-        // It cannot say whether it is a peer. It may be one if other stores are.
-        _ => {
-            let has_peers = survey.answers().any(|(_, status)| status.member_address.is_some());
-            (member_address(&server.address), has_peers)
-        }
-    };
-    let members = survey.servers.iter().filter(|(other, member)| {
-        is_peer && !other.is_store() && Some(&member.address) == address.as_ref()
-    });
-    (members.map(|(member, _)| *member).chain([name]).collect(), is_peer)
+    let serving = server.status.as_ref().ok().filter(|status| status.waits_for.is_none());
+    if serving.is_some_and(|status| !status.may_be_peer()) {
+        return (vec![name], false);
+    }
+    let declared = serving.and_then(|status| status.member_address.clone());
+    let address = declared.clone().or_else(|| member_address(&server.address));
+    let members = survey.servers.iter();
+    let members =
+        members.filter(|(it, at)| !it.is_store() && Some(&at.address) == address.as_ref());
+    let mut stopped: Vec<Name> = members.map(|(member, _)| *member).collect();
+    // Without a list of the members, nothing shows that this store has none.
+    let is_unknown = !survey.knows_members() && survey.answers().any(|(_, it)| it.may_be_peer());
+    let is_peer = declared.is_some() || !stopped.is_empty() || is_unknown;
+    stopped.push(name);
+    (stopped, is_peer)
 }
 
 impl Verdict {
     pub(super) fn of(survey: &Survey, groups: &Groups<'_>, name: Name) -> Verdict {
         let (stopped, stops_placement) = process_of(survey, name);
-        let mut verdict = Verdict::default();
+        let mut verdict = Verdict { placement: stops_placement, ..Verdict::default() };
         for group in &groups.led {
             if !stopped.iter().any(|server| group.has_voter(*server)) {
                 continue;
@@ -201,7 +204,10 @@ impl Verdict {
                 verdict.block(id, || group.explain(&stopped));
             }
         }
-        if stops_placement && groups.placement().is_none() {
+        if stops_placement && !survey.knows_members() {
+            let reason = "no placement member answers; add their addresses to --placement";
+            verdict.unknown.push(reason.to_owned());
+        } else if stops_placement && groups.placement().is_none() {
             verdict.block(None, || "no leader answers".to_owned());
         }
         if name.is_store() && !groups.cover_all_keys {
@@ -237,7 +243,7 @@ impl Verdict {
             return out.object(&object);
         }
         out.line(&match self.can_stop {
-            true => format!("yes: {name} can stop; it votes in {} Raft groups", self.groups),
+            true => format!("yes: {name} can stop; Raft groups in which it votes: {}", self.groups),
             false => format!("no: {name} cannot stop now"),
         })?;
         self.reasons().try_for_each(|reason| out.line(&format!("  {reason}")))?;

@@ -18,6 +18,7 @@ const FREE_PERCENT_MIN: f64 = 10.0;
 const EXPIRY_CRITICAL_S: f64 = 7.0 * 86_400.0;
 /// The feature level of each version's programs.
 const LEVELS: [(&str, u32); 2] = [("0.2.", 3), ("0.3.", 4)];
+const BACKUP_LEVEL: u32 = 4;
 
 type Check = fn(&Facts<'_>, &mut Findings);
 
@@ -176,7 +177,7 @@ fn quorum(facts: &Facts<'_>, findings: &mut Findings) {
 }
 
 fn placement(facts: &Facts<'_>, findings: &mut Findings) {
-    let knows_members = facts.survey.servers.keys().any(|name| !name.is_store());
+    let knows_members = facts.survey.knows_members();
     let has_leader = facts.groups.placement().is_some();
     let overview = match &facts.details.overview {
         Ok(overview) => overview,
@@ -270,6 +271,10 @@ fn disks(facts: &Facts<'_>, findings: &mut Findings) {
                 format!("the disk of {name} has {percent:.1} % free space ({mib:.0} MiB)");
             findings.add(Warning, remedy::DISK_FULL, problem);
         }
+        if name.is_store() && measured.is_none() && facts.details.overview.is_err() {
+            let problem = format!("the free space of {name} is unknown");
+            findings.add(Note, remedy::PLACEMENT_UNKNOWN, problem);
+        }
         if status.queues.disk_slow {
             findings.add(Warning, remedy::DISK_SLOW, format!("the disk of {name} is slow"));
         }
@@ -323,7 +328,9 @@ fn backup(facts: &Facts<'_>, findings: &mut Findings) {
         return findings.add(Note, remedy::NEEDS_UPGRADE, "the age of the last backup is unknown");
     };
     let age = facts.details.now_unix_s - last;
-    if last <= 0.0 {
+    if last <= 0.0 && facts.survey.answers().all(|(_, it)| it.feature_level < BACKUP_LEVEL) {
+        findings.add(Note, remedy::UPGRADE, "`kv backup` needs a higher feature level");
+    } else if last <= 0.0 {
         findings.add(Warning, remedy::BACKUP, "no store knows of a complete backup");
     } else if age > facts.backup_age_max.as_secs_f64() {
         findings.add(Warning, remedy::BACKUP, format!("the last backup is {} old", span(age)));

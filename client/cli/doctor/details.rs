@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use flotilla_client::pb;
+use flotilla_client::{Client, pb};
 use futures::future::join_all;
+use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 use tonic::codegen::http::header::DATE;
 
@@ -54,9 +55,11 @@ impl Details {
         let pages = answered.map(|(name, server)| async move {
             (*name, Pages::fetch(&server.address, deadline, for_bundle).await)
         });
-        let overview = async { connector.client(common).await?.scheduling().overview().await };
-        let policy = async { connector.client(common).await?.scheduling().policy().await };
-        let routes = async { connector.client(common).await?.routes().await };
+        let connected = OnceCell::new();
+        let client = || connected.get_or_try_init(|| connect(survey, common, connector));
+        let overview = async { client().await?.scheduling().overview().await };
+        let policy = async { client().await?.scheduling().policy().await };
+        let routes = async { client().await?.routes().await };
         let (pages, overview, policy, routes) = tokio::join!(
             join_all(pages),
             timeout_at(deadline, overview),
@@ -76,6 +79,21 @@ impl Details {
         let stores = self.pages.iter().filter(|(name, _)| name.is_store());
         stores.filter_map(|(name, pages)| Some((*name, pages.metric(metric)?))).collect()
     }
+}
+
+/// Uses the servers that have answered, the placement members first: a peer of version 0.2 does not
+/// pass requests on to its member.
+async fn connect(
+    survey: &Survey,
+    common: &Common,
+    connector: &Connector<'_>,
+) -> flotilla_client::Result<Client> {
+    if !survey.knows_members() {
+        return connector.client(common).await;
+    }
+    let answered = survey.servers.values().rev().filter(|server| server.status.is_ok());
+    let addresses: Vec<&str> = answered.map(|server| server.address.as_str()).collect();
+    Client::builder().timeout(common.timeout).cluster(&survey.cluster).connect(&addresses).await
 }
 
 async fn optional<T>(
@@ -112,8 +130,11 @@ impl Pages {
 
     pub fn version(&self) -> Option<&str> {
         let mut lines = self.metrics.as_ref()?.lines();
-        let line = lines.find(|line| line.starts_with("flotilla_build_info{"))?;
-        line.split_once("version=\"")?.1.split('"').next()
+        match lines.find(|line| line.starts_with("flotilla_build_info{")) {
+            Some(line) => line.split_once("version=\"")?.1.split('"').next(),
+            // A placement member of version 0.2 does not have this metric.
+            None => Some("0.2.0"),
+        }
     }
 }
 

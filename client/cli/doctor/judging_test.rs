@@ -192,6 +192,23 @@ fn a_peer_stops_together_with_its_placement_member() {
     assert_eq!(stoppable(&survey), [1, 2, 3]);
 }
 
+#[test]
+fn an_old_store_is_a_peer_unless_the_members_are_known_to_be_elsewhere() {
+    let mut survey = peers();
+    for id in 1..=3 {
+        let status = store(&mut survey, id);
+        (status.version, status.member_address) = ("0.2.0".to_owned(), None);
+    }
+    silence(&mut survey, Name::Member(3));
+    assert_eq!(stoppable(&survey), [1]);
+    for id in 1..=3 {
+        survey.servers.get_mut(&Name::Member(id)).unwrap().address = format!("other{id}:7100");
+    }
+    assert_eq!(stoppable(&survey), [1, 2, 3]);
+    survey.servers.retain(|name, _| name.is_store());
+    assert!(stoppable(&survey).is_empty());
+}
+
 fn healthy_details(survey: &Survey) -> Details {
     let metrics = format!(
         "flotilla_build_info{{commit=\"c\",version=\"0.3.0\"}} 1\n\

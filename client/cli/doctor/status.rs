@@ -50,6 +50,8 @@ impl fmt::Display for Name {
 #[serde(default)]
 pub struct Status {
     pub cluster: String,
+    /// Empty on a placement member.
+    pub version: String,
     /// 0 on a placement member, and on a store that has no id yet.
     pub store: u64,
     pub member: u64,
@@ -195,6 +197,11 @@ impl Status {
             (0, member) => Some(Name::Member(member)),
             (store, _) => Some(Name::Store(store)),
         }
+    }
+
+    /// A store of version 0.2 does not show whether it runs with `--peers`.
+    pub fn may_be_peer(&self) -> bool {
+        self.member_address.is_some() || self.version.starts_with("0.2.")
     }
 
     pub fn is_connected_to(&self, other: Name) -> bool {

@@ -48,15 +48,21 @@ impl Survey {
     ) -> Result<Survey, Failure> {
         let given = common.placement.iter().flatten().map(Address::as_str).chain(extra);
         let mut search = Search { cluster: common.cluster_id.clone(), ..Search::default() };
-        search.run(given.map(str::to_owned).collect(), common.timeout).await?;
+        let end = Instant::now() + 4 * common.timeout;
+        search.run(given.map(str::to_owned).collect(), common.timeout, end).await?;
         if search.pages.values().all(Result::is_err) {
             // A server rejects a request for a page under a host name that it does not know, such as
             // that of a load balancer. It still serves the routes, which have the stores' addresses.
             let routes = async { connector.client(common).await?.routes_in("", "\0").await };
             if let Ok(Ok(routes)) = timeout(common.timeout, routes).await {
                 let stores = routes.stores.into_iter().map(|store| store.address);
-                search.run(stores.collect(), common.timeout).await?;
+                search.run(stores.collect(), common.timeout, end).await?;
             }
+        }
+        if search.addresses.keys().all(|name| name.is_store()) {
+            let stores = search.pages.values().flatten().filter(|status| status.may_be_peer());
+            let members = stores.filter_map(|status| member_address(&status.address)).collect();
+            search.run(members, common.timeout, end).await?;
         }
         search.finish()
     }
@@ -84,6 +90,10 @@ impl Survey {
         self.servers.get(&name)?.status.as_ref().ok()
     }
 
+    pub fn knows_members(&self) -> bool {
+        self.servers.keys().any(|name| !name.is_store())
+    }
+
     /// The server that answers at `address`, or else the newest one that is known under it.
     pub fn server_at(&self, address: &str) -> Option<Name> {
         let known = self.servers.iter().rfind(|(_, server)| server.address == address);
@@ -106,7 +116,7 @@ async fn ask(address: &str, deadline: Instant) -> Result<Status, PageError> {
         let reason = status.waits_for.as_deref().unwrap_or("it is no store or placement member");
         return Err(PageError::new(reason));
     };
-    // Among the stores, only a peer serves the console. A store that starts answers 503 for any page.
+    // Only a peer of version 0.3 or later serves the console. A store that starts rejects every page.
     if name.is_store() && status.waits_for.is_none() {
         let console = connection.get("/", deadline).await;
         if !console.is_err_and(|error| error.code == Some(StatusCode::NOT_FOUND)) {
@@ -128,8 +138,13 @@ struct Search {
 }
 
 impl Search {
-    async fn run(&mut self, given: Vec<String>, limit: Duration) -> Result<(), Failure> {
-        let (end, is_cluster_given) = (Instant::now() + 2 * limit, self.cluster.is_some());
+    async fn run(
+        &mut self,
+        given: Vec<String>,
+        limit: Duration,
+        end: Instant,
+    ) -> Result<(), Failure> {
+        let is_cluster_given = self.cluster.is_some();
         let mut requests = FuturesUnordered::new();
         let mut found = given.clone();
         loop {

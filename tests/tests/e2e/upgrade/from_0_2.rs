@@ -143,11 +143,16 @@ impl Deployment {
     /// A gate is in no Raft group, so it can always stop.
     fn wait_until_stoppable(&self, index: usize) {
         let address = &self.servers[index].0;
-        if self.stores.contains(address) || self.placement.split(',').any(|it| it == address) {
+        let is_member = self.placement.split(',').any(|member| member == address);
+        let has_peers = self.servers.len() == self.stores.len();
+        if is_member || self.stores.contains(address) {
+            // From one peer's address, `kv` must find all peers and their placement members.
+            let first = if has_peers { address } else { &self.placement };
             let mut kv = command("kv");
             kv.args([
                 "--placement",
-                &self.placement,
+                first,
+                "--json",
                 "store",
                 "can-stop",
                 address,
@@ -156,6 +161,7 @@ impl Deployment {
             ]);
             let said = Kv::from(run_within(kv, 2 * WAIT_MAX));
             assert_eq!(said.code, 0, "{said:?}");
+            assert_eq!(said.json()[0]["placement"], is_member || has_peers, "{said:?}");
         }
     }
 
