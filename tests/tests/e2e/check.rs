@@ -108,6 +108,15 @@ fn kept_value(replica: &Value, key: &str) -> Value {
     lines.find(|line| line["key"] == key).unwrap()["value"].clone()
 }
 
+fn wait_until_three_voters_are_equal(cluster: &Cluster) {
+    let rebuilt = || {
+        let done = run(cluster, "--json admin check");
+        let has_voters = done.code == 0 && done.out.matches(r#""voter":true"#).count() == 3;
+        wait::require(has_voters, format!("{done:?}"))
+    };
+    wait::until(WAIT_MAX, rebuilt).unwrap_or_else(|e| panic!("{e}\n{}", cluster.log_tails()));
+}
+
 async fn assert_found_and_rebuilt(cluster: &Cluster, index: u16) {
     let mut others = find_difference(cluster);
     let planted = others.remove(index.into());
@@ -117,12 +126,7 @@ async fn assert_found_and_rebuilt(cluster: &Cluster, index: u16) {
     let reference = others.iter().find(|it| !it["file"].is_null()).expect("a copy of the majority");
     assert_eq!(kept_value(reference, "a"), "right");
 
-    let rebuilt = || {
-        let done = run(cluster, "--json admin check");
-        let has_voters = done.code == 0 && done.out.matches(r#""voter":true"#).count() == 3;
-        wait::require(has_voters, format!("{done:?}"))
-    };
-    wait::until(WAIT_MAX, rebuilt).unwrap_or_else(|e| panic!("{e}\n{}", cluster.log_tails()));
+    wait_until_three_voters_are_equal(cluster);
     assert_ne!(status(cluster, index)["regions"][0]["replica"], planted["replica"]);
     // The warning outlasts the rebuild, until the administrator deletes the files.
     assert_eq!(metric(cluster, index, DIFFERING), 1.0);
@@ -150,10 +154,12 @@ async fn a_follower_or_leader_that_differs_is_rebuilt_only_if_a_majority_agrees(
     let values: Vec<_> = replicas.iter().map(|replica| kept_value(replica, "b")).collect();
     assert_eq!(values, ["right", "right", "righ!"]);
     cluster.wait_status(|status| status.matches(WARNING).count() == 3).await;
-    cluster.kv(&["put", "a", "new"]);
-    cluster.kv(&["put", "b", "new"]);
-    insist(&cluster, "admin check");
-    cluster.wait_status(|status| !status.contains(WARNING)).await;
+    // The runbook's steps: one rebuild makes a majority, which decides about the third replica.
+    lead(&cluster, 1);
+    insist(&cluster, &format!("admin group rebuild 1 --store {}", replicas[0]["store"]));
+    wait_until_three_voters_are_equal(&cluster);
+    cluster.wait_status(|status| status.matches(WARNING).count() == 1).await;
+    assert_eq!(metric(&cluster, 2, DIFFERING), 1.0);
 
     lead(&cluster, 1);
     cluster.kill_store(0);
