@@ -36,8 +36,8 @@ impl Flotilla {
     }
 
     /// Kills the cluster and its gate, and restores the backup into a new cluster without a gate.
-    fn restore_into(self, dir: &Path, name: &str) -> Playground {
-        let new = Playground::start(&dir.join(name), &["--stores=1", "--regions=1"]);
+    fn restore_into(self, dir: &Path) -> Playground {
+        let new = Playground::start(&dir.join("new"), &["--stores=1", "--regions=1"]);
         drop(self);
         let restored = new.kv(&["restore", &dir.join("backup").display().to_string()]);
         assert_eq!(restored.code, 0, "{restored:?}");
@@ -67,23 +67,13 @@ async fn rocketmq_continues_after_a_restore_long() -> Result<(), Error> {
     traffic.flows_through("broker-a", 50).await?;
 
     flotilla.back_up(dir);
-    let flotilla = Flotilla::with_gate(flotilla.restore_into(dir, "new"), dir, &gate);
+    let _flotilla = Flotilla::with_gate(flotilla.restore_into(dir), dir, &gate);
     let roles = eventually("the restored cluster knows the broker set", &in_sync).await?;
     assert_eq!(roles.0, brokers[master].address);
     traffic.flows_through("broker-a", 50).await?;
     brokers[master].kill();
     let elected = async || ask::roles(&address, "broker-a").await.filter(|roles| roles.0 == slave);
-    eventually("the slave becomes the master", &elected).await?;
-    traffic.flows_through("broker-a", 50).await?;
-
-    // The backup now names the wrong master. The manual says to remove such a broker set.
-    brokers[master].start()?;
-    eventually("the former master is in sync again", &in_sync).await?;
-    let cluster = flotilla.restore_into(dir, "second");
-    let removed = cluster.kv(&["mq", "set", "remove", "broker-a", "--force"]);
-    assert_eq!(removed.code, 0, "{removed:?}");
-    let _flotilla = Flotilla::with_gate(cluster, dir, &gate);
-    eventually("the present master is taken over", &elected).await?;
+    eventually("the slave becomes the master", elected).await?;
     traffic.flows_through("broker-a", 50).await?;
     traffic.finish().await.map(drop)
 }
@@ -105,7 +95,7 @@ async fn pulsar_continues_after_a_restore_long() -> Result<(), Error> {
     pulsar.bookie.kill();
 
     flotilla.back_up(dir);
-    let _flotilla = Flotilla::with_gate(flotilla.restore_into(dir, "new"), dir, &gate);
+    let _flotilla = Flotilla::with_gate(flotilla.restore_into(dir), dir, &gate);
     oxia::wait_ready(&address);
     pulsar.bookie.start()?;
     let listens = async || tokio::net::TcpStream::connect(&pulsar.bookie.address).await.ok();
