@@ -113,7 +113,12 @@ impl Metrics {
         }
         let observed = &driver.observed;
         self.stores.reset();
-        for (store, _) in map.stores.iter().filter(|(_, record)| !record.unlisted) {
+        for (store, record) in map.stores.iter() {
+            // A store that was removed or replaced needs no administrator once it has no replica.
+            let is_gone = (record.lost || record.wiped) && map.regions.replicas_on(*store) == 0;
+            if record.unlisted || is_gone {
+                continue;
+            }
             self.stores.with_label_values(&[observed.liveness(*store, now).as_str()]).inc();
         }
         let led: usize = map.stores.keys().map(|store| observed.leaders_on(*store, now)).sum();
