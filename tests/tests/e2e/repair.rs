@@ -115,6 +115,10 @@ async fn a_removed_store_is_replaced_though_placement_restarts() {
     cluster.placement().start();
     cluster.wait_status(|status| status.contains("3 of 4 up")).await;
     let written = put_until_replaced(&client, gone).await;
+    // Otherwise the alert `FlotillaStoreDown` would fire for the removed store.
+    let none_down = |(_, page): (u16, String)| !page.contains("stores{state=\"down\"}");
+    let forgotten = async || http::get(&placement, "/metrics").is_ok_and(none_down);
+    wait::until_async(WAIT_MAX, forgotten).await.expect("the metrics leave the store out");
     cluster.kill_store(1);
     check(&client, &written).await;
 }
