@@ -33,7 +33,7 @@ function axisTop(value) {
 export function lineChart(id, series, format = short, topMin = 2) {
   const [legend, yAxis, xAxis] = ['legend', 'y-axis', 'x-axis'].map((name) => element('div', name));
   const lines = shape('svg', { viewBox: '0 0 1000 100', preserveAspectRatio: 'none', 'aria-hidden': 'true' });
-  const cursor = element('span', 'cursor');
+  const cursor = Object.assign(element('span', 'cursor'), { hidden: true });
   const plot = Object.assign(element('div', 'plot', lines, cursor), { tabIndex: 0, role: 'img' });
   /** @type {Point[]} */
   let points = [];
