@@ -77,10 +77,12 @@ fn led_region(
     if meta.is_frozen() {
         return Err(busy(group, "a merge or a forced recovery is in progress"));
     }
-    if view.record.desc.is_joint() {
+    // During a rebuild one store has two members, and the second would wait for the slot of the first.
+    let desc = &view.record.desc;
+    if desc.is_joint() || desc.replicas.iter().any(|it| desc.is_being_replaced(it.replica)) {
         return Err(busy(group, "its members are changing"));
     }
-    Ok((meta, Arc::clone(&view.record.desc)))
+    Ok((meta, Arc::clone(desc)))
 }
 
 async fn compare_members(
