@@ -80,6 +80,8 @@ fn table_options() -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_size(16 << 10);
     table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
+    // A get finds its record in a block by a hash, without the cache misses of a binary search.
+    table.set_data_block_index_type(rocksdb::DataBlockIndexType::BinaryAndHash);
     table
 }
 
