@@ -84,7 +84,8 @@ async fn killed_leaders_are_replaced_without_an_election_timeout() {
     // The others join a cluster at feature level 4, in which nobody asks them for promises.
     wait_status(&stores[0], "feature level 4", |page| page["feature_level"].as_u64() >= Some(4));
     let client = Client::builder().timeout(WAIT_MAX).connect(&[placement]).await.unwrap();
-    for scheduler in ["leaders", "hot-regions"] {
+    // These would move a leader, or a whole region, away from the first store.
+    for scheduler in ["leaders", "hot-regions", "replicas"] {
         client.scheduling().switch(scheduler, false).await.unwrap();
     }
     let _other_stores = [1, 2].map(|index| start_store(index, STORE_TICKS));
