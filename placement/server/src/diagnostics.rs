@@ -1,11 +1,11 @@
 //! What a process keeps for support bundles: its settings, and its recent warnings and errors.
 //! `/status?only=diagnostics` serves them.
 //!
-//! The thread that logs a warning also stores it. The list has at most [`WARNINGS_MAX`] entries, and
-//! each of their texts has at most [`TEXT_CHARS_MAX`] characters.
+//! The thread that logs a warning also stores it. The list has at most `WARNINGS_MAX` entries, and
+//! each of their texts has at most `TEXT_CHARS_MAX` characters.
 //!
 //! A log line may quote a key or a stored value, which the grant `monitor` must not reveal. So an
-//! entry has only the message, the numbers, and the text fields of [`TEXT_FIELDS`]. Quoted text is
+//! entry has only the message, the numbers, and the text fields of `TEXT_FIELDS`. Quoted text is
 //! removed from all of them.
 
 use flotilla_client::escape::without_quoted;
