@@ -91,7 +91,7 @@ impl Replica {
         }
         crate::planted!("suspicion_ends_promise", self.lease.forget_promise());
         core.raw.raft.leader_id = INVALID_ID;
-        self.suspicion = Some(Suspicion::new(core, true));
+        self.suspicion = Some(Box::new(Suspicion::new(core, true)));
     }
 
     fn suspect_silent_leader(&mut self) {
@@ -182,7 +182,7 @@ impl Replica {
         let (core, raft) = (&self.core, &self.core.raw.raft);
         let is_rival = raft.state == StateRole::Candidate && request.term == raft.term;
         if is_rival && core.has_fast_failover() && is_better_successor(core, request) {
-            self.suspicion = Some(Suspicion::new(core, false));
+            self.suspicion = Some(Box::new(Suspicion::new(core, false)));
         }
     }
 }

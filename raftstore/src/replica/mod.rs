@@ -124,7 +124,7 @@ pub(crate) struct Replica {
     pub(crate) role: KnownRole,
     apply: ApplyScheduler,
     timer: Box<ElectionTimer>,
-    suspicion: Option<Suspicion>,
+    suspicion: Option<Box<Suspicion>>,
     lease: Lease,
     members: MembershipState,
     recovery: ForcedRecovery,
