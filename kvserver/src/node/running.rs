@@ -20,7 +20,6 @@ use flotilla_server::users::{self, users};
 use flotilla_server::{gateway, http_pages};
 use prometheus::Registry;
 use std::sync::Arc;
-use std::time::Duration;
 use tonic::service::Routes;
 
 /// A store whose groups run.
@@ -91,7 +90,6 @@ impl RunningStore {
         let gauge = DiskGauge::new(folders, reserve);
         let disk = DiskMonitor::start(gauge, store.clone(), Arc::clone(&machine))
             .map_err(|source| NodeError::Io { what: "watching the disk", source })?;
-        store.set_pace_interval(Duration::from_micros(settings.server.pace_interval_us));
         transport.set_inbound(Arc::new(store.clone()));
         let address = settings.advertise.to_string();
         let features = transport.features();

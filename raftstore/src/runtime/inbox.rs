@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll};
+use std::task::Poll;
 
 /// The sending end; cheap to clone.
 #[derive(Clone)]
@@ -84,24 +84,12 @@ impl InboxReceiver {
 
     /// Waits for at least one message, and returns all of them in order.
     pub(crate) async fn take(&mut self) -> Vec<ShardMessage> {
-        poll_fn(|context| {
-            let messages = self.take_waiting(context);
+        let state = &*self.0.state;
+        let messages = poll_fn(|context| {
+            let messages = state.messages.take(context);
             if messages.is_empty() { Poll::Pending } else { Poll::Ready(messages) }
         })
-        .await
-    }
-
-    /// Returns the messages that are waiting, if there are any.
-    pub(crate) async fn take_now(&mut self) -> Vec<ShardMessage> {
-        poll_fn(|context| Poll::Ready(self.take_waiting(context))).await
-    }
-
-    fn take_waiting(&self, context: &Context<'_>) -> Vec<ShardMessage> {
-        let state = &*self.0.state;
-        let messages = state.messages.take(context);
-        if messages.is_empty() {
-            return messages;
-        }
+        .await;
         let from_peers = |m: &ShardMessage| match m {
             ShardMessage::Deliver { envelopes, .. } => envelopes.len(),
             _ => 0,

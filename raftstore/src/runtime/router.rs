@@ -38,8 +38,6 @@ pub(crate) struct Router {
     disk_slow: AtomicBool,
     /// See [`crate::Store::set_connections_full`].
     connections_full: AtomicBool,
-    /// See [`crate::Store::set_pace_interval`].
-    pub(crate) pace_nanos: AtomicU64,
     proposal_bytes: Arc<AtomicUsize>,
 }
 
@@ -68,7 +66,6 @@ impl Router {
             disk,
             disk_slow,
             connections_full,
-            pace_nanos: AtomicU64::new(0),
             proposal_bytes,
         }
     }

@@ -21,8 +21,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-const PACE_NANOS_MAX: u64 = 10_000_000;
-
 /// A running store: cheap to clone. Methods that block say so.
 #[derive(Clone)]
 pub struct Store {
@@ -36,14 +34,6 @@ impl Store {
     /// Submits requests, each with its [`Reply`]. Requests of one group keep their order.
     pub fn submit(&self, requests: Vec<Request>) {
         self.router.submit(requests);
-    }
-
-    /// Turns on pacing: under a light load from several callers, each shard writes its log once in
-    /// each `interval`, and blocks its thread in between. A lone caller never waits. Zero, the
-    /// default, turns pacing off. An interval above 10 ms counts as 10 ms.
-    pub fn set_pace_interval(&self, interval: Duration) {
-        let nanos = u64::try_from(interval.as_nanos()).unwrap_or(u64::MAX).min(PACE_NANOS_MAX);
-        self.router.pace_nanos.store(nanos, Ordering::Relaxed);
     }
 
     /// Changes [`crate::Config::snapshot_bytes_per_second`], also for snapshots in progress.

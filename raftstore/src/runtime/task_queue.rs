@@ -16,8 +16,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A worker merges queued lists of tasks as long as it has fewer bytes of entries than this.
 const BATCH_BYTES_MAX: usize = 8 << 20;
-/// Paced writes stay below the inline limit on average. A single one may be so many times larger.
-const PACED_FACTOR: usize = 4;
 
 /// Carries out tasks, including what follows from them.
 pub(crate) trait TaskRunner: Send {
@@ -90,25 +88,12 @@ impl<W: TaskRunner> TaskSender<W> {
 
     /// Has `tasks` carried out, by the calling shard or by the worker's thread.
     pub(crate) fn submit(&self, tasks: Vec<W::Task>, shell: &Shell) -> Result<(), Fatal> {
-        self.submit_paced(tasks, false, shell)
-    }
-
-    /// Like [`Self::submit`]. A shard that `is_paced` would sleep while the worker runs, so it also
-    /// runs the tasks of many callers itself.
-    pub(crate) fn submit_paced(
-        &self,
-        tasks: Vec<W::Task>,
-        is_paced: bool,
-        shell: &Shell,
-    ) -> Result<(), Fatal> {
         if tasks.is_empty() {
             return Ok(());
         }
-        let bytes_max =
-            self.inline_bytes_max.saturating_mul(if is_paced { PACED_FACTOR } else { 1 });
-        let small = tasks.iter().map(W::bytes).sum::<usize>() < bytes_max;
+        let small = tasks.iter().map(W::bytes).sum::<usize>() < self.inline_bytes_max;
         if small
-            && (is_paced || !W::shows_load(&tasks))
+            && !W::shows_load(&tasks)
             && self.waiting.load(Ordering::Acquire) == 0
             && let Some(mut worker) = self.worker.try_lock()
             && !worker.may_wait(shell)

@@ -2,7 +2,6 @@
 //! and `snapshots.rs` block.
 
 use super::inbox::InboxReceiver;
-use super::pace::{Load, Pacer};
 use super::router::Router;
 use super::snapshots::SnapshotQueues;
 use super::sync::{Unsynced, replay_time};
@@ -25,15 +24,12 @@ use crossbeam::channel::{Receiver, Sender, TryRecvError};
 use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
 /// The number of tasks that a message passes on its way from the transport's queue to the socket,
 /// each woken by the one before: the stream, the request's body, the connection.
 const SEND_STEPS: usize = 3;
-/// The same for the longest way between a socket and the shard, in either direction.
-const PACED_STEPS: usize = 4;
 
 /// With more commands in a log write there are many callers, who would all wait for a shard that
 /// syncs.
@@ -65,28 +61,15 @@ pub(crate) async fn run_shard(
     queues: Queues,
     shell: Shell,
 ) {
-    let mut pacer = Pacer::new(shell.router.config.inline_bytes_max);
-    let mut messages = Vec::new();
     while !shard.stopped() {
-        if messages.is_empty() {
-            messages = inbox.take().await;
-            if pacer.is_on() {
-                // The other connections have input too. One log write is to cover all of it.
-                yield_times(PACED_STEPS).await;
-                messages.extend(inbox.take_now().await);
-            }
-        }
+        let messages = inbox.take().await;
         inbox.take_refusals().into_iter().for_each(|store| shard.connection_refused(store));
         shard.raise_feature_level(shell.transport.feature_level());
         let metrics = &shell.router.metrics;
         metrics.rounds.inc();
         metrics.inbox_messages.inc_by(messages.len() as u64);
-        let done = match shard.round(std::mem::take(&mut messages), shell.clock.moment()) {
-            Ok(round) => {
-                let interval = Nanos(shell.router.pace_nanos.load(Ordering::Relaxed));
-                pacer.note_round(round.now, Load::of(&round.log), interval);
-                carry_out(round, pacer.is_on(), &queues, &shell).await
-            }
+        let done = match shard.round(messages, shell.clock.moment()) {
+            Ok(round) => carry_out(round, &queues, &shell).await,
             Err(fatal) => Err(fatal),
         };
         if let Err(fatal) = done {
@@ -95,26 +78,11 @@ pub(crate) async fn run_shard(
         // On a shared thread, network tasks run between two rounds, so the next round has more
         // messages to handle.
         yield_now().await;
-        if pacer.is_on() {
-            // Responses and acknowledgements reach their sockets before the thread sleeps.
-            yield_times(PACED_STEPS).await;
-            messages = inbox.take_now().await;
-            if let Some(pause) = pacer.pause(shell.clock.now()).filter(|_| messages.is_empty()) {
-                metrics.pauses.inc();
-                #[allow(clippy::disallowed_methods, reason = "the pause is to block the thread")]
-                std::thread::sleep(pause);
-            }
-        }
     }
 }
 
 /// Applies come before the round's own log writes, because callers wait for them.
-async fn carry_out(
-    round: Round,
-    is_paced: bool,
-    queues: &Queues,
-    shell: &Shell,
-) -> Result<(), Fatal> {
+async fn carry_out(round: Round, queues: &Queues, shell: &Shell) -> Result<(), Fatal> {
     shell.router.publish(round.views);
     shell.router.retract(&round.gone);
     shell.router.metrics.count_reads(&round.reads);
@@ -126,22 +94,18 @@ async fn carry_out(
     }
     if sends && !round.log.is_empty() {
         // The write below may block this thread, so the network tasks send the messages first.
-        yield_times(SEND_STEPS).await;
+        for _ in 0..SEND_STEPS {
+            yield_now().await;
+        }
     }
     queues.apply.submit(round.apply, shell)?;
-    queues.log.submit_paced(round.log, is_paced, shell)?;
+    queues.log.submit(round.log, shell)?;
     if !round.fetch.is_empty() {
         // The reader thread ends after the shards, so its queue is open.
         let _ = queues.fetch.send(round.fetch);
     }
     queues.snapshots.schedule(round.snapshots);
     Ok(())
-}
-
-async fn yield_times(times: usize) {
-    for _ in 0..times {
-        yield_now().await;
-    }
 }
 
 /// Lets every other ready task of this thread run once.
