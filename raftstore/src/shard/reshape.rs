@@ -17,6 +17,10 @@ use std::sync::Arc;
 
 /// Election timeouts after which a [`Due::Timeout`] step is due: before a client gives up.
 const MERGE_TIMEOUTS: u64 = 3;
+/// Election timeouts for which a frozen replica outlives the first report that it was merged. The
+/// group that takes it over may have no state here yet, and a new leader of that group may send a
+/// snapshot from before the merge. In this time the store is invited, and the leader learns of the merge.
+const KEEP_MERGED_TIMEOUTS: u64 = 10;
 /// Messages that are kept for groups that do not exist yet; the oldest ones are dropped.
 const EARLY_MESSAGES_MAX: usize = 1_024;
 
@@ -34,6 +38,8 @@ pub(super) struct ReshapeState {
     frozen: Vec<GroupId>,
     /// Those of them that were frozen, and led here, at the last look for stalled merges.
     stalled: Vec<GroupId>,
+    /// Those of them that another store has called merged, with the tick of the first report.
+    merged_elsewhere: BTreeMap<GroupId, u64>,
     /// With the tick from which on each may be proposed.
     steps: BTreeMap<MergeStep, u64>,
 }
@@ -72,6 +78,7 @@ impl Shard {
 
         merges.frozen.retain(|group| owns(*group));
         self.reshape.stalled.retain(|group| merges.frozen.contains(group));
+        self.reshape.merged_elsewhere.retain(|group, _| merges.frozen.contains(group));
         let before = std::mem::replace(&mut self.reshape.frozen, merges.frozen.clone());
         for group in before.iter().chain(&merges.frozen) {
             self.touch(*group, |replica| replica.core.frozen = merges.frozen.contains(group));
@@ -239,13 +246,24 @@ impl Shard {
     /// The tombstone of another store says that the group was merged.
     pub(super) fn on_dissolved_elsewhere(&mut self, group: GroupId, round: &mut Round) {
         let may_end = match self.slots.get(&group) {
-            Some(Slot::Live(_)) => true,
+            Some(Slot::Live(_)) => !self.keeps_merged(group),
             Some(Slot::Quarantined(damaged)) => !damaged.is_protected(),
             Some(Slot::Removed(_)) | None => false,
         };
         if may_end && self.reshape.hooks().is_some_and(|hooks| hooks.on_dissolved(group)) {
             self.dissolve(group, round);
         }
+    }
+
+    /// Notes a report that `group` was merged. Returns whether it is too early to follow it.
+    fn keeps_merged(&mut self, group: GroupId) -> bool {
+        crate::planted!("frozen_ends_at_first_report", return false);
+        crate::planted!("dissolved_before_absorbed", return false);
+        if !self.reshape.frozen.contains(&group) {
+            return false;
+        }
+        let first = *self.reshape.merged_elsewhere.entry(group).or_insert(self.ticks);
+        self.ticks - first < KEEP_MERGED_TIMEOUTS * self.parts.config.election_ticks as u64
     }
 
     fn dissolve(&mut self, group: GroupId, round: &mut Round) {

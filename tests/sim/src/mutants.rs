@@ -260,6 +260,12 @@ pub const MUTANTS: &[Mutant] = &[
     mutant_in("regions", "stale_leader_believed", "a deposed leader's heartbeat counts", 1_000),
     mutant_in("regions", "cancel_leaves_learner", "a cancelled move leaves a learner", 1_000),
     mutant_in(
+        "merge-without-left",
+        "frozen_ends_at_first_report",
+        "a frozen replica ends before its neighbour arrives",
+        5,
+    ),
+    mutant_in(
         "merge-damaged",
         "damaged_neighbour_awaited",
         "a damaged replica holds a merge up",

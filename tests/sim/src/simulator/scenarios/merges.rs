@@ -106,6 +106,35 @@ pub(super) fn missed(world: &mut World) -> ScenarioResult {
     expect(world.counts.get("snapshots installed") > installed, "it needed no snapshot")
 }
 
+/// A store has missed the splits that made both regions, and has only the right one when they are
+/// merged. The snapshot of the left one may be from before the merge, so the right one must stay.
+pub(super) fn without_left(world: &mut World) -> ScenarioResult {
+    let node = world.follower()?;
+    world.crash(node, true, 20 * SECONDS);
+    let left = world.split_off()?;
+    world.run_for(2 * SECONDS)?;
+    let right = world.split_off()?;
+    let installed = world.counts.get("snapshots installed");
+    world.run_for(10 * SECONDS)?;
+    world.await_moment("it skips the splits", |world| {
+        world.counts.get("snapshots installed") > installed
+    })?;
+    world.hold(node, left, true);
+    let has = |world: &World, node: usize, group| world.nodes[node].log.replica(group).is_some();
+    world.await_condition("it gets the right region", 20 * SECONDS, |world| {
+        world.status_on(node, right).is_some_and(|status| status.applied > 0)
+    })?;
+    expect(!has(world, node, left), "it has the left region")?;
+    world.order_merge(2);
+    world.await_moment("the others have tombstones", |world| {
+        (0..3).all(|other| other == node || !has(world, other, right))
+    })?;
+    world.run_for(5 * SECONDS)?;
+    expect(has(world, node, right), "the frozen replica has ended before its neighbour came")?;
+    world.hold(node, left, false);
+    world.await_calm()
+}
+
 /// The frozen replica on the store of the left leader is damaged before it hears of the seal.
 pub(super) fn damaged(world: &mut World) -> ScenarioResult {
     let right = world.split_off()?;

@@ -307,6 +307,13 @@ pub const SCENARIOS: &[Scenario] = &[
         heals: true,
     },
     Scenario {
+        name: "merge-without-left",
+        about: "a store has the frozen region and not yet its neighbour: it keeps the frozen one for a while",
+        plan: merges::short_log_plan,
+        script: merges::without_left,
+        heals: true,
+    },
+    Scenario {
         name: "merge-damaged",
         about: "a frozen replica is damaged beside the left leader: the merge is rolled back, the replica rebuilt",
         plan: shapes::plan,

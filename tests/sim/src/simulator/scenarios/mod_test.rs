@@ -197,6 +197,11 @@ fn a_stale_voter_does_not_bring_a_merged_region_back() {
 }
 
 #[test]
+fn a_frozen_replica_waits_for_the_snapshot_of_its_neighbour() {
+    holds("merge-without-left");
+}
+
+#[test]
 fn a_replayed_child_invites_its_voters() {
     holds("split-replayed");
 }
