@@ -183,6 +183,7 @@ impl RetryState {
             }
             Refusal::TooOld => NextAttempt::AfterPause { refresh: false },
             Refusal::Busy | Refusal::DiskFull | Refusal::Refused => {
+                self.release_sequence(operation);
                 self.busy_refusals += 1;
                 if self.busy_refusals == 1 || is_free(operation, error) {
                     NextAttempt::AfterPause { refresh: false }
@@ -202,6 +203,16 @@ impl RetryState {
             }
             next => next,
         })
+    }
+
+    /// Gives up the sequence of a write of which every attempt was refused. The region keeps all later
+    /// results while a sequence is in use, so a write that waits with one would fill the session.
+    fn release_sequence(&self, operation: &mut Operation) {
+        if let Operation::Txn(call) = operation
+            && self.in_doubt.is_none()
+        {
+            call.sequence = None;
+        }
     }
 
     /// The region has not applied this attempt, and cannot tell of earlier ones. If none of them was

@@ -90,6 +90,22 @@ async fn a_lost_write_is_repeated_under_its_number() {
 }
 
 #[tokio::test]
+async fn a_busy_write_releases_its_sequence_unless_an_attempt_was_lost() {
+    let fake = FakeCluster::start().await;
+    let busy = || refused(Kind::Busy, Reason::None);
+    for (faults, expected) in [
+        ([busy(), busy()], [(2, 2), (3, 3), (4, 4)]),
+        ([Fault::Refuse(refusal(Kind::Unknown)), busy()], [(2, 2); 3]),
+    ] {
+        let client = joined(&fake, Rpc::Stream).await;
+        fake.script(1, faults);
+        client.txn(Op::put("a", "")).await.unwrap();
+        let sent: Vec<_> = numbers(&fake).iter().map(|once| (once.sequence, once.lowest)).collect();
+        assert_eq!(sent, expected);
+    }
+}
+
+#[tokio::test]
 async fn an_expired_session_is_replaced_unless_an_attempt_was_lost() {
     let fake = FakeCluster::start().await;
     let client = joined(&fake, Rpc::Stream).await;
