@@ -5,7 +5,7 @@
 //! of these pass through [`Redactor`].
 
 use std::collections::HashMap;
-use std::io::{self, Write};
+use std::io;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -20,7 +20,6 @@ use super::status::Name;
 use super::survey::Survey;
 
 const DIRECTORY: &str = "flotilla-bundle";
-const BLOCK_BYTES: usize = 512;
 
 /// Removes keys, unless the administrator wants to keep them.
 struct Redactor {
@@ -59,7 +58,7 @@ impl Redactor {
 }
 
 struct Archive {
-    gzip: GzEncoder<Vec<u8>>,
+    tar: tar::Builder<GzEncoder<Vec<u8>>>,
     modified_unix_s: u64,
     redactor: Redactor,
 }
@@ -70,35 +69,14 @@ impl Archive {
         self.add(name, &format!("{value:#}\n"))
     }
 
-    /// Adds a file in the POSIX ustar format. Its path must have fewer than 100 bytes.
     fn add(&mut self, name: &str, text: &str) -> io::Result<()> {
-        let mut header = [0; BLOCK_BYTES];
-        let fields = [
-            (0, format!("{DIRECTORY}/{name}")),
-            (100, "0000600".to_owned()),
-            (108, "0000000".to_owned()),
-            (116, "0000000".to_owned()),
-            (124, format!("{:011o}", text.len())),
-            (136, format!("{:011o}", self.modified_unix_s)),
-            // The checksum counts as spaces while it is computed. The type 0 is a regular file.
-            (148, "        0".to_owned()),
-            (257, "ustar".to_owned()),
-            (263, "00".to_owned()),
-        ];
-        for (offset, field) in fields {
-            header[offset..offset + field.len()].copy_from_slice(field.as_bytes());
-        }
-        let checksum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
-        header[148..155].copy_from_slice(format!("{checksum:06o}\0").as_bytes());
-        self.gzip.write_all(&header)?;
-        self.gzip.write_all(text.as_bytes())?;
-        let padding = text.len().next_multiple_of(BLOCK_BYTES) - text.len();
-        self.gzip.write_all(&[0; BLOCK_BYTES][..padding])
-    }
-
-    fn finish(mut self) -> io::Result<Vec<u8>> {
-        self.gzip.write_all(&[0; 2 * BLOCK_BYTES])?;
-        self.gzip.finish()
+        let mut header = tar::Header::new_ustar();
+        header.set_mode(0o600);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_size(text.len() as u64);
+        header.set_mtime(self.modified_unix_s);
+        self.tar.append_data(&mut header, format!("{DIRECTORY}/{name}"), text.as_bytes())
     }
 }
 
@@ -110,7 +88,7 @@ pub fn build(
     keeps_keys: bool,
 ) -> io::Result<Vec<u8>> {
     let mut archive = Archive {
-        gzip: GzEncoder::new(Vec::new(), Compression::default()),
+        tar: tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default())),
         modified_unix_s: details.now_unix_s as u64,
         redactor: Redactor { keeps_keys, numbers: HashMap::new() },
     };
@@ -154,7 +132,7 @@ pub fn build(
             archive.add_json(&format!("{directory}/warnings.json"), page["warnings"].clone())?;
         }
     }
-    archive.finish()
+    archive.tar.into_inner()?.finish()
 }
 
 fn policy_json(policy: &pb::Policy) -> Value {
