@@ -39,6 +39,8 @@ Examples:
 const PART_BYTES: u64 = 16 << 20;
 /// How often one command takes a moment, or continues after a store has failed.
 const ATTEMPTS_MAX: usize = 3;
+/// Subcommands of other backup tools. A user who types one does not mean a directory.
+const COMMAND_WORDS: [&str; 6] = ["delete", "list", "ls", "prune", "restore", "status"];
 
 #[derive(Args, Debug)]
 #[command(subcommand_negates_reqs = true)]
@@ -79,6 +81,13 @@ impl Backup {
                 "a backup is a directory, and cannot go to a pipe: `kv dump --file -` can"
                     .to_owned(),
             )),
+            (None, Some(dir), _) if COMMAND_WORDS.iter().any(|word| dir.as_os_str() == *word) => {
+                let word = dir.display();
+                Err(Failure::Usage(format!(
+                    "`kv backup` has no subcommand `{word}`: for a directory of that name, write \
+                     ./{word}"
+                )))
+            }
             (None, Some(dir), _) => self.back_up(dir, cx).await,
             (Some(BackupCommand::Verify { dir }), None, None) => {
                 let archive = Archive::open(dir)?;

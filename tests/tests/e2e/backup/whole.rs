@@ -77,6 +77,7 @@ async fn keep_two_backups(cluster: &mut Cluster, root: &Path) {
     expect(cluster, &format!("backup {}", root.display()), 2, "is not empty");
     expect(cluster, &format!("backup verify {}", root.display()), 2, &name(&third));
     expect(cluster, "backup -", 2, "cannot go to a pipe");
+    expect(cluster, "backup list", 2, "write ./list");
 }
 
 /// The last file becomes a pipe that can be read once. So the restore verifies it, and later waits for it.
