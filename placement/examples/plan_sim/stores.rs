@@ -22,6 +22,7 @@ pub struct Group {
 pub struct Store {
     pub down: bool,
     pub slow: bool,
+    pub full: bool,
     /// No other store has a connection to it.
     pub unreachable: bool,
     pub labels: Labels,
@@ -144,6 +145,7 @@ impl Stores {
             sequence: store.sequence,
             partial: store.known,
             slow: store.slow,
+            full: store.full,
             capacity_bytes: store.capacity,
             available_bytes: store.capacity,
             group_max: store.group_max,

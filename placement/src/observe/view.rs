@@ -86,7 +86,7 @@ impl Observed {
                 _ if !heard || since(seen.up_since, now) < self.timing.settle => {
                     Leadership::Settling
                 }
-                _ if slow => Leadership::Slow,
+                _ if slow || seen.disk.full => Leadership::Slow,
                 _ => Leadership::Ready,
             };
             let (capacity, available) = match seen.disk.capacity_bytes {

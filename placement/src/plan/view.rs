@@ -67,7 +67,7 @@ pub(crate) enum Leadership {
     Ready,
     /// It is restarting, or not heard yet: balancing waits for it.
     Settling,
-    /// It is slow, or others do not reach it.
+    /// It is slow or full, or others do not reach it.
     Slow,
     /// It is down or draining.
     Closed,

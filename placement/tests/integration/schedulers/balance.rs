@@ -45,10 +45,11 @@ fn random_clusters_converge_within_one_leader() {
 }
 
 #[test]
-fn a_store_that_is_down_slow_or_not_reached_leads_nothing_until_it_is_well() {
-    let troubles: [fn(&mut Cluster, bool); 3] = [
+fn a_store_that_is_down_slow_full_or_not_reached_leads_nothing_until_it_is_well() {
+    let troubles: [fn(&mut Cluster, bool); 4] = [
         |cluster, on| cluster.stores.set_down(2, on),
         |cluster, on| cluster.stores.store(2).slow = on,
+        |cluster, on| cluster.stores.store(2).full = on,
         |cluster, on| cluster.stores.store(2).unreachable = on,
     ];
     for trouble in troubles {
