@@ -153,7 +153,13 @@ def check_oxia_and_failures(browser: Browser, url: str) -> None:
     browser.set_offline(False)
     browser.wait_for("#failure", "^$")
     browser.post("url", url=f"{url}#/group?cluster=prod&name=absent")
-    browser.wait_for("#failure", "has no consumer group absent")
+    browser.wait_for("#failure", r"has no consumer group absent\.$")
+    assert "Loading" not in browser.evaluate("document.body.innerText")
+    browser.post("url", url=f"{url}#/queues?cluster=staging")
+    browser.wait_for("select option:checked", "^staging$")
+    browser.click("select option[value=prod]")
+    first_row(browser, "groups", "^group-37")
+    browser.wait_for("select option:checked", "^prod$")
 
 
 def check_large_lists(browser: Browser) -> None:

@@ -17,7 +17,8 @@ impl Drained {
     }
 
     pub async fn read(kv: &Client) -> MqResult<Drained> {
-        Ok(kv.get(KEY).await?.value.map(|value| Drained::decode(&value)).unwrap_or_default())
+        let record = kv.get_record(KEY).await?;
+        Ok(record.map(|record| Drained::decode(&record.value)).unwrap_or_default())
     }
 
     pub fn contains(&self, room: &str) -> bool {

@@ -44,7 +44,7 @@ pub(super) fn label(key: &[u8]) -> Value {
 pub(super) fn searchable(key: &[u8]) -> String {
     let shown = &key[..key.len().min(LABEL_BYTES_MAX)];
     let binary = parts(shown).into_iter().filter(|part| !part.is_text);
-    let binary: Vec<String> = binary.map(|part| hex(&part.bytes)).collect();
+    let binary: Vec<String> = binary.map(|part| format!("0x{}", hex(&part.bytes))).collect();
     [escape(shown), binary.join("\n"), about(key).unwrap_or_default()].join("\n")
 }
 
@@ -127,6 +127,7 @@ mod tests {
         assert_eq!(parts("left\u{202e}".as_bytes()), json!([{"text": "left"}, {"hex": "e280ae"}]));
         assert_eq!(label(&[b'k'; 4_096])["truncated"], true);
         assert_eq!(parts(b""), json!([]));
+        assert!(searchable(b"\0\x01\xff").contains("0x0001ff"), "the label that the page shows");
     }
 
     #[test]

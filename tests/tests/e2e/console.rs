@@ -183,7 +183,7 @@ const QUEUE_REPORTS: [&str; 8] = [
     "/queues?prefix=group-37",
 ];
 
-/// The scans and MQ calls of clients in the request metrics of all stores.
+/// The scans and MQ calls of clients, and the gets of the MQ services, in the metrics of all stores.
 fn counted_requests(cluster: &Cluster) -> Result<Vec<String>, String> {
     let mut lines = Vec::new();
     for store in cluster.get("/api/cluster")?["stores"].as_array().unwrap() {
@@ -192,6 +192,7 @@ fn counted_requests(cluster: &Cluster) -> Result<Vec<String>, String> {
         let counted = page.lines().filter(|line| {
             line.starts_with(r#"flotilla_requests_total{api="mq""#)
                 || line.starts_with(r#"flotilla_requests_total{api="kv",operation="scan""#)
+                || line.starts_with(r#"flotilla_requests_total{api="internal",operation="get""#)
         });
         lines.extend(counted.map(str::to_owned));
     }
@@ -247,6 +248,8 @@ async fn an_administrator_finds_the_consumer_group_with_the_most_lag() {
         let error = cluster.get(&format!("/api/{report}")).unwrap_err();
         assert!(error.contains(&format!(": {status} {{\"error\"")), "{error}");
     }
+    let unregistered = cluster.until("/api/broker-set?cluster=prod&name=dead", |_| true);
+    assert_eq!(unregistered["brokers"], json!([]));
     check_that_only_clients_count_as_load(cluster).await;
     run_in_browser(&["pages", &cluster.playground.placement(), &hostile]);
 }

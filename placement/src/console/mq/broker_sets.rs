@@ -4,7 +4,7 @@ use super::Queues;
 use super::link::{ELECTIONS, REGISTRY};
 use crate::console::query::{Column, Query};
 use flotilla_client::mq::rooms::same_room;
-use flotilla_client::mq::{MqError, MqResult, pb};
+use flotilla_client::mq::{MqResult, pb};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -91,8 +91,9 @@ impl Queues {
     pub(in crate::console) async fn broker_set_report(&self, query: &Query) -> MqResult<Value> {
         let (cluster, name) = (query.required_cluster()?, query.required_name()?);
         let found = self.broker_sets(cluster).await?.into_iter().find(|set| set.name == name);
-        let absent = format!("queue cluster {cluster} has no broker set {name}");
-        found.map(|set| set.describe()).ok_or_else(|| MqError::not_found(absent))
+        // Topics and offsets still name a set when none of its brokers is registered.
+        let empty = || BrokerSet { name: name.to_owned(), ..BrokerSet::default() };
+        Ok(found.unwrap_or_else(empty).describe())
     }
 
     async fn broker_sets(&self, cluster: &str) -> MqResult<Vec<BrokerSet>> {

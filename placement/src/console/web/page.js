@@ -120,12 +120,15 @@ async function load(feed, url) {
 function showStatus() {
   const age = Date.now() - Math.min(...feeds.map((feed) => feed.dataTime ?? Infinity));
   const hasData = Number.isFinite(age);
-  const error = feeds.find((feed) => feed.error)?.error;
+  const failed = feeds.find((feed) => feed.error);
+  const error = failed?.error;
+  const isAbsent = error instanceof HttpError && error.status === 404 && !failed?.dataTime;
+  document.body.classList.toggle('absent', isAbsent);
   const isLoading = feeds.some((feed) => feed.request);
   const text = hasData ? `data is ${duration(Math.max(0, age))} old` : isLoading ? 'loading' : 'no data';
   update(byId('age'), element('span', error || age > OLD_MS ? 'warn' : '', text));
   // The text does not change with the age, because a screen reader announces each change.
-  const note = hasData ? ' The page shows the last data that it has received.' : '';
+  const note = hasData && !isAbsent ? ' The page shows the last data that it has received.' : '';
   update(byId('failure'), ...(error ? [`${error.message.replace(/\.$/, '')}.${note}`] : []));
   const needsToken = error instanceof HttpError && [401, 403].includes(error.status);
   // Browsers warn of a password field on a page without TLS, even of a hidden one.

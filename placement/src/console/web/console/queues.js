@@ -64,7 +64,8 @@ export function listView(options, columns) {
     choice.hidden = sections[1].hidden = !cluster;
     sections[0].hidden = !cluster || path !== 'queues';
     if (!cluster) return;
-    update(choice, [...new Set([...clusters, cluster])].map((one) => new Option(visible(one), one, one === cluster)));
+    update(choice, [...new Set([...clusters, cluster])].map((one) => new Option(visible(one), one)));
+    choice.value = cluster;
     update(role, badges(standby?.role), standby && standby.lag_ms !== null && `${duration(standby.lag_ms)} behind its primary`);
     showAlerts(alerts, [standby?.error]);
     update(tabs, Object.entries(LISTS).map(([target, title]) => Object.assign(link(target, { cluster }, title), { ariaCurrent: target === path ? 'page' : null })));
@@ -99,7 +100,7 @@ export function changeHistory(kind) {
       { title: 'Time', cell: (one) => (one.time_ms ? dateTime(one.time_ms) : faint('unknown')) },
       { title: 'Broker set', style: 'minor', cell: (one) => name(one.broker) },
       { title: 'Version', style: 'number minor', cell: (one) => one.version },
-      { title: 'By', style: 'minor', cell: (one) => name(one.actor) },
+      { title: 'By', cell: (one) => name(one.actor) },
       { title: 'Change', style: 'wide', cell: (one) => [...badges(one.action), visible(one.summary)] },
     ]),
   };
