@@ -67,7 +67,7 @@ def section(title: str, text: str) -> Iterator[str]:
         _, *parts = ITEM.split(text)
         for name, description in zip(parts[::2], parts[1::2], strict=True):
             yield from (".TP", rf"\fB{escape(name)}\fR", prose(description))
-    elif title or "\n " in text:
+    elif title or "\n " in text or text.startswith("["):
         yield from (".PP", ".nf", escape(text), ".fi")
     else:
         yield from (".PP", prose(text))

@@ -53,6 +53,10 @@ class Values(unittest.TestCase):
             ("flotilla", "tls.mode=off", "mode"),
             ("flotilla", "backup.enabled=true", "set backup.claimName"),
             ("flotilla", "backup.keep=0", "keep"),
+            ("flotilla", "backup.schedule=daily", "schedule"),
+            ("flotilla", "storage.size=100Mi", "size"),
+            ("flotilla", "podAnnotations.a=1", "podAnnotations"),
+            ("flotilla", "tls.mode=accept", "set tls.secretName"),
             ("x" * 50, "replicas=3", "shorter release name"),
         ]:
             command = ["helm", "template", name, str(CHART), f"--set=image.repository=a,{values}"]

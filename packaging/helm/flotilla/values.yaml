@@ -16,6 +16,7 @@ clusterDomain: cluster.local
 
 # The volume of each peer. Kubernetes does not let an upgrade change these values.
 storage:
+  # At least 1Gi, because a peer keeps 512 MiB free.
   size: 20Gi
   # The default is the Kubernetes cluster's default class. Choose one with SSDs.
   className: ""

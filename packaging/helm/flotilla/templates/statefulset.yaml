@@ -1,3 +1,6 @@
+{{- if and (ne .Values.tls.mode "require") (not .Values.tls.secretName) }}
+{{- fail "tls.mode has no effect without a certificate: set tls.secretName" }}
+{{- end }}
 {{- $name := include "flotilla.name" . }}
 {{- $host := printf "$(POD_NAME).%s" (include "flotilla.domain" .) }}
 {{- $short := printf "%s.%s" $name .Release.Namespace }}
