@@ -18,8 +18,9 @@ const BYTES_PER_SYNC: u64 = 1 << 20;
 /// left.
 const NO_PREALLOCATION: &str = "allow_fallocate=false";
 /// Removes the blocks of deleted files from the cache. Otherwise a few records that are overwritten
-/// and read again and again fill the whole cache with their old versions.
-const UNCACHE_DELETED_FILES: &str = "uncache_aggressiveness=300";
+/// and read again and again fill the whole cache with their old versions. This value checks every block.
+/// With 300, RocksDB gives up on a file whose first 20 blocks are not cached.
+const UNCACHE_DELETED_FILES: &str = "uncache_aggressiveness=10000";
 /// For the lower levels, whose files live long.
 pub(super) const COMPRESSION: DBCompressionType = DBCompressionType::Lz4;
 
@@ -124,6 +125,8 @@ mod tests {
     #[test]
     fn the_cache_does_not_keep_the_blocks_of_deleted_files() {
         const RECORDS: u64 = 1_000;
+        /// The first blocks of each file are not cached.
+        const UNREAD: usize = 600;
         const VALUE: [u8; 1_000] = [b'v'; 1_000];
         let dir = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(dir.path()).unwrap();
@@ -131,9 +134,9 @@ mod tests {
         for _ in 0..10 {
             keys.clone().for_each(|key| engine.db.put_cf(engine.families().0, key, VALUE).unwrap());
             assert!(engine.compact(&[0], &[]).unwrap());
-            assert!(keys.clone().all(|key| engine.get_data(&key).unwrap().is_some()));
+            assert!(keys.clone().skip(UNREAD).all(|key| engine.get_data(&key).unwrap().is_some()));
         }
-        let (live, cached) = (RECORDS as usize * VALUE.len(), engine.cache.get_usage());
+        let (live, cached) = ((RECORDS as usize - UNREAD) * VALUE.len(), engine.cache.get_usage());
         assert!((live..3 * live).contains(&cached), "{cached} bytes are cached");
     }
 
