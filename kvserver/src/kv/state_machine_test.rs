@@ -327,6 +327,56 @@ fn an_update_of_a_damaged_record_stops_its_group_before_the_entry() {
     assert_eq!((machine.recovered(GroupId(1)).applied, machine.revision(GroupId(1))), (1, Some(1)));
 }
 
+/// Fails when it has used up its number of writes, as if the process had died there.
+struct DyingEngine(Arc<dyn Engine>, AtomicU64);
+
+impl Engine for DyingEngine {
+    fn write(&self, batch: &[GroupChanges]) -> Result<(), Fatal> {
+        let left = self.1.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1));
+        left.map_err(|_| Fatal::new("write", "the process has died"))?;
+        self.0.write(batch)
+    }
+
+    fn sync(&self) -> Result<(), Fatal> {
+        self.0.sync()
+    }
+
+    fn view(&self, group: GroupId) -> Box<dyn View + '_> {
+        self.0.view(group)
+    }
+
+    fn pin(&self, group: GroupId) -> Result<Box<dyn View + '_>, Fatal> {
+        self.0.pin(group)
+    }
+
+    fn groups(&self) -> Result<Vec<GroupId>, Fatal> {
+        self.0.groups()
+    }
+}
+
+/// A start continues an install only if the applied index is below that of the snapshot.
+#[test]
+fn an_interrupted_install_never_leaves_the_snapshots_index_without_its_records() {
+    let (group, position) = (GroupId(1), LogPosition { index: 1, term: 3 });
+    for writes in 0..8 {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = engine::open_memory(dir.path(), 1 << 20).unwrap();
+        let machine = KvStateMachine::new(Arc::clone(&engine)).unwrap();
+        machine.create_region(&region(1, b"", b"m")).unwrap();
+        apply(&machine, 1, 1, vec![command(1, &[("a", Some("1"))])]);
+        machine.sync().unwrap();
+        let (whole, mut snapshot) = (machine.content_hash(group).unwrap(), Vec::new());
+        machine.snapshot_save(group, &mut snapshot).unwrap();
+
+        let dying = DyingEngine(Arc::clone(&engine), AtomicU64::new(writes));
+        let dying = KvStateMachine::new(Arc::new(dying)).unwrap();
+        let loaded = dying.snapshot_load(group, position, &mut &snapshot[..]);
+        assert!(loaded.is_ok() || writes < 7, "the test does not reach the last write");
+        let found = KvStateMachine::new(engine).unwrap().content_hash(group).unwrap();
+        assert!(found == whole || (found.0 == 0 && loaded.is_err()), "after {writes} writes");
+    }
+}
+
 #[test]
 fn applied_index_and_commit_come_back_with_the_data() {
     let dir = tempfile::tempdir().unwrap();

@@ -64,7 +64,14 @@ impl KvStateMachine {
         if self.install_without_records(&meta, state)? {
             return self.sync_now();
         }
+        let applied = self.group(group).map_or(0, |own| own.state.lock().applied);
         if let Some(before) = self.make_room(&meta)? {
+            // A late split can have made a state at the snapshot's index. A start would take that
+            // index for a finished install, so it must be gone before the records are.
+            if applied >= position.index {
+                self.engine.write(&[region_changes(&before, &GroupState::empty(before.epoch))])?;
+                self.sync_now()?;
+            }
             self.delete_records(&before)?;
         }
         let empty = GroupState::empty(meta.epoch);
