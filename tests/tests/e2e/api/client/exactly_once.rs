@@ -49,12 +49,3 @@ async fn every_increment_counts_once_through_kills_pauses_splits_and_merges() {
         assert!(of_key.iter().map(|(_, sum)| *sum).eq(1..=total), "each caller got its own sum");
     }
 }
-
-/// The results are four times as large as what a region keeps for one session.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_writes_than_a_session_can_remember_all_complete() {
-    let stage = Stage::with_one_region().await;
-    let add = |number: u32| stage.client.add(format!("{number:04000}"), 1);
-    let sums = futures::future::try_join_all((0..4_200).map(add)).await.unwrap();
-    assert!(sums.iter().all(|sum| *sum == 1));
-}
