@@ -274,12 +274,7 @@ impl Identity {
         let is_undecided =
             matches!(cached.rights, Rights::Of { account: Err(Denial::Undecided(_)), .. });
         if cached.generation != generation || is_undecided {
-            let mut rights = self.credential.rights();
-            if let Rights::Of { account, .. } = &mut rights
-                && account.as_ref().is_ok_and(|account| self.user.as_ref() != Some(&account.name))
-            {
-                *account = Err(Denial::Undecided("the call is older than its token: call again"));
-            }
+            let rights = self.credential.rights().for_call_of(self.user.as_ref());
             let has_shrunk = cached.has_shrunk || !rights.include_all(&cached.rights);
             *cached = Cached { generation, rights, has_shrunk };
         }
@@ -338,6 +333,17 @@ const USERS_UNKNOWN: Denial =
     Denial::Undecided("this server has no current copy of the users: try again, or ask another");
 
 impl Rights {
+    /// A call that began before this server knew its token has no `user` for the audit log, so it must
+    /// begin again. The mode `report` ends no call, and must still log what the account lacks.
+    fn for_call_of(mut self, user: Option<&Arc<str>>) -> Rights {
+        if let Rights::Of { account, enforced: true } = &mut self
+            && account.as_ref().is_ok_and(|account| user != Some(&account.name))
+        {
+            *account = Err(Denial::Undecided("the call is older than its token: call again"));
+        }
+        self
+    }
+
     fn include(&self, grant: &Grant) -> bool {
         match self {
             Rights::All | Rights::Of { enforced: false, .. } => true,
@@ -360,6 +366,8 @@ impl Rights {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::users::Accounts;
+    use flotilla_client::pb;
 
     fn caller(tls: bool, certified: Option<Certified>, headers: &[(&'static str, &str)]) -> Caller {
         let peer = Peer { address: ([127, 0, 0, 1], 1).into(), tls, certified };
@@ -379,6 +387,19 @@ mod tests {
             assert_eq!(relayed.name(), name);
             assert!(relayed.check_node(true).is_err());
         }
+    }
+
+    #[test]
+    fn a_call_that_is_older_than_its_token_is_checked_in_the_mode_report() {
+        let accounts = Accounts::new(vec![pb::User { name: "a".into(), ..pb::User::default() }]);
+        let has_account = |user: Option<&str>, enforced| {
+            let account = Ok(Arc::clone(accounts.by_name("a").unwrap()));
+            let rights = Rights::Of { account, enforced }.for_call_of(user.map(Arc::from).as_ref());
+            matches!(rights, Rights::Of { account: Ok(_), .. })
+        };
+        assert!(has_account(None, false));
+        assert!(!has_account(None, true));
+        assert!(has_account(Some("a"), true));
     }
 
     #[test]

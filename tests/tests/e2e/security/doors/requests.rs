@@ -38,9 +38,8 @@ async fn a_user_gets_only_its_own_rights_on_every_way_and_loses_them_at_once() {
 
     peers.set_mode(AuthMode::Report).await;
     // A store that still has the mode `off` accepts the write, too, but logs nothing.
-    let client = connect(&peers, app.clone()).await;
     let reported = async || {
-        client.put("other/b", "").await.unwrap();
+        connect(&peers, app.clone()).await.put("other/b", "").await.unwrap();
         peers.has_logged(&["would deny", "user app needs the grant write:other/b"])
     };
     wait::until_async(WAIT_MAX, reported).await.expect("the write is reported");
