@@ -200,24 +200,6 @@ impl Part {
         index.is_some_and(|index| Part::file_name(index) == name)
     }
 
-    /// Returns the part of these records, and the contents of its file.
-    pub fn encode(keys: KeyRange, records: Vec<Record>) -> io::Result<(Part, Vec<u8>)> {
-        let count = records.len() as u64;
-        let message = Records { records }.encode_to_vec();
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-        encoder.write_all(&message)?;
-        let file = encoder.finish()?;
-        let part = Part {
-            start: keys.start,
-            end: keys.end,
-            records: count,
-            bytes: message.len() as u64,
-            file_bytes: file.len() as u64,
-            file_crc32c: crc32c::crc32c(&file),
-        };
-        Ok((part, file))
-    }
-
     pub fn describes(&self, file: &[u8]) -> bool {
         self.file_bytes == file.len() as u64 && self.file_crc32c == crc32c::crc32c(file)
     }
@@ -237,6 +219,44 @@ impl Part {
             && records.is_sorted_by(|a, b| a.key < b.key)
             && records.iter().all(is_valid);
         is_intact.then_some(records)
+    }
+}
+
+/// Collects the records of one part after the other.
+///
+/// Its memory is reused. With new large buffers for each part, glibc's heap fragments, and grows with
+/// the size of the backup.
+#[derive(Default)]
+pub struct PartEncoder {
+    records: u64,
+    message: Vec<u8>,
+    file: Vec<u8>,
+}
+
+impl PartEncoder {
+    /// Adds records whose keys follow those that it has.
+    pub fn add(&mut self, records: Vec<Record>) {
+        self.records += records.len() as u64;
+        // Protobuf reads consecutive messages as one, with all their records.
+        Records { records }.encode(&mut self.message).expect("a vector grows");
+    }
+
+    /// Returns the part of the added records and the contents of its file, and begins the next part.
+    pub fn finish(&mut self, keys: KeyRange) -> io::Result<(Part, &[u8])> {
+        self.file.clear();
+        let mut encoder = GzEncoder::new(&mut self.file, Compression::fast());
+        encoder.write_all(&self.message)?;
+        encoder.finish()?;
+        let part = Part {
+            start: keys.start,
+            end: keys.end,
+            records: std::mem::take(&mut self.records),
+            bytes: self.message.len() as u64,
+            file_bytes: self.file.len() as u64,
+            file_crc32c: crc32c::crc32c(&self.file),
+        };
+        self.message.clear();
+        Ok((part, &self.file))
     }
 }
 

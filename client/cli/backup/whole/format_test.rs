@@ -6,7 +6,7 @@ use std::path::Path;
 
 use flotilla_client::{KeyRange, pb};
 
-use super::format::{Header, MANIFEST, Manifest, Part, Record, UNFINISHED_MANIFEST};
+use super::format::{Header, MANIFEST, Manifest, Part, PartEncoder, Record, UNFINISHED_MANIFEST};
 use super::retention::{WORK_DIR, prune, publish};
 use super::verify::Archive;
 use super::writer::{Writer, file_names, find_unfinished, lock};
@@ -27,8 +27,10 @@ fn records(keys: &[&'static str]) -> Vec<Record> {
 
 /// Adds the parts that the writer lacks.
 fn add_parts(writer: &mut Writer) {
+    let mut encoder = PartEncoder::default();
     for (start, end, keys) in PARTS.into_iter().skip(writer.manifest.parts.len()) {
-        writer.add(KeyRange::new(start, end), records(keys)).unwrap();
+        records(keys).into_iter().for_each(|record| encoder.add(vec![record]));
+        writer.add(KeyRange::new(start, end), &mut encoder).unwrap();
     }
 }
 
@@ -94,8 +96,10 @@ fn swapped_files_and_a_newer_format_are_named() {
 #[test]
 fn a_part_with_a_right_checksum_and_wrong_records_is_rejected() {
     for keys in [&["b", "a"][..], &["a", "a"], &["a", "z"], &[""]] {
-        let (part, file) = Part::encode(KeyRange::new("", "c"), records(keys)).unwrap();
-        assert_eq!(part.decode(&file), None, "{keys:?}");
+        let mut encoder = PartEncoder::default();
+        encoder.add(records(keys));
+        let (part, file) = encoder.finish(KeyRange::new("", "c")).unwrap();
+        assert_eq!(part.decode(file), None, "{keys:?}");
     }
 }
 

@@ -14,7 +14,7 @@ use flotilla_client::{Client, Error, KeyRange, KeyValue};
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
-use super::format::{Header, Manifest, Record, time_text};
+use super::format::{Header, Manifest, PartEncoder, Record, time_text};
 use super::meter::Meter;
 use super::verify::Archive;
 use super::writer::{self, Writer};
@@ -35,7 +35,8 @@ Examples:
   kv backup --keep 7 /backup/daily
   kv backup verify /backup/before-upgrade";
 
-/// A part is written when it has this size in memory, or has taken about two seconds to read.
+/// A part is written when a restore needs this much memory for it, or when it has taken about
+/// two seconds to read.
 const PART_BYTES: u64 = 16 << 20;
 /// How often one command takes a moment, or continues after a store has failed.
 const ATTEMPTS_MAX: usize = 3;
@@ -194,8 +195,8 @@ impl Backup {
         meter.advance(0, writer.manifest.sum(|part| part.records));
         let mut next = writer.manifest.next_key();
         let mut start = next.clone().unwrap_or_default();
-        let (mut records, mut bytes, mut due) = (Vec::new(), 0, Instant::now());
-        let mut writing = in_thread(move || Ok(writer));
+        let (mut encoder, mut bytes, mut due) = (PartEncoder::default(), 0, Instant::now());
+        let mut writing = in_thread(move || Ok((writer, PartEncoder::default())));
         while let Some(from) = next {
             sleep_until(due).await;
             due = Instant::now();
@@ -211,21 +212,23 @@ impl Backup {
             let ttls = page.sessions.iter().filter(|session| session.transient);
             let ttls: HashMap<u64, u64> =
                 ttls.map(|session| (session.id, session.remaining_ms)).collect();
-            let before = records.len();
             bytes += (read + page.records.len() * size_of::<Record>()) as u64;
-            records.extend(page.records.into_iter().filter_map(|record| stored(record, &ttls)));
+            let records: Vec<Record> =
+                page.records.into_iter().filter_map(|record| stored(record, &ttls)).collect();
             let done = regions.partition_point(|region| region.start < page.region.start);
-            meter.advance(done + usize::from(page.last_of_region), (records.len() - before) as u64);
+            meter.advance(done + usize::from(page.last_of_region), records.len() as u64);
+            encoder.add(records);
             next = page.next;
             if bytes >= part_bytes || next.is_none() {
                 let end = next.clone().unwrap_or_default();
                 let keys = KeyRange::new(mem::replace(&mut start, end.clone()), end);
-                let (mut writer, records) = (writing.await?, mem::take(&mut records));
-                writing = in_thread(move || writer.add(keys, records).map(|()| writer));
+                let (mut writer, empty) = writing.await?;
+                let mut full = mem::replace(&mut encoder, empty);
+                writing = in_thread(move || writer.add(keys, &mut full).map(|()| (writer, full)));
                 bytes = 0;
             }
         }
-        let writer = writing.await?;
+        let (writer, _) = writing.await?;
         in_thread(move || writer.finish()).await
     }
 }

@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use flotilla_base::{durable, private};
 use flotilla_client::KeyRange;
 
-use super::format::{Header, MANIFEST, Manifest, Part, Record, SIGNATURE, UNFINISHED_MANIFEST};
+use super::format::{
+    Header, MANIFEST, Manifest, Part, PartEncoder, SIGNATURE, UNFINISHED_MANIFEST,
+};
 use super::verify::{Archive, read_file};
 use crate::failure::Failure;
 
@@ -99,13 +101,13 @@ impl Writer {
             .map_err(|error| Failure::file(&self.dir, &error))
     }
 
-    /// Adds the next part.
-    pub fn add(&mut self, keys: KeyRange, records: Vec<Record>) -> Result<(), Failure> {
+    /// Adds the records of `encoder` as the next part.
+    pub fn add(&mut self, keys: KeyRange, encoder: &mut PartEncoder) -> Result<(), Failure> {
         let path = self.dir.join(Part::file_name(self.manifest.parts.len()));
         let write = || -> io::Result<Part> {
-            let (part, contents) = Part::encode(keys, records)?;
+            let (part, contents) = encoder.finish(keys)?;
             let mut file = private::file().write(true).create_new(true).open(&path)?;
-            let written = file.write_all(&contents).and_then(|()| file.sync_all());
+            let written = file.write_all(contents).and_then(|()| file.sync_all());
             if written.is_err() {
                 // The partial file would keep a full disk full.
                 let _ = fs::remove_file(&path);
