@@ -26,7 +26,7 @@ GROW_FLAGS ?=
 PROFILE_FLAGS ?=
 ## BUDGET_FLAGS: for budget: BUDGET_FLAGS="--rows unary-puts-512 --seconds 20"
 BUDGET_FLAGS ?=
-## FAILOVER_FLAGS: for bench-failover, bench-failover-peers: FAILOVER_FLAGS="--kills 20 --cases killed --programs DIR"
+## FAILOVER_FLAGS: for bench, bench-peers, bench-failover, bench-failover-peers: FAILOVER_FLAGS="--kills 20 --cases killed --programs DIR"
 FAILOVER_FLAGS ?=
 ## SOAK_FLAGS: for soak: SOAK_FLAGS="--minutes 240 --json samples.jsonl"
 SOAK_FLAGS ?=
@@ -35,10 +35,11 @@ SOAK_FLAGS ?=
 .PHONY: bench-failover bench-failover-peers
 .PHONY: bench-oxia idle move restart active plan-sim grow inside microbench counts counts-update profile budget timeline soak
 
-bench: build ## measure throughput and latency, beside the published figures
+bench: build ## measure throughput, latency and failover, beside the published figures
 	$(BIN)/throughput table --out $(BENCH_OUT)/short $(BENCH_FLAGS)
+	$(BIN)/bench failover --cases killed $(FAILOVER_FLAGS)
 
-bench-full: dist ## every row three times, with the programs of dist: median, page and plots (28 minutes, after dist)
+bench-full: dist ## every row three times, with the programs of dist: median, page and plots (about 35 minutes, after dist)
 	$(DIST)/bench throughput table --suite full --repeats 3 --seconds 6 --warmup 2 --out $(BENCH_OUT)/full $(BENCH_FLAGS)
 
 build-peers: prepare
@@ -63,8 +64,9 @@ bench-oxia: build ## Oxia's Java client through the gate, beside the KV API (3 m
 	@scripts/deps-pulsar '$(CARGO_TARGET_DIR)/pulsar' client
 	$(BIN)/bench oxia
 
-bench-peers: build-peers ## the same load on etcd and Dragonboat, which it builds with Go (8 minutes)
+bench-peers: build-peers ## the same load on etcd and Dragonboat, which it builds with Go, and failover (about 25 minutes)
 	$(BIN)/throughput peers --repeats 3 --seconds 4 --warmup 1 --out $(BENCH_OUT)/peers $(BENCH_FLAGS)
+	$(BIN)/bench failover --cases killed --etcd '$(BIN)/peers/etcd' $(FAILOVER_FLAGS)
 
 bench-failover: build ## the write gap after 100 kills and 100 stops of a leader's store, busy and idle (30 minutes)
 	$(BIN)/bench failover $(FAILOVER_FLAGS)

@@ -55,7 +55,7 @@ pub fn draw(rows: &[Repeated], out: &Path) -> Result<Vec<Plot>, Error> {
             Ok(())
         };
     let height = |rows: &[&Row]| (rows.len() as i32 * BAR_STEP + 60) as u32;
-    let open = pick(&valid, |row| row.sent.offered_rate.is_some());
+    let open = pick(&valid, |row| row.sent.offered_rate.is_some() && row.setup.sync != Some(false));
     let beside = pick(&valid, |row| row.published().is_some());
     add(
         "Beside the published figures",

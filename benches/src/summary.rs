@@ -54,8 +54,10 @@ pub fn tables(rows: &[&Repeated]) -> String {
     if rows.is_empty() {
         return String::new();
     }
+    let (fixed, others): (Vec<&Repeated>, Vec<_>) =
+        rows.iter().partition(|r| has_fixed_rate(&r.row));
     let has_start_keys = |row: &Row| row.sent.keys.parse() == Ok(KeyMode::StartKey);
-    let (inside, rest): (Vec<_>, Vec<_>) = rows.iter().partition(|r| r.row.sent.rpc == "none");
+    let (inside, rest): (Vec<_>, Vec<_>) = others.iter().partition(|r| r.row.sent.rpc == "none");
     let (both_modes, others): (Vec<_>, Vec<_>) = rest.iter().partition(|r: &&&Repeated| {
         rows.iter().any(|other| other.row.name == r.row.name && has_start_keys(&other.row))
     });
@@ -68,13 +70,60 @@ pub fn tables(rows: &[&Repeated]) -> String {
         format!("{} | {}, {load}{batched}", row.name.trim_end_matches("-lease"), row.sent.clients)
     };
     let column = |row: &Row| {
-        let keys = if has_start_keys(row) { "start keys" } else { "1 M keys" };
-        row.sent.consistency.as_ref().map_or(keys.to_owned(), |reads| format!("{keys}, {reads}"))
+        let keys = match row.sent.keys.parse() {
+            Ok(KeyMode::Spread(count)) => format!("{} M keys", count as f64 / 1e6),
+            _ => "start keys".to_owned(),
+        };
+        row.sent.consistency.as_ref().map_or(keys.clone(), |reads| format!("{keys}, {reads}"))
     };
     origin(rows)
         + &grid(&both_modes, "row | load", line, column)
         + &grid(&others, "row | load", line, column)
         + &grid(&inside, "row", |row| row.name.clone(), |row| row.storage().to_owned())
+        + &by_rate(&fixed)
+}
+
+/// Whether the row is an open loop whose rate does not depend on another row.
+#[must_use]
+pub fn has_fixed_rate(row: &Row) -> bool {
+    row.sent.offered_rate.is_some() && row.sent.offered_percent.is_none()
+}
+
+/// The latencies and costs of rows with a fixed rate; empty without rows.
+#[must_use]
+pub fn by_rate(rows: &[&Repeated]) -> String {
+    if rows.is_empty() {
+        return String::new();
+    }
+    let mut table = Table::new([
+        "row",
+        ">ops/s",
+        ">p50 / p99 / p99.9, ms",
+        ">server cores",
+        ">server CPU per operation",
+        ">disk flushes per operation",
+    ]);
+    for Repeated { row, .. } in rows {
+        let name = match &row.system {
+            Some(system) => format!("{}, {system}", row.name),
+            None => row.name.clone(),
+        };
+        if let Some(reason) = &row.invalid {
+            table.row([name, format!("invalid: {reason}")]);
+            continue;
+        }
+        let latencies = [row.latency.p50_us, row.latency.p99_us, row.latency.p999_us];
+        let flushes = row.disk_flushes.map(|flushes| flushes as f64 / row.ops as f64);
+        table.row([
+            name,
+            thousands(row.ops_per_s.round() as u64),
+            latencies.map(|us| rounded(us as f64 / 1e3)).join(" / "),
+            rounded(row.ops_per_s / row.ops_per_core_s),
+            format!("{} µs", rounded(1e6 / row.ops_per_core_s)),
+            flushes.map_or("–".to_owned(), |flushes| format!("{flushes:.3}")),
+        ]);
+    }
+    format!("\n{table}")
 }
 
 /// A table with each row in the cell of its `line` and `column`, in the order of their appearance.
@@ -135,6 +184,16 @@ mod tests {
         rows[0].origin.commit = Some("0123abc".to_owned());
         let text = tables(&median::of(&rows).iter().collect::<Vec<_>>());
         assert!(text.contains("Flotilla version: 0.2.") && !text.contains("0123abc"), "{text}");
+    }
+
+    #[test]
+    fn a_row_with_a_fixed_rate_shows_its_costs() {
+        let mut fixed = row("rate-10000", 1e4, false);
+        (fixed.sent.offered_rate, fixed.ops_per_core_s) = (Some(1e4), 2e4);
+        (fixed.ops, fixed.disk_flushes, fixed.latency.p99_us) = (1_000, Some(300), 4_200);
+        let text = tables(&median::of(&[fixed]).iter().collect::<Vec<_>>());
+        let line = "| rate-10000 | 10,000 | 0.00 / 4.2 / 0.00 | 0.50 | 50 µs | 0.300 |\n";
+        assert!(text.ends_with(line) && text.matches("rate-10000").count() == 1, "{text}");
     }
 
     #[test]

@@ -4,32 +4,37 @@ use crate::error::Error;
 use procfs::{Current, CurrentSI, LoadAverage};
 use std::path::Path;
 
-/// Processor time of the whole machine since its start, in ticks.
+/// Processor time of the whole machine since its start, in ticks, and its disk flushes.
 #[derive(Clone, Copy, Debug)]
 pub struct MachineTime {
     busy: u64,
     steal: u64,
     total: u64,
+    flushes: u64,
 }
 
-/// Use of all processors over a time, in percent.
+/// Use of all processors and disks over a time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Shares {
     /// Time in which they worked for this machine.
     pub busy_percent: f64,
     /// Time that the host gave to others while this machine had work.
     pub steal_percent: f64,
+    /// Flushes of the disks' write caches. A sync causes one or two, or none without such a cache.
+    pub flushes: u64,
 }
 
 impl MachineTime {
-    /// Reads `/proc/stat`.
+    /// Reads `/proc/stat` and `/proc/diskstats`.
     pub fn now() -> Result<Self, Error> {
         let cpu = procfs::KernelStats::current()?.total;
         let idle = cpu.idle + cpu.iowait.unwrap_or(0);
         let interrupts = cpu.irq.unwrap_or(0) + cpu.softirq.unwrap_or(0);
         let busy = cpu.user + cpu.nice + cpu.system + interrupts;
         let steal = cpu.steal.unwrap_or(0);
-        Ok(MachineTime { busy, steal, total: busy + steal + idle })
+        let disks = procfs::diskstats().unwrap_or_default();
+        let flushes = disks.iter().filter_map(|disk| disk.flushes).sum();
+        Ok(MachineTime { busy, steal, total: busy + steal + idle, flushes })
     }
 
     /// The use between `earlier` and `self`.
@@ -40,6 +45,7 @@ impl MachineTime {
         Shares {
             busy_percent: percent(self.busy, earlier.busy),
             steal_percent: percent(self.steal, earlier.steal),
+            flushes: self.flushes.saturating_sub(earlier.flushes),
         }
     }
 }
@@ -92,9 +98,9 @@ mod tests {
 
     #[test]
     fn stolen_time_is_not_busy() {
-        let before = MachineTime { busy: 100, steal: 10, total: 1_000 };
-        let after = MachineTime { busy: 150, steal: 30, total: 1_100 };
-        let expected = Shares { busy_percent: 50.0, steal_percent: 20.0 };
+        let before = MachineTime { busy: 100, steal: 10, total: 1_000, flushes: 3 };
+        let after = MachineTime { busy: 150, steal: 30, total: 1_100, flushes: 10 };
+        let expected = Shares { busy_percent: 50.0, steal_percent: 20.0, flushes: 7 };
         assert_eq!(after.since(before), expected);
     }
 

@@ -165,6 +165,9 @@ pub struct Row {
     /// `cpu_percent`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steal_percent: Option<f64>,
+    /// Flushes of the machine's disks; absent in old rows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_flushes: Option<u64>,
     /// A description of the machine.
     pub machine: String,
     /// Why the row is invalid.
@@ -228,6 +231,7 @@ impl Row {
             load_average: round(measured.load_average),
             cpu_percent: round(measured.shares.busy_percent),
             steal_percent: Some(round(measured.shares.steal_percent)),
+            disk_flushes: Some(measured.shares.flushes),
             invalid: invalid.or(unsynced).or_else(too_many),
             processes: measured.processes,
             error_texts: measured.error_texts,

@@ -29,7 +29,7 @@ fn row_on(file_system: &str, sync: bool, errors: u64, invalid: Option<&str>) -> 
         latency_us,
         took: Duration::from_secs(2),
         processes: vec![usage("store-1", 0.5), usage(LOAD, 9.0)],
-        shares: Shares { busy_percent: 80.0, steal_percent: 12.5 },
+        shares: Shares { busy_percent: 80.0, steal_percent: 12.5, flushes: 0 },
         load_average: 4.5,
     };
     Row::new("batched-rocksdb", (&workload).into(), setup, measured, invalid.map(str::to_owned))

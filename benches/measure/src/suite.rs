@@ -12,10 +12,17 @@ use std::time::Duration;
 
 /// Number of keys of the mode `spread` in the table.
 pub const SPREAD_KEYS: u64 = 1_000_000;
+/// The keys of the rows whose data does not fit into the caches.
+const MANY_KEYS: KeyMode = KeyMode::Spread(10 * SPREAD_KEYS);
+/// The rows with a fixed rate: name and operations a second.
+pub const RATES: [(&str, u32); 3] =
+    [("rate-1000", 1_000), ("rate-10000", 10_000), ("rate-100000", 100_000)];
+/// The size of their values.
+pub const RATE_VALUE_BYTES: usize = 128;
 /// The row whose rate with spread keys is the maximum that open-loop rows take their shares of.
 pub const MAXIMUM: &str = "batched-rocksdb";
 /// Limit of operations in flight in an open loop. Further ones wait, which counts as latency.
-const OPEN_LOOP_MAX: usize = 100_000;
+pub const OPEN_LOOP_MAX: usize = 100_000;
 
 /// A figure published for a comparable program, measured on other machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +72,8 @@ pub struct RowSpec {
     pub keys: KeyMode,
     /// In an open loop, the percentage of the maximum.
     pub share: Option<u32>,
+    /// In an open loop without a share, the operations a second.
+    rate: Option<u32>,
 }
 
 const SERVERS: Servers = Servers {
@@ -92,13 +101,14 @@ const BATCHED: RowSpec = RowSpec {
     value_bytes: 16,
     keys: SPREAD,
     share: None,
+    rate: None,
 };
 const UNBATCHED: RowSpec = RowSpec { clients: 2, batching: false, in_flight: 512, ..BATCHED };
 const PUTS: RowSpec = RowSpec { write_percent: 100, ..UNBATCHED };
 const GETS: RowSpec = RowSpec { write_percent: 0, ..UNBATCHED };
 
 /// The sections of the report, in order: key and title.
-pub const SECTIONS: [(&str, &str); 10] = [
+pub const SECTIONS: [(&str, &str); 11] = [
     ("published", "The published rows"),
     ("lease", "Reads by the leader's lease"),
     ("latency", "One operation at a time"),
@@ -106,6 +116,7 @@ pub const SECTIONS: [(&str, &str); 10] = [
     ("one kind", "Puts only, gets only"),
     ("open loop", "Latency at a fixed rate"),
     ("values", "Size of values"),
+    ("keys", "Number of keys"),
     ("groups", "Number of groups"),
     ("storage", "What storage and sync cost"),
     ("inside", "The engine alone, without a client network"),
@@ -159,13 +170,25 @@ const ONE_PUT: RowSpec = RowSpec {
 };
 const ONE_GET: RowSpec = RowSpec { name: "one-get", write_percent: 0, ..ONE_PUT };
 
-/// The published rows. The row with one put at a time gets a cluster that has not just written
-/// millions of records, as their compaction would slow down its disk.
+/// The published rows. The rows with one put at a time and with a fixed rate get a cluster that has
+/// not just written millions of records, as their compaction would slow down its disk.
 fn first_rows() -> Vec<RowSpec> {
     let mut rows = published_rows();
     let first = rows.iter().position(|kind| kind.servers == ONE_PUT.servers);
-    rows.insert(first.unwrap_or(rows.len()), ONE_PUT);
+    let first = first.unwrap_or(rows.len());
+    rows.splice(first..first, std::iter::once(ONE_PUT).chain(RATES.map(rate_row)));
     rows
+}
+
+fn rate_row((name, rate): (&'static str, u32)) -> RowSpec {
+    RowSpec {
+        name,
+        section: "open loop",
+        in_flight: OPEN_LOOP_MAX,
+        value_bytes: RATE_VALUE_BYTES,
+        rate: Some(rate),
+        ..BATCHED
+    }
 }
 
 fn open_loop_rows() -> Vec<RowSpec> {
@@ -228,6 +251,7 @@ pub fn full() -> Vec<RowSpec> {
     rows.extend(value_rows());
     rows.extend(one_append_rows());
     rows.extend(group_rows());
+    rows.extend(many_keys_rows());
     rows.extend(storage_rows());
     with_lease_rows(rows)
 }
@@ -322,8 +346,23 @@ fn value_rows() -> Vec<RowSpec> {
         row("value-16", 16),
         row("value-128", 128),
         row("value-1024", 1 << 10),
+        row("value-4096", 4 << 10),
         row("value-16384", 16 << 10),
+        RowSpec {
+            name: "unary-value-16384",
+            section: "values",
+            rpc: Rpc::Unary,
+            value_bytes: 16 << 10,
+            in_flight: 64,
+            ..PUTS
+        },
     ]
+}
+
+/// The gets come first, because the table fills the cluster for them.
+fn many_keys_rows() -> [RowSpec; 2] {
+    let mixed = RowSpec { name: "batched-10m", section: "keys", keys: MANY_KEYS, ..BATCHED };
+    [RowSpec { name: "gets-batched-10m", write_percent: 0, ..mixed }, mixed]
 }
 
 fn group_rows() -> Vec<RowSpec> {
@@ -344,6 +383,7 @@ fn storage_rows() -> Vec<RowSpec> {
         row("log-raft-engine", Servers { log_engine: Some("raft-engine"), ..SERVERS }),
         row("log-rocksdb", Servers { log_engine: rocksdb, ..SERVERS }),
         row("log-rocksdb-every-write", Servers { log_engine: rocksdb, direct: true, ..SERVERS }),
+        RowSpec { servers: unsynced, ..rate_row(("sync-off-rate-10000", 10_000)) },
         row("sync-off", unsynced),
         RowSpec { section: "storage", servers: unsynced, name: "sync-off-one-put", ..ONE_PUT },
     ]
@@ -359,6 +399,7 @@ impl RowSpec {
     /// The load of this row; `maximum` is the rate that open-loop rows take their share of.
     #[must_use]
     pub fn workload(&self, seconds: Duration, warmup: Duration, maximum: Option<f64>) -> Workload {
+        let share = self.share.zip(maximum).map(|(percent, max)| max * f64::from(percent) / 100.0);
         Workload {
             clients: self.clients,
             batching: self.batching,
@@ -369,7 +410,7 @@ impl RowSpec {
             value_bytes: self.value_bytes,
             keys: self.keys,
             in_flight: self.in_flight,
-            rate: self.share.zip(maximum).map(|(percent, max)| max * f64::from(percent) / 100.0),
+            rate: share.or(self.rate.map(f64::from)),
             seconds,
             warmup,
         }
@@ -436,7 +477,7 @@ mod tests {
                 assert!(workload.validate().is_ok(), "{}", kind.name);
                 let by_lease = workload.consistency == Consistency::Lease;
                 assert_eq!(kind.name.ends_with("-lease"), by_lease, "{}", kind.name);
-                assert_eq!(workload.rate.is_some(), kind.share.is_some());
+                assert_eq!(workload.rate.is_some(), kind.share.or(kind.rate).is_some());
             }
         }
     }
@@ -445,7 +486,8 @@ mod tests {
     fn a_row_is_found_by_its_name_with_spread_keys() {
         for name in names() {
             let kind = find(name).unwrap();
-            assert_eq!((kind.name, kind.keys), (name, SPREAD));
+            let keys = if name.ends_with("-10m") { MANY_KEYS } else { SPREAD };
+            assert_eq!((kind.name, kind.keys), (name, keys));
         }
         assert!(find("none-such").is_none());
     }

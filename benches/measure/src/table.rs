@@ -25,7 +25,7 @@ use flotilla_raftstore::log::LogEngine;
 use std::time::Duration;
 
 /// Limit of attempts to fill a cluster before a row that only reads.
-const FILLS_MAX: usize = 10;
+const FILLS_MAX: usize = 30;
 
 /// The times and repetitions of each row.
 #[derive(Clone, Copy, Debug)]

@@ -26,6 +26,9 @@ pub const PREFIX: &str = "peer-";
 /// Number of keys in the rows beside etcd: few enough that the puts create all of them.
 pub const KEYS: u64 = 10_000;
 
+/// The size of the values in the row with large ones.
+pub const LARGE_VALUE_BYTES: usize = 16 << 10;
+
 const ETCD: &str = "\
 Both systems get the same load program and 10,000 keys. The comparison is not equal in these respects:
 
@@ -68,10 +71,10 @@ pub fn is_peers_row(row: &Row) -> bool {
     row.name.starts_with(PREFIX)
 }
 
-/// A peer's rows, by its name and version.
+/// A peer's rows without a fixed rate, by its name and version.
 fn by_peer<'a>(rows: &[&'a Repeated]) -> Vec<(&'a str, Vec<&'a Repeated>)> {
     let mut peers: Vec<(&str, Vec<&Repeated>)> = Vec::new();
-    for row in rows {
+    for row in rows.iter().filter(|repeated| !summary::has_fixed_rate(&repeated.row)) {
         let Some(system) = row.row.system.as_deref() else { continue };
         match peers.iter_mut().find(|(name, _)| *name == system) {
             Some((_, rows)) => rows.push(row),
@@ -97,6 +100,7 @@ fn ratio(rows: &[&Repeated], theirs: &Row) -> Option<f64> {
 fn work(row: &Row) -> &'static str {
     match row.sent.write_percent {
         100 if row.sent.batching => "batched puts",
+        100 if row.sent.value_bytes == LARGE_VALUE_BYTES => "puts of 16 KiB",
         100 => "puts",
         0 if row.sent.rpc == "none" => "ReadIndex",
         0 => "gets",
@@ -126,7 +130,8 @@ pub fn compare(rows: &[&Repeated]) -> String {
         }
         let _ = write!(text, "\n{table}\n{method}");
     }
-    if text.is_empty() { text } else { summary::origin(rows) + &text }
+    let fixed: Vec<_> = rows.iter().copied().filter(|r| summary::has_fixed_rate(&r.row)).collect();
+    if text.is_empty() { text } else { summary::origin(rows) + &text + &summary::by_rate(&fixed) }
 }
 
 /// A sentence for each peer, with the range of the ratios for each kind of work.
@@ -142,8 +147,10 @@ pub fn sentences(rows: &[&Repeated]) -> String {
             let range = if low == high { low } else { format!("{low} to {high}") };
             Some(format!("{range} times for {kind}"))
         };
-        let claims: Vec<String> =
-            ["puts", "gets", "batched puts", "ReadIndex"].into_iter().filter_map(claim).collect();
+        let claims: Vec<String> = ["puts", "puts of 16 KiB", "gets", "batched puts", "ReadIndex"]
+            .into_iter()
+            .filter_map(claim)
+            .collect();
         // Without the date and commit of a version that has no tag.
         let name = system.split(".0.0-").next().unwrap_or(system);
         let inside = if theirs[0].row.sent.rpc == "none" { " (both without clients)" } else { "" };

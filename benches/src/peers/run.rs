@@ -1,7 +1,7 @@
 //! Runs the same rows on Flotilla and on etcd.
 
 use super::etcd::Cluster;
-use super::{KEYS, PREFIX};
+use super::{KEYS, LARGE_VALUE_BYTES, PREFIX};
 use crate::error::Error;
 use crate::keys::{KeyMode, Keys};
 use crate::load;
@@ -9,6 +9,7 @@ use crate::machine;
 use crate::playground::{Options, Playground};
 use crate::processes::why_incomplete;
 use crate::report::{Row, Setup};
+use crate::suite::{OPEN_LOOP_MAX, RATE_VALUE_BYTES};
 use crate::table::{self, Observer, Times};
 use crate::workload::{BATCH_OPS_MAX, Rpc, Workload};
 
@@ -21,13 +22,17 @@ const ROWS: [(&str, usize, u32); 6] = [
     ("get-1", 1, 0),
     ("get-512", 512, 0),
 ];
+/// Name and operations a second. etcd reaches none that is much higher on a small machine.
+const RATES: [(&str, u32); 2] = [("rate-1000", 1_000), ("rate-5000", 5_000)];
+/// Name of the row with large values.
+const LARGE: &str = "put-16384";
 /// Transactions of 100 puts in flight.
 const TRANSACTIONS: usize = 64;
 /// Name of the row with batches and transactions.
 const BATCHES: &str = "put-100";
 
 /// Number of rows in a pass.
-pub const ROWS_A_PASS: usize = 3 * ROWS.len() + 2;
+pub const ROWS_A_PASS: usize = 3 * (ROWS.len() + 1) + 2 * RATES.len() + 2;
 
 /// Runs all passes. If a system does not start, its rows of that pass are missing; if a row cannot
 /// be measured, only that row is. `version` is etcd's.
@@ -51,13 +56,14 @@ async fn flotilla(times: Times, pass: usize, observer: &mut dyn Observer) -> Res
         }
     };
     let at = [playground.placement().to_owned()];
-    let mut rows = Vec::new();
+    let mut rows = Vec::from(rate_rows(times));
     for (name, in_flight, write_percent) in ROWS {
         for rpc in [Rpc::Unary, Rpc::Stream] {
             rows.push((name, workload(times, rpc, false, in_flight, write_percent)));
         }
     }
     rows.push((BATCHES, workload(times, Rpc::Stream, true, TRANSACTIONS * BATCH_OPS_MAX, 100)));
+    rows.extend([Rpc::Unary, Rpc::Stream].map(|rpc| large_row(times, rpc)));
     for (name, workload) in rows {
         let name = format!("{PREFIX}{name}");
         match table::run_on_own_cluster(&name, &workload, &at, observer).await {
@@ -84,13 +90,12 @@ async fn peer(
             return Ok(());
         }
     };
-    let mut rows: Vec<_> = ROWS
-        .into_iter()
-        .map(|(name, in_flight, percent)| {
-            (name, workload(times, Rpc::Unary, false, in_flight, percent))
-        })
-        .collect();
+    let mut rows = Vec::from(rate_rows(times));
+    rows.extend(ROWS.map(|(name, in_flight, percent)| {
+        (name, workload(times, Rpc::Unary, false, in_flight, percent))
+    }));
     rows.push((BATCHES, workload(times, Rpc::Unary, true, TRANSACTIONS, 100)));
+    rows.push(large_row(times, Rpc::Unary));
     for (name, workload) in rows {
         match etcd_row(name, &workload, &cluster, version, observer).await {
             Ok(mut row) => {
@@ -133,6 +138,19 @@ async fn etcd_row(
     let mut row = Row::new(&format!("{PREFIX}{name}"), workload.into(), setup, measured, missing);
     row.system = Some(version.to_owned());
     Ok(row)
+}
+
+/// They run first, while no compaction does.
+fn rate_rows(times: Times) -> [(&'static str, Workload); RATES.len()] {
+    RATES.map(|(name, rate)| {
+        let unary = workload(times, Rpc::Unary, false, OPEN_LOOP_MAX, 90);
+        (name, Workload { rate: Some(f64::from(rate)), value_bytes: RATE_VALUE_BYTES, ..unary })
+    })
+}
+
+/// It runs last, because it leaves the most data.
+fn large_row(times: Times, rpc: Rpc) -> (&'static str, Workload) {
+    (LARGE, Workload { value_bytes: LARGE_VALUE_BYTES, ..workload(times, rpc, false, 64, 100) })
 }
 
 fn workload(

@@ -11,7 +11,7 @@ use flotilla_benches::files::JsonLines;
 use flotilla_benches::keys::KeyMode;
 use flotilla_benches::playground::{Options, Playground};
 use flotilla_benches::processes::{Sample, Server};
-use flotilla_benches::report::thousands;
+use flotilla_benches::report::{ms, thousands};
 use flotilla_benches::suite::{self, RowSpec};
 use flotilla_benches::workload::{Workload, seconds, window};
 use flotilla_benches::{Error, machine, median, status, table};
@@ -65,7 +65,9 @@ impl Cli {
             rows => rows.iter().any(|name| name == kind.name),
         });
         match kinds.iter().find(|kind| kind.share.is_some()) {
-            Some(open) => Err(Error::Invalid(format!("--rows: {} has a fixed rate", open.name))),
+            Some(RowSpec { name, .. }) => Err(Error::Invalid(format!(
+                "--rows: the rate of {name} depends on the build; use a row such as rate-10000"
+            ))),
             None => Ok(kinds),
         }
     }
@@ -75,6 +77,7 @@ impl Cli {
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 struct Turn {
     ops_per_s: f64,
+    p99_us: u64,
     /// The servers' CPU time from the warm-up to the end of their checkpoints.
     cpu_s: f64,
     /// That of the other cluster in the same time, which should be next to nothing.
@@ -90,8 +93,10 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
     let json = JsonLines::create(cli.json.as_deref())?;
     println!("{}\n", machine::describe_with_temp_dir());
     println!("Medians of {} pairs; percentages are new to old within a pair.\n", cli.pairs);
-    println!("| row | keys | old ops/s | new ops/s | ratio | its quartiles | CPU an operation |");
-    println!("|---|---|--:|--:|--:|--:|--:|");
+    println!(
+        "| row | keys | old ops/s | new ops/s | ratio | its quartiles | CPU an operation | old / new p99, ms |"
+    );
+    println!("|---|---|--:|--:|--:|--:|--:|--:|");
     for kinds in kinds.chunk_by_mut(|a, b| a.servers == b.servers) {
         // Light rows first: in a full store even their checkpoints are large.
         kinds.sort_by_key(|kind| kind.keys != KeyMode::StartKey);
@@ -155,11 +160,13 @@ fn figures(pairs: &[[Turn; 2]]) -> String {
     let quarter = ratios.len() / 4;
     let (low, high) = (ratios[quarter], ratios[ratios.len() - 1 - quarter]);
     format!(
-        "{} | {} | **{:.1} %** | {low:.0} to {high:.0} % | {:.1} %",
+        "{} | {} | **{:.1} %** | {low:.0} to {high:.0} % | {:.1} % | {} / {}",
         thousands(median(all(|[old, _]| old.ops_per_s)) as u64),
         thousands(median(all(|[_, new]| new.ops_per_s)) as u64),
         median(ratios),
         median(all(|[old, new]| 100.0 * (new.cpu_s / new.ops_per_s) / (old.cpu_s / old.ops_per_s))),
+        ms(median(all(|[old, _]| old.p99_us as f64)) as u64),
+        ms(median(all(|[_, new]| new.p99_us as f64)) as u64),
     )
 }
 
@@ -185,7 +192,8 @@ impl Cluster {
         let row = table::run_row("compare", load, &self.placements, |_, _| {}).await?;
         self.wait_quiet(load).await?;
         let (cpu_s, other_cpu_s) = (self.cpu_s_since(&before), other.cpu_s_since(&other_before));
-        Ok((Turn { ops_per_s: row.ops_per_s, cpu_s, other_cpu_s }, row.invalid))
+        let p99_us = row.latency.p99_us;
+        Ok((Turn { ops_per_s: row.ops_per_s, p99_us, cpu_s, other_cpu_s }, row.invalid))
     }
 
     /// Waits until what `load` has just written is in checkpoints, and no compaction runs.
@@ -236,16 +244,16 @@ mod tests {
 
     #[test]
     fn the_ratio_is_the_median_of_the_pairs_and_not_that_of_the_medians() {
-        let turn = |ops_per_s| Turn { ops_per_s, cpu_s: 1.0, other_cpu_s: 0.0 };
+        let turn = |ops_per_s| Turn { ops_per_s, p99_us: 1_500, cpu_s: 1.0, other_cpu_s: 0.0 };
         let pairs = [[100.0, 50.0], [200.0, 400.0], [600.0, 300.0]].map(|pair| pair.map(turn));
-        assert_eq!(figures(&pairs), "200 | 300 | **50.0 %** | 50 to 200 % | 200.0 %");
+        assert_eq!(figures(&pairs), "200 | 300 | **50.0 %** | 50 to 200 % | 200.0 % | 1.50 / 1.50");
     }
 
     #[test]
-    fn rows_have_both_key_modes_and_no_fixed_rate() {
+    fn rows_have_both_key_modes_and_no_share_of_a_maximum() {
         let kinds = |line: &str| Cli::parse_from(line.split(' ')).kinds();
         assert_eq!(kinds("compare --old a").unwrap().len(), 4 * 2 + 2);
-        assert_eq!(kinds("compare --old a --rows unbatched,gets-64").unwrap().len(), 3);
+        assert_eq!(kinds("compare --old a --rows unbatched,rate-1000").unwrap().len(), 3);
         assert!(kinds("compare --old a --rows open-50").is_err());
     }
 }

@@ -96,7 +96,7 @@ mod tests {
             window: Duration::from_secs(2),
             servers: OURS.map(|name| Server { name: name.to_owned(), pid: 0 }).into(),
             processes: OURS.iter().map(usage).collect(),
-            shares: Shares { busy_percent: 1.0, steal_percent: 0.0 },
+            shares: Shares { busy_percent: 1.0, steal_percent: 0.0, flushes: 0 },
             load_average: 1.0,
             regions: 5,
             keys: 10,
