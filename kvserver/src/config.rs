@@ -309,10 +309,6 @@ pub struct ServerSettings {
     /// disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_reserve_mib: Option<u64>,
-    /// Under a light load from several callers, the store works and syncs its log only once in so
-    /// many microseconds. This saves CPU and disk operations, and adds up to three intervals to a
-    /// request. A lone caller never waits. At most 10000; 0 turns pacing off. Default: `1000`.
-    pub pace_interval_us: u64,
 }
 
 impl Default for ServerSettings {
@@ -323,7 +319,6 @@ impl Default for ServerSettings {
             streams_max: 4_096,
             connections_max: None,
             disk_reserve_mib: None,
-            pace_interval_us: 1_000,
         }
     }
 }
@@ -489,7 +484,6 @@ impl Settings {
         let ranges = [
             ("server.worker_threads", self.server.worker_threads, 1, 256),
             ("server.streams_max", self.server.streams_max as usize, 1, 1 << 20),
-            ("server.pace_interval_us", self.server.pace_interval_us as usize, 0, 10_000),
             ("limits.requests_max", self.limits.requests_max, 1, 1 << 20),
             ("limits.bytes_max", self.limits.bytes_max, MESSAGE_BYTES_MAX, 1 << 40),
             ("watch.history_bytes_max", self.watch.history_bytes_max, 64 << 10, 1 << 40),

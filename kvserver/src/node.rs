@@ -29,7 +29,6 @@ use confirm::confirm;
 use flotilla_client::mq::MqError;
 use flotilla_placement::client::PlacementClient;
 use flotilla_placement::witness::{RolledBack, Witness};
-use flotilla_raftstore::Pacer;
 use flotilla_raftstore::{Fatal, LogError, StartError, Store};
 use flotilla_server::describe;
 use flotilla_server::folder::FolderError;
@@ -39,7 +38,7 @@ use open::OpenedStore;
 use running::RunningStore;
 use server::StoreServer;
 use std::net::TcpListener;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
@@ -137,13 +136,8 @@ pub fn run_embedded(settings: Settings, embedder: impl FnOnce(Embedded)) -> Resu
     let member = settings.placement_member.clone().zip(member_port);
     let member =
         member.map(|(settings, port)| PlacementMember::start(settings, port)).transpose()?;
-    let pacer = Arc::new(OnceLock::new());
-    let runtime = runtime(&settings, Arc::clone(&pacer))
+    let runtime = runtime(settings.server.worker_threads)
         .map_err(|source| NodeError::Io { what: "starting the runtime", source })?;
-    let embedder = move |parts: Embedded| {
-        pacer.get_or_init(|| parts.store.pacer().clone());
-        embedder(parts);
-    };
     let result = runtime.block_on(run_store(settings, listener, folder, embedder));
     // Blocking calls may still run; nothing is lost if they are cut off.
     runtime.shutdown_timeout(FINISH_TIMEOUT);
@@ -153,16 +147,12 @@ pub fn run_embedded(settings: Settings, embedder: impl FnOnce(Embedded)) -> Resu
     result
 }
 
-/// With one thread, the caller's own. If it also runs the shard, it pauses as `pacer` says.
-fn runtime(settings: &Settings, pacer: Arc<OnceLock<Pacer>>) -> std::io::Result<Runtime> {
-    let threads = settings.server.worker_threads;
+/// With one thread, the caller's own.
+fn runtime(threads: usize) -> std::io::Result<Runtime> {
     let mut builder = match threads {
         1 => Builder::new_current_thread(),
         _ => Builder::new_multi_thread(),
     };
-    if running::shard_shares_thread(settings) {
-        builder.on_thread_park(move || pacer.get().map_or((), Pacer::pause));
-    }
     builder.worker_threads(threads).thread_name("net").enable_all().build()
 }
 

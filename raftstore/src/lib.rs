@@ -229,7 +229,7 @@ pub use recovery::offline::{
     GroupWithoutQuorum, OfflineError, force_leader, force_leader_after, groups_without_quorum,
 };
 pub use recovery::{RecoveredGroup, quarantine_all, recover_groups};
-pub use runtime::{Pacer, ShardTask, Store, StoreBuilder};
+pub use runtime::{ShardTask, Store, StoreBuilder};
 pub use shard::{Shard, ShardConfig};
 pub use snapshot::{SnapshotDir, SnapshotId, SnapshotStore, SnapshotWorker, SyncFailed};
 pub use status::{GroupView, PeerProgress, QueueStatus, ReplicaStatus, Role, ShardGauges};

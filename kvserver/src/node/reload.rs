@@ -9,14 +9,12 @@ use flotilla_server::connections::Connections;
 use flotilla_server::reload::{self, Common};
 use std::convert::Infallible;
 use std::sync::LazyLock;
-use std::time::Duration;
 use tokio::sync::watch;
 
 /// What [`RunningStore::apply`] changes.
-const RELOADABLE: [&str; 8] = [
+const RELOADABLE: [&str; 7] = [
     "server.connections_max",
     "server.disk_reserve_mib",
-    "server.pace_interval_us",
     "raft.snapshot_bytes_per_second",
     "transport.snapshot_bytes_per_second",
     "watch.history_bytes_max",
@@ -53,7 +51,6 @@ impl RunningStore {
     fn apply(&self, settings: &Settings, connections: &Connections) {
         connections.set_max(settings.server.connections_max);
         self.disk.set_reserve(settings.server.disk_reserve_mib.map(|mib| mib << 20));
-        self.store.pacer().set_interval(Duration::from_micros(settings.server.pace_interval_us));
         self.store.set_snapshot_rate(settings.raft.snapshot_bytes_per_second);
         self.transport.set_snapshot_rate(settings.transport.snapshot_bytes_per_second);
         self.machine.watches().set_limits(settings.watch);

@@ -20,13 +20,7 @@ use flotilla_server::users::{self, users};
 use flotilla_server::{gateway, http_pages};
 use prometheus::Registry;
 use std::sync::Arc;
-use std::time::Duration;
 use tonic::service::Routes;
-
-/// With one thread for everything, a request is served without a switch of threads.
-pub(super) fn shard_shares_thread(settings: &Settings) -> bool {
-    settings.server.worker_threads == 1 && settings.raft.shards == 1
-}
 
 /// A store whose groups run.
 pub(super) struct RunningStore {
@@ -82,7 +76,8 @@ impl RunningStore {
             on_fatal: Arc::new(|fatal| PROGRAM.exit_on_fatal(&fatal)),
             seed: rand::random(),
         };
-        let store = if shard_shares_thread(&settings) {
+        // With one thread for everything, a request is served without a switch of threads.
+        let store = if settings.server.worker_threads == 1 && settings.raft.shards == 1 {
             builder.start_with(&|shard| {
                 tokio::spawn(shard);
                 Ok(())
@@ -95,7 +90,6 @@ impl RunningStore {
         let gauge = DiskGauge::new(folders, reserve);
         let disk = DiskMonitor::start(gauge, store.clone(), Arc::clone(&machine))
             .map_err(|source| NodeError::Io { what: "watching the disk", source })?;
-        store.pacer().set_interval(Duration::from_micros(settings.server.pace_interval_us));
         transport.set_inbound(Arc::new(store.clone()));
         let address = settings.advertise.to_string();
         let features = transport.features();

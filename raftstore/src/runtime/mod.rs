@@ -6,7 +6,6 @@
 //!    shard.
 //! 2. The loop of the shard (`threads.rs`) takes the whole inbox, runs a round, and passes on its
 //!    effects: messages to the transport, everything else to the queues of the other threads.
-//!    Under a light load it works only once in each interval (`pace.rs`).
 //! 3. Log writer, apply worker, reader and the thread that destroys states (`threads.rs`,
 //!    `task_queue.rs`), the sync thread (`sync.rs`) and the snapshot threads (`snapshots.rs`)
 //!    answer into the inbox.
@@ -15,7 +14,6 @@
 
 mod inbox;
 mod metrics;
-mod pace;
 mod router;
 mod snapshots;
 mod start;
@@ -24,6 +22,5 @@ mod sync;
 mod task_queue;
 mod threads;
 
-pub use pace::Pacer;
 pub use start::{ShardTask, StoreBuilder};
 pub use store::Store;

@@ -2,15 +2,12 @@
 
 use super::inbox::{InboxReceiver, inbox};
 use super::metrics::{Gauges, Metrics};
-use super::pace::Pacer;
 use super::router::Router;
 use super::snapshots::{SnapshotQueues, SnapshotThread};
 use super::store::Store;
 use super::sync::{Unsynced, run_sync};
 use super::task_queue::task_queue;
-use super::threads::{
-    Applier, Queues, ShardPacing, Shell, run_destroyer, run_reader, run_shard, run_ticker,
-};
+use super::threads::{Applier, Queues, Shell, run_destroyer, run_reader, run_shard, run_ticker};
 use crate::apply::StateMachine;
 use crate::apply::worker::ApplyWorker;
 use crate::clock::Clock;
@@ -64,7 +61,7 @@ impl StoreBuilder {
     /// Recovers every group from the log and the state machine and starts the threads, among them
     /// one for each shard. Blocks during the recovery.
     pub fn start(self) -> Result<Store, StartError> {
-        self.start_shards(true, &|shard| {
+        self.start_with(&|shard| {
             thread("shard", move || futures::executor::block_on(shard)).map(drop)
         })
     }
@@ -77,14 +74,6 @@ impl StoreBuilder {
     /// ([`Config::inline_apply_bytes_max`]) itself, so it blocks that thread for about one sync.
     pub fn start_with(
         self,
-        spawn: &dyn Fn(ShardTask) -> std::io::Result<()>,
-    ) -> Result<Store, StartError> {
-        self.start_shards(false, spawn)
-    }
-
-    fn start_shards(
-        self,
-        own_thread: bool,
         spawn: &dyn Fn(ShardTask) -> std::io::Result<()>,
     ) -> Result<Store, StartError> {
         self.config.validate().map_err(StartError::Config)?;
@@ -113,12 +102,9 @@ impl StoreBuilder {
             router.publish(shard.views());
             router.retract(&shard.tombstones());
         }
-        let pacer = Pacer::new(Arc::clone(&self.clock));
-        let pacing = ShardPacing { pacer: pacer.clone(), own_thread };
-        let shards = shards.into_iter().zip(ends).collect();
-        let threads = self.spawn(shards, &pacing, &unsynced, registry, &shell, spawn)?;
+        let threads = self.spawn(shards, ends, &unsynced, registry, &shell, spawn)?;
         let threads = Arc::new(Mutex::new(Some(threads)));
-        Ok(Store { router, unsynced, snapshots: self.snapshots, threads, pacer })
+        Ok(Store { router, unsynced, snapshots: self.snapshots, threads })
     }
 
     fn snapshot_worker(&self) -> SnapshotWorker {
@@ -188,8 +174,8 @@ impl StoreBuilder {
 
     fn spawn(
         &self,
-        shards: Vec<(Shard, InboxReceiver)>,
-        pacing: &ShardPacing,
+        shards: Vec<Shard>,
+        inboxes: Vec<InboxReceiver>,
         unsynced: &Arc<Mutex<Unsynced>>,
         registry: SnapshotRegistry,
         shell: &Shell,
@@ -228,8 +214,8 @@ impl StoreBuilder {
 
         let snapshots = self.spawn_snapshots(registry, shell, &background_stopped, &mut threads)?;
         let queues = Queues { log, apply, fetch, snapshots };
-        for (shard, inbox) in shards {
-            let run = run_shard(shard, inbox, queues.clone(), shell.clone(), pacing.clone());
+        for (shard, inbox) in shards.into_iter().zip(inboxes) {
+            let run = run_shard(shard, inbox, queues.clone(), shell.clone());
             let (running, ended) = unbounded::<()>();
             spawn(Box::pin(async move {
                 // Dropped at the end, or when the executor drops the task.

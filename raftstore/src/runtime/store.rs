@@ -1,6 +1,5 @@
 //! The handle to a running store.
 
-use super::pace::Pacer;
 use super::router::Router;
 use super::start::Threads;
 use super::sync::Unsynced;
@@ -25,7 +24,6 @@ use std::time::Duration;
 /// A running store: cheap to clone. Methods that block say so.
 #[derive(Clone)]
 pub struct Store {
-    pub(super) pacer: Pacer,
     pub(crate) router: Arc<Router>,
     pub(crate) unsynced: Arc<Mutex<Unsynced>>,
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
@@ -36,14 +34,6 @@ impl Store {
     /// Submits requests, each with its [`Reply`]. Requests of one group keep their order.
     pub fn submit(&self, requests: Vec<Request>) {
         self.router.submit(requests);
-    }
-
-    /// The store's pacing, which is off until [`Pacer::set_interval`] is called. Under a light load
-    /// from several callers, a paced store works and syncs once in each interval. This saves CPU
-    /// and disk operations, and adds up to three intervals to a write. A lone caller never waits.
-    #[must_use]
-    pub fn pacer(&self) -> &Pacer {
-        &self.pacer
     }
 
     /// Changes [`crate::Config::snapshot_bytes_per_second`], also for snapshots in progress.

@@ -88,20 +88,12 @@ impl<W: TaskRunner> TaskSender<W> {
 
     /// Has `tasks` carried out, by the calling shard or by the worker's thread.
     pub(crate) fn submit(&self, tasks: Vec<W::Task>, shell: &Shell) -> Result<(), Fatal> {
-        let small = tasks.iter().map(W::bytes).sum::<usize>() < self.inline_bytes_max;
-        self.run_or_queue(small && !W::shows_load(&tasks), tasks, shell)
-    }
-
-    /// As [`Self::submit`], for a shard that would only pause meanwhile.
-    pub(crate) fn submit_paced(&self, tasks: Vec<W::Task>, shell: &Shell) -> Result<(), Fatal> {
-        self.run_or_queue(self.inline_bytes_max > 0, tasks, shell)
-    }
-
-    fn run_or_queue(&self, inline: bool, tasks: Vec<W::Task>, shell: &Shell) -> Result<(), Fatal> {
         if tasks.is_empty() {
             return Ok(());
         }
-        if inline
+        let small = tasks.iter().map(W::bytes).sum::<usize>() < self.inline_bytes_max;
+        if small
+            && !W::shows_load(&tasks)
             && self.waiting.load(Ordering::Acquire) == 0
             && let Some(mut worker) = self.worker.try_lock()
             && !worker.may_wait(shell)

@@ -2,7 +2,6 @@
 //! and `snapshots.rs` block.
 
 use super::inbox::InboxReceiver;
-use super::pace::Pacer;
 use super::router::Router;
 use super::snapshots::SnapshotQueues;
 use super::sync::{Unsynced, replay_time};
@@ -54,14 +53,6 @@ pub(crate) struct Queues {
     pub(crate) snapshots: SnapshotQueues,
 }
 
-/// How a shard takes part in pacing.
-#[derive(Clone)]
-pub(crate) struct ShardPacing {
-    pub(crate) pacer: Pacer,
-    /// If false, the shard shares its thread, and the executor pauses.
-    pub(crate) own_thread: bool,
-}
-
 /// A shard's loop: takes the waiting messages, runs a round, and carries out its effects. Ends when
 /// the store stops. Runs on its own thread, or as a task among those of the network.
 pub(crate) async fn run_shard(
@@ -69,7 +60,6 @@ pub(crate) async fn run_shard(
     mut inbox: InboxReceiver,
     queues: Queues,
     shell: Shell,
-    pacing: ShardPacing,
 ) {
     while !shard.stopped() {
         let messages = inbox.take().await;
@@ -79,17 +69,11 @@ pub(crate) async fn run_shard(
         metrics.rounds.inc();
         metrics.inbox_messages.inc_by(messages.len() as u64);
         let done = match shard.round(messages, shell.clock.moment()) {
-            Ok(round) => {
-                let paced = pacing.pacer.note(&round);
-                carry_out(round, paced, &queues, &shell).await
-            }
+            Ok(round) => carry_out(round, &queues, &shell).await,
             Err(fatal) => Err(fatal),
         };
         if let Err(fatal) = done {
             return (shell.on_fatal)(fatal);
-        }
-        if pacing.own_thread {
-            pacing.pacer.pause();
         }
         // On a shared thread, network tasks run between two rounds, so the next round has more
         // messages to handle.
@@ -98,7 +82,7 @@ pub(crate) async fn run_shard(
 }
 
 /// Applies come before the round's own log writes, because callers wait for them.
-async fn carry_out(round: Round, paced: bool, queues: &Queues, shell: &Shell) -> Result<(), Fatal> {
+async fn carry_out(round: Round, queues: &Queues, shell: &Shell) -> Result<(), Fatal> {
     shell.router.publish(round.views);
     shell.router.retract(&round.gone);
     shell.router.metrics.count_reads(&round.reads);
@@ -115,13 +99,7 @@ async fn carry_out(round: Round, paced: bool, queues: &Queues, shell: &Shell) ->
         }
     }
     queues.apply.submit(round.apply, shell)?;
-    if paced {
-        shell.router.metrics.paced_rounds.inc();
-        // The log thread's results would wait for the end of the pause.
-        queues.log.submit_paced(round.log, shell)?;
-    } else {
-        queues.log.submit(round.log, shell)?;
-    }
+    queues.log.submit(round.log, shell)?;
     if !round.fetch.is_empty() {
         // The reader thread ends after the shards, so its queue is open.
         let _ = queues.fetch.send(round.fetch);
