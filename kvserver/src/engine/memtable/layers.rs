@@ -87,7 +87,6 @@ impl From<Records> for Layers {
 }
 
 /// The records of [`Layers`], ascending by key; value `None` = deleted.
-#[derive(Clone)]
 pub struct Merged<'a>(Vec<Sorted<'a>>);
 
 impl Merged<'_> {

@@ -68,7 +68,7 @@ impl Records {
     }
 
     /// Removes everything and keeps the memory.
-    pub(in crate::engine) fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.index.clear();
         self.arena.clear();
         *self.runs.get_mut() = Runs::default();
@@ -262,7 +262,6 @@ impl Records {
 }
 
 /// Records of a table, ascending by key; value `None` = deleted.
-#[derive(Clone)]
 pub struct Sorted<'a> {
     records: &'a Records,
     offsets: std::vec::IntoIter<Offset>,

@@ -15,12 +15,9 @@
 //! version u8 = 1, then: key length u32 | value length u32, all ones: deleted | key | value
 //! ```
 //!
-//! Gets go through the record cache (`cache.rs`), so every change of the data must update or clear it.
-//!
 //! One thread at a time makes a checkpoint; any thread may read.
 
 use super::LOWEST_KEY;
-use super::cache::RecordCache;
 use super::options::file_options;
 use super::read::{FrozenRocks, RocksView};
 use crate::engine::memtable::{Base, GroupCheckpoint, Merged, Throttle};
@@ -45,8 +42,6 @@ const FILE: &str = "next.checkpoint";
 const VERSION: u8 = 1;
 /// Checkpoints up to this size go through RocksDB's WAL: about three thousand small records.
 const WAL_BYTES_MAX: usize = 256 << 10;
-/// Enough for about 400,000 small records that are read again and again.
-const RECORD_CACHE_BYTES: usize = 64 << 20;
 const DELETED: u32 = u32::MAX;
 /// More files than this in level 0 slow down reads: a checkpoint waits for compactions.
 const LEVEL_0_FILES_MAX: u64 = 24;
@@ -63,7 +58,6 @@ type SystemChanges = BTreeMap<Bytes, Option<Bytes>>;
 /// RocksDB as the storage below a memtable.
 pub struct RocksBase {
     pub(super) engine: RocksEngine,
-    cache: RecordCache,
     file: PathBuf,
     file_options: Options,
     /// All `System` records. Small: two a group.
@@ -82,7 +76,6 @@ impl RocksBase {
         remove_if_exists(&file).map_err(|e| OpenError::io(&file, e))?;
         Ok(RocksBase {
             engine,
-            cache: RecordCache::new(RECORD_CACHE_BYTES),
             file,
             file_options: file_options(DBCompressionType::None),
             system: RwLock::new(system),
@@ -206,19 +199,12 @@ impl Base for RocksBase {
         throttle: &Throttle<'_>,
     ) -> Result<(), Fatal> {
         let data = sort_groups(groups, throttle)?;
-        let written = data.clone();
         let system = groups.iter().map(|group| group.system.sorted(&Throttle::off()).bytes());
         if data.iter().map(Merged::bytes).chain(system).sum::<usize>() > self.wal_bytes_max {
             self.make_file(groups, data, throttle)?;
             self.engine.ingest_file(&self.file, "add a checkpoint to the KV database")?;
         } else {
             self.write_to_wal(groups, data)?;
-        }
-        for (i, (key, value)) in written.into_iter().flatten().enumerate() {
-            self.cache.update(key, value);
-            if i % STEP == 0 {
-                throttle.pause_if_due();
-            }
         }
         let mut system = self.system.write();
         for group in groups {
@@ -236,7 +222,7 @@ impl Base for RocksBase {
 
     fn get(&self, _group: GroupId, column: Column, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
         match column {
-            Column::Data => self.cache.get(key, || self.engine.get_data(key)),
+            Column::Data => self.engine.get_data(key),
             Column::System => Ok(self.system.read().get(key).cloned()),
         }
     }
@@ -287,9 +273,7 @@ impl Base for RocksBase {
     }
 
     fn delete_range(&self, start: &[u8], end: &[u8]) -> Result<(), Fatal> {
-        let deleted = self.engine.delete_range_unread(start, end);
-        self.cache.clear();
-        deleted
+        self.engine.delete_range_unread(start, end)
     }
 
     fn supports_ingest(&self) -> bool {
@@ -297,9 +281,7 @@ impl Base for RocksBase {
     }
 
     fn ingest(&self, records: RecordIter<'_>, throttle: &Throttle<'_>) -> Result<(), Fatal> {
-        let ingested = self.engine.ingest_records(records, throttle);
-        self.cache.clear();
-        ingested
+        self.engine.ingest_records(records, throttle)
     }
 
     fn compact_range(&self, start: &[u8], end: &[u8]) -> Result<bool, Fatal> {

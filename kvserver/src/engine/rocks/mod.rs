@@ -9,13 +9,11 @@
 //!
 //! - `open.rs`: opens the database and checks its format; `options.rs` tunes it.
 //! - `read.rs`: gets, scans and views.
-//! - `cache.rs`: small records that were read recently.
 //! - `damage.rs`: records damage, and rewrites the data without it.
 //! - `compaction.rs`: manual compactions, and what the files say of deleted records.
 //! - `ingest.rs`: SST files with the records of one region.
 //! - `estimate.rs`: how many records a range has, and where.
 
-mod cache;
 mod checkpoint;
 mod compaction;
 mod damage;
