@@ -35,9 +35,12 @@ SOAK_FLAGS ?=
 .PHONY: bench-failover bench-failover-peers
 .PHONY: bench-oxia idle move restart active plan-sim grow inside microbench counts counts-update profile budget timeline soak
 
+# `--cases` adds to earlier cases, so the default is left out if the user names some.
+KILLED_CASE = $(if $(findstring --cases,$(FAILOVER_FLAGS)),,--cases killed)
+
 bench: build ## measure throughput, latency and failover, beside the published figures
 	$(BIN)/throughput table --out $(BENCH_OUT)/short $(BENCH_FLAGS)
-	$(BIN)/bench failover --cases killed $(FAILOVER_FLAGS)
+	$(BIN)/bench failover $(KILLED_CASE) $(FAILOVER_FLAGS)
 
 bench-full: dist ## every row three times, with the programs of dist: median, page and plots (about 35 minutes, after dist)
 	$(DIST)/bench throughput table --suite full --repeats 3 --seconds 6 --warmup 2 --out $(BENCH_OUT)/full $(BENCH_FLAGS)
@@ -66,7 +69,7 @@ bench-oxia: build ## Oxia's Java client through the gate, beside the KV API (3 m
 
 bench-peers: build-peers ## the same load on etcd and Dragonboat, which it builds with Go, and failover (about 25 minutes)
 	$(BIN)/throughput peers --repeats 3 --seconds 4 --warmup 1 --out $(BENCH_OUT)/peers $(BENCH_FLAGS)
-	$(BIN)/bench failover --cases killed --etcd '$(BIN)/peers/etcd' $(FAILOVER_FLAGS)
+	$(BIN)/bench failover $(KILLED_CASE) --etcd '$(BIN)/peers/etcd' $(FAILOVER_FLAGS)
 
 bench-failover: build ## the write gap after 100 kills and 100 stops of a leader's store, busy and idle (30 minutes)
 	$(BIN)/bench failover $(FAILOVER_FLAGS)

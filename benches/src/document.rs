@@ -339,7 +339,7 @@ fn cells(repeated: &Repeated) -> [String; 21] {
     let servers: Vec<_> = row.processes.iter().filter(|p| is_server(&p.name)).collect();
     let l = &row.latency;
     [
-        row.system.as_ref().map_or(row.name.clone(), |system| format!("{}, {system}", row.name)),
+        row.label(),
         row.sent.clients.to_string(),
         format!("{}, {}", on_off(row.sent.batching), row.sent.rpc),
         in_flight(row),

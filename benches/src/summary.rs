@@ -104,10 +104,7 @@ pub fn by_rate(rows: &[&Repeated]) -> String {
         ">disk flushes per operation",
     ]);
     for Repeated { row, .. } in rows {
-        let name = match &row.system {
-            Some(system) => format!("{}, {system}", row.name),
-            None => row.name.clone(),
-        };
+        let name = row.label();
         if let Some(reason) = &row.invalid {
             table.row([name, format!("invalid: {reason}")]);
             continue;

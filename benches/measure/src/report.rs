@@ -315,6 +315,12 @@ impl Row {
         serde_json::to_string(self).expect("a row has only text keys and finite numbers")
     }
 
+    /// The name, followed by the other system if the row is of one.
+    #[must_use]
+    pub fn label(&self) -> String {
+        self.system.as_ref().map_or(self.name.clone(), |system| format!("{}, {system}", self.name))
+    }
+
     /// The storage of the data.
     #[must_use]
     pub fn storage(&self) -> &str {

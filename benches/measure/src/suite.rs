@@ -15,7 +15,7 @@ pub const SPREAD_KEYS: u64 = 1_000_000;
 /// The keys of the rows whose data does not fit into the caches.
 const MANY_KEYS: KeyMode = KeyMode::Spread(10 * SPREAD_KEYS);
 /// The rows with a fixed rate: name and operations a second.
-pub const RATES: [(&str, u32); 3] =
+const RATES: [(&str, u32); 3] =
     [("rate-1000", 1_000), ("rate-10000", 10_000), ("rate-100000", 100_000)];
 /// The size of their values.
 pub const RATE_VALUE_BYTES: usize = 128;
