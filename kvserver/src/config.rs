@@ -258,6 +258,7 @@ pub struct KvSettings {
     /// The size of the memtable: 1 MiB to 2 GiB, or 0. The memtable buffers applied writes and
     /// passes them to the storage engine as sorted checkpoints. After a crash, they are replayed
     /// from the Raft log. A larger memtable absorbs more overwrites and takes longer to replay.
+    /// On RocksDB, the record cache for gets takes up to half of this size in addition.
     /// With 0, RocksDB gets each write immediately, which costs several times more CPU, and storage
     /// `memory` uses 1 MiB. Default: `"128 MiB"`.
     pub table_bytes_max: usize,

@@ -50,7 +50,8 @@ pub(super) fn open_memtable_logged(
 ) -> MemtableEngine {
     let mut base = RocksBase::open(dir).unwrap();
     base.wal_bytes_max = wal_bytes_max;
-    MemtableEngine::new(Box::new(base), bytes_max).with_run_steps_min(1)
+    let engine = MemtableEngine::new(Box::new(base), bytes_max);
+    engine.with_run_steps_min(1).with_record_cache(bytes_max)
 }
 
 fn change(column: Column, key: &[u8], value: Option<&[u8]>) -> Change {

@@ -34,7 +34,6 @@ pub use rocks::{RocksBase, RocksEngine};
 use bytes::Bytes;
 use flotilla_raftstore::log::LOST_FILES_ADVICE;
 use flotilla_raftstore::{Fatal, GroupId};
-use memtable::Base;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -407,26 +406,22 @@ fn ingest_by_writing<E: Engine + ?Sized>(
 }
 
 /// Opens the database in `dir`, created if it does not exist, below a memtable of up to
-/// `table_bytes_max` bytes; 0 = without one. The same database can be opened either way.
+/// `table_bytes_max` bytes and a record cache of half that size; 0 = without both. The same database can be opened either way.
 pub fn open_rocks(dir: &Path, table_bytes_max: usize) -> Result<Arc<dyn Engine>, OpenError> {
     if table_bytes_max == 0 {
         return Ok(Arc::new(RocksEngine::open(dir)?));
     }
-    with_memtable(dir, Box::new(RocksBase::open(dir)?), table_bytes_max)
+    let memtable = MemtableEngine::new(Box::new(RocksBase::open(dir)?), table_bytes_max);
+    with_flusher(dir, memtable.with_record_cache(table_bytes_max / 2))
 }
 
 /// Opens memory that is dumped to files in `dir`, created if it does not exist, below a memtable of
 /// up to `table_bytes_max` bytes.
 pub fn open_memory(dir: &Path, table_bytes_max: usize) -> Result<Arc<dyn Engine>, OpenError> {
-    with_memtable(dir, Box::new(MemoryBase::open(dir)?), table_bytes_max)
+    with_flusher(dir, MemtableEngine::new(Box::new(MemoryBase::open(dir)?), table_bytes_max))
 }
 
-fn with_memtable(
-    dir: &Path,
-    base: Box<dyn Base>,
-    table_bytes_max: usize,
-) -> Result<Arc<dyn Engine>, OpenError> {
-    let memtable = MemtableEngine::new(base, table_bytes_max);
+fn with_flusher(dir: &Path, memtable: MemtableEngine) -> Result<Arc<dyn Engine>, OpenError> {
     Ok(Arc::new(memtable.with_flusher().map_err(|e| OpenError::io(dir, e))?))
 }
 
@@ -442,6 +437,10 @@ fn remove_if_exists(file: &Path) -> io::Result<()> {
 pub trait View {
     /// The value of `key`, if any.
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Fatal>;
+
+    /// Announces gets of a few `Data` keys, so that their CPU cache misses overlap. It changes no
+    /// result. Default: nothing.
+    fn prefetch(&self, _keys: &[Bytes]) {}
 
     /// Records of `[start, end)`, ascending (`end` empty = to the end), at most `limit` of them
     /// and at most `bytes_max` of keys and values together, but at least one if there is one and

@@ -209,7 +209,7 @@ fn rocks(dir: &Path) -> Box<dyn Base> {
 }
 
 fn over(base: Box<dyn Base>) -> MemtableEngine {
-    MemtableEngine::new(base, 64 << 20).with_run_steps_min(1)
+    MemtableEngine::new(base, 64 << 20).with_run_steps_min(1).with_record_cache(1 << 20)
 }
 
 /// What a start would find after a crash now.

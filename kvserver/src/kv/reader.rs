@@ -9,6 +9,7 @@ use super::record::{GroupState, Record};
 use super::region::{Epoch, RegionMeta};
 use super::state_machine::KvStateMachine;
 use super::{keys, session, txn};
+use crate::engine::memtable::PREFETCH_BATCH;
 use crate::engine::moves::intersection;
 use crate::engine::{Column, KeyRange, Order, View};
 use bytes::Bytes;
@@ -187,6 +188,9 @@ impl<'a> RegionView<'a> {
         for (number, key) in keys.iter().enumerate() {
             if !self.meta.contains(key) {
                 return Err(ReadError::Refused(Refusal::KeyNotInRegion(number as u64)));
+            }
+            if number % PREFETCH_BATCH == 0 && number + 1 < keys.len() {
+                self.view.prefetch(&keys[number..keys.len().min(number + PREFETCH_BATCH)]);
             }
             let record = self.view.get(Column::Data, key)?.map(Record::decode).transpose()?;
             bytes += key.len() + record.as_ref().map_or(0, |record| record.value.len());

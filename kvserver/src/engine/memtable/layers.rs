@@ -36,7 +36,7 @@ impl Layers {
     }
 
     /// Each table with the range of it that counts, the newest first.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&Records, &KeyRange)> {
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (&Records, &KeyRange)> {
         self.0.iter().map(|layer| (&layer.table.records, &layer.range))
     }
 

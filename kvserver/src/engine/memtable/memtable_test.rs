@@ -291,7 +291,9 @@ fn in_range(content: Option<&Content>, column: Column, start: &[u8], end: &[u8])
 fn open(disk: &Arc<Disk>, bytes_max: usize) -> MemtableEngine {
     disk.failed.store(false, Ordering::Relaxed);
     let base = DiskBase { disk: Arc::clone(disk), base: disk.base() };
-    MemtableEngine::new(Box::new(base), bytes_max).with_run_steps_min(1)
+    MemtableEngine::new(Box::new(base), bytes_max)
+        .with_run_steps_min(1)
+        .with_record_cache(bytes_max)
 }
 
 /// All that a base has of a group.

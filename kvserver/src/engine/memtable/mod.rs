@@ -28,8 +28,10 @@
 //! `delete_range`, which ends with a checkpoint.
 //!
 //! Scans remember long runs of tombstones as empty key ranges, and seek past them (`skip.rs`).
+//! Gets remember small records of the base (`cache.rs`).
 
 mod base;
+mod cache;
 mod frozen;
 mod group;
 mod index;
@@ -45,6 +47,7 @@ mod view;
 
 pub use base::{Base, GroupCheckpoint};
 pub use layers::{Layers, Merged};
+pub(crate) use records::PREFETCH_BATCH;
 pub(super) use records::hash_of;
 pub use records::{Records, Sorted};
 pub use throttle::{IdleDetector, Throttle, ThrottleLevel};
@@ -55,6 +58,7 @@ use super::{
     RangeStats, RecordIter, View, delete_range_by_scan, ingest_by_writing,
 };
 use bytes::Bytes;
+use cache::RecordCache;
 use flotilla_raftstore::{Fatal, GroupId, planted};
 use group::Columns;
 use metrics::Metrics;
@@ -104,6 +108,7 @@ struct Flusher {
 
 struct Memtable {
     base: Box<dyn Base>,
+    cache: Option<RecordCache>,
     stripes: Box<[RwLock<Stripe>]>,
     /// Those since the last seal. Locked before any stripe, by a move and by whoever must not meet
     /// half of one while going through the stripes.
@@ -138,6 +143,7 @@ impl MemtableEngine {
     pub fn new(base: Box<dyn Base>, bytes_max: usize) -> MemtableEngine {
         let memtable = Memtable {
             base,
+            cache: None,
             stripes: (0..STRIPES).map(|_| RwLock::default()).collect(),
             moves: Mutex::default(),
             bytes_max,
@@ -161,6 +167,15 @@ impl MemtableEngine {
     #[must_use]
     pub fn with_run_steps_min(mut self, steps: u64) -> MemtableEngine {
         Arc::get_mut(&mut self.memtable).expect("nobody has it yet").run_steps_min = steps;
+        self
+    }
+
+    /// Adds a record cache of up to `bytes_max` bytes, for a base whose gets are slow. Call it before
+    /// [`Self::with_flusher`].
+    #[must_use]
+    pub fn with_record_cache(mut self, bytes_max: usize) -> MemtableEngine {
+        let cache = Some(RecordCache::new(bytes_max));
+        Arc::get_mut(&mut self.memtable).expect("nobody has it yet").cache = cache;
         self
     }
 
@@ -269,7 +284,7 @@ impl Engine for MemtableEngine {
 
     fn delete_range(&self, group: GroupId, start: &[u8], end: &[u8]) -> Result<(), Fatal> {
         // The range may be new to the group, and have records that it has never seen.
-        self.memtable.forget_empty(group);
+        self.memtable.forget_reads(group);
         let erased = self.with_throttle(|throttle, own| {
             let written = &mut || {
                 own.set(own.get() + 1);
@@ -277,13 +292,15 @@ impl Engine for MemtableEngine {
             };
             delete_range_by_scan(self, group, start, end, written)
         });
-        self.memtable.forget_empty(group);
+        self.memtable.forget_reads(group);
         match erased {
             Err(fatal) if fatal.damage => {
                 let mut state = self.memtable.lock_checkpoints();
                 // First empty the memtable: its records would hide the delete in the base.
                 self.memtable.checkpoint(&mut state, ThrottleLevel::Light)?;
-                self.memtable.base.delete_range(start, end)
+                let deleted = self.memtable.base.delete_range(start, end);
+                self.memtable.forget_reads(group);
+                deleted
             }
             // Its tombstones would hide nothing from the next group in the range.
             Ok(()) if self.memtable.has_data(group) => self
@@ -303,7 +320,7 @@ impl Engine for MemtableEngine {
         // them must find their region, too.
         memtable.checkpoint(&mut memtable.lock_checkpoints(), ThrottleLevel::Light)?;
         let ingested = self.with_throttle(|throttle, _| memtable.base.ingest(records, throttle));
-        memtable.forget_empty(group);
+        memtable.forget_reads(group);
         ingested
     }
 
@@ -385,12 +402,15 @@ impl Memtable {
 
     fn view(&self, group: GroupId) -> MemtableView<'_> {
         let (stripe, run_steps_min) = (self.stripe(group).read(), self.run_steps_min);
-        MemtableView { stripe, group, base: &*self.base, run_steps_min }
+        MemtableView { stripe, group, base: &*self.base, cache: self.cache.as_ref(), run_steps_min }
     }
 
-    /// Takes the write lock, so that no running scan adds a range afterwards.
-    fn forget_empty(&self, group: GroupId) {
-        self.stripe(group).write().empty.get_mut().remove(&group);
+    /// Forgets the group's empty ranges and cached records. Takes the write lock, so that no running
+    /// read adds one afterwards.
+    fn forget_reads(&self, group: GroupId) {
+        let mut stripe = self.stripe(group).write();
+        stripe.empty.get_mut().remove(&group);
+        self.cache.iter().for_each(|cache| cache.remove(group));
     }
 
     /// Changes the empty ranges of every group.
@@ -450,6 +470,10 @@ impl Memtable {
             part(locked, *to).group(*to).append(moved);
             let empty = part(locked, *from).edit_empty(*from, |empty| empty.split_off(range));
             part(locked, *to).receive_empty(*to, range, empty);
+            if let Some(cache) = &self.cache {
+                cache.remove(*from);
+                cache.remove(*to);
+            }
         }
         self.base.note_moves(moves);
         unsealed.extend_from_slice(moves);
@@ -558,6 +582,10 @@ impl Memtable {
             *self.fence.write() = Some(why.clone());
             state.failed = Some(why.clone());
             return Err(why);
+        }
+        if let Some(cache) = &self.cache {
+            planted!("cache_misses_checkpoint", let groups = Vec::new());
+            groups.iter().for_each(|of| cache.update(of.group, of.data, &throttle));
         }
         self.drop_sealed(sealed);
         self.metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());

@@ -33,7 +33,7 @@ const STEP: usize = 2 << 10;
 
 /// Records that are prefetched together: enough to overlap their cache misses, and few enough to be
 /// still in the cache when they are used.
-pub(super) const PREFETCH_BATCH: usize = 32;
+pub(crate) const PREFETCH_BATCH: usize = 32;
 
 /// Bytes that a CPU fetches at once.
 const CACHE_LINE: usize = 64;
@@ -114,8 +114,7 @@ impl Records {
         found.map(|offset| self.value(offset))
     }
 
-    /// Brings what [`Records::set`] will touch for up to [`PREFETCH_BATCH`] keys into the CPU
-    /// cache.
+    /// Brings what a get or set will touch for up to [`PREFETCH_BATCH`] keys into the CPU cache.
     pub(super) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
         let (mut hashes, mut count) = ([0; PREFETCH_BATCH], 0);
         for (hash, key) in hashes.iter_mut().zip(keys) {

@@ -1,10 +1,11 @@
-//! Reads through a memtable: active records, then sealed ones, then the base.
+//! Reads through a memtable: active records, then sealed ones, then the base or its cache.
 //!
 //! A view holds its group's lock, so that neither active nor sealed records change. The base may
 //! get the checkpoint of the sealed records meanwhile, but that changes only what they hide. So all
 //! three together are a consistent state, without a snapshot of the base.
 
 use super::base::Base;
+use super::cache::RecordCache;
 use super::index::Offset;
 use super::records::Records;
 use super::stripe::Stripe;
@@ -21,6 +22,7 @@ pub struct MemtableView<'a> {
     pub(super) stripe: RwLockReadGuard<'a, Stripe>,
     pub(super) group: GroupId,
     pub(super) base: &'a dyn Base,
+    pub(super) cache: Option<&'a RecordCache>,
     /// See [`super::MemtableEngine::with_run_steps_min`].
     pub(super) run_steps_min: u64,
 }
@@ -63,10 +65,19 @@ impl View for MemtableView<'_> {
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
         let found = newest(self.layers(column), key);
         planted!("delete_hides_nothing", let found = found.filter(Option::is_some));
-        match found {
-            None => self.base.get(self.group, column, key),
-            Some(value) => Ok(value.map(Bytes::copy_from_slice)),
+        let read = || self.base.get(self.group, column, key);
+        match (found, self.cache) {
+            (Some(value), _) => Ok(value.map(Bytes::copy_from_slice)),
+            (None, Some(cache)) if column == Column::Data => cache.get(self.group, key, read),
+            (None, _) => read(),
         }
+    }
+
+    fn prefetch(&self, keys: &[Bytes]) {
+        for (records, _) in self.layers(Column::Data).filter(|(records, _)| !records.is_empty()) {
+            records.prefetch(keys.iter().map(|key| &key[..]));
+        }
+        self.cache.iter().for_each(|cache| cache.prefetch(self.group, keys));
     }
 
     fn scan(

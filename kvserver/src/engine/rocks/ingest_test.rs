@@ -70,7 +70,7 @@ fn open_files(dir: &Path, logged: bool) -> MemtableEngine {
     let mut base = RocksBase::open(dir).unwrap();
     base.wal_bytes_max = if logged { usize::MAX } else { 0 };
     few_a_file(&base.engine);
-    MemtableEngine::new(Box::new(base), 1 << 20).with_run_steps_min(1)
+    MemtableEngine::new(Box::new(base), 1 << 20).with_run_steps_min(1).with_record_cache(1 << 20)
 }
 
 fn open_direct(dir: &Path) -> RocksEngine {

@@ -305,7 +305,9 @@ impl Node {
         match self.table_bytes_max {
             0 => engine,
             most => Arc::new(
-                MemtableEngine::new(Box::new(SimBase::new(engine)), most).with_run_steps_min(1),
+                MemtableEngine::new(Box::new(SimBase::new(engine)), most)
+                    .with_run_steps_min(1)
+                    .with_record_cache(most),
             ),
         }
     }
