@@ -17,6 +17,7 @@ mod doctor;
 mod documents;
 mod examples;
 mod failover;
+mod failover_reports;
 mod faults;
 mod full_disk;
 mod kills;
