@@ -43,7 +43,11 @@ impl Channel {
     /// called on a tokio runtime.
     #[must_use]
     pub fn new(endpoint: Endpoint, limit: Duration, credentials: &Credentials) -> Channel {
-        let connector = Connector { limit, credentials: credentials.clone() };
+        let credentials = credentials.clone();
+        Channel::with_connector(endpoint, Connector { limit, credentials, health: None })
+    }
+
+    pub(super) fn with_connector(endpoint: Endpoint, connector: Connector) -> Channel {
         let runtime = Handle::current();
         Channel(Arc::new(Shared { endpoint, connector, runtime, open: Mutex::default() }))
     }
