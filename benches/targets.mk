@@ -83,6 +83,8 @@ bench-compare: released build ## these servers and those of the earlier release 
 
 bench-report: build ## the figures of docs/internals/performance.md and the README, from what bench-full, bench-peers or both left
 	@rows=(); for file in '$(BENCH_OUT)'/{full/full,peers/peers}.jsonl; do \
+	  partial=$${file%/*}/partial/$${file##*/}; \
+	  if [ "$$partial" -nt "$$file" ]; then echo "not used: $$partial is newer, but its run was incomplete" >&2; fi; \
 	  if [ -e "$$file" ]; then rows+=("$$file"); else echo "no $$file: its figures stay as they are" >&2; fi; \
 	done; \
 	[ $${#rows[@]} != 0 ] || { echo 'run make bench-full or make bench-peers first' >&2; exit 1; }; \

@@ -103,7 +103,8 @@ pub fn by_rate(rows: &[&Repeated]) -> String {
         ">server CPU per operation",
         ">disk flushes per operation",
     ]);
-    for Repeated { row, .. } in rows {
+    for repeated in rows {
+        let row = &repeated.row;
         let name = row.label();
         if let Some(reason) = &row.invalid {
             table.row([name, format!("invalid: {reason}")]);
@@ -113,7 +114,7 @@ pub fn by_rate(rows: &[&Repeated]) -> String {
         let flushes = row.disk_flushes.map(|flushes| flushes as f64 / row.ops as f64);
         table.row([
             name,
-            thousands(row.ops_per_s.round() as u64),
+            thousands(row.ops_per_s.round() as u64) + &repeated.how_many(),
             latencies.map(|us| rounded(us as f64 / 1e3)).join(" / "),
             rounded(row.ops_per_s / row.ops_per_core_s),
             format!("{} µs", rounded(1e6 / row.ops_per_core_s)),

@@ -4,6 +4,13 @@ use crate::error::Error;
 use procfs::process::Process;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// Quiet servers take less CPU time than this in [`QUIET_POLL`]; `/proc` counts in 10 ms.
+const QUIET_CPU_S: f64 = 0.025;
+/// How often servers are checked while they become quiet.
+pub const QUIET_POLL: Duration = Duration::from_millis(100);
+const QUIET_MAX: Duration = Duration::from_secs(60);
 
 /// A process to be measured.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,6 +145,25 @@ impl Sample {
             })
             .collect()
     }
+}
+
+/// The CPU time that `servers` have taken together since `before`, in seconds.
+#[must_use]
+pub fn cpu_s_since(before: &Sample, servers: &[Server]) -> f64 {
+    Sample::take(servers).since(before, servers).iter().map(|usage| usage.cpu_s).sum()
+}
+
+/// Waits until `servers` take next to no CPU time, so no checkpoint or compaction runs.
+pub async fn wait_quiet(servers: &[Server]) -> Result<(), Error> {
+    let began = Instant::now();
+    while began.elapsed() < QUIET_MAX {
+        let before = Sample::take(servers);
+        tokio::time::sleep(QUIET_POLL).await;
+        if cpu_s_since(&before, servers) < QUIET_CPU_S {
+            return Ok(());
+        }
+    }
+    Err(Error::Cluster(format!("a cluster is busy {} s after its load", QUIET_MAX.as_secs())))
 }
 
 #[cfg(test)]

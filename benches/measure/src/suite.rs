@@ -359,7 +359,6 @@ fn value_rows() -> Vec<RowSpec> {
     ]
 }
 
-/// The gets come first, because the table fills the cluster for them.
 fn many_keys_rows() -> [RowSpec; 2] {
     let mixed = RowSpec { name: "batched-10m", section: "keys", keys: MANY_KEYS, ..BATCHED };
     [RowSpec { name: "gets-batched-10m", write_percent: 0, ..mixed }, mixed]
@@ -394,6 +393,12 @@ impl RowSpec {
     #[must_use]
     pub fn is_headline(&self) -> bool {
         self.published.is_some() || self.section == ONE_PUT.section
+    }
+
+    /// Whether the cluster must be filled first, because the row itself creates too few of its keys.
+    #[must_use]
+    pub fn needs_records(&self) -> bool {
+        self.write_percent == 0 || self.keys == MANY_KEYS
     }
 
     /// The load of this row; `maximum` is the rate that open-loop rows take their share of.
@@ -490,6 +495,12 @@ mod tests {
             assert_eq!((kind.name, kind.keys), (name, keys));
         }
         assert!(find("none-such").is_none());
+    }
+
+    #[test]
+    fn a_mixed_row_gets_a_filled_cluster_only_with_many_keys() {
+        let rows = ["batched-10m", "one-get", MAXIMUM].map(|name| find(name).unwrap());
+        assert_eq!(rows.map(|row| row.needs_records()), [true, true, false]);
     }
 
     #[test]

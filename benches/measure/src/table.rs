@@ -6,7 +6,8 @@
 //!    the median over all passes of the row [`MAXIMUM`].
 //! 3. A row is written as soon as it is measured, so that an interrupted run keeps its results.
 //! 4. If a cluster does not start, only its rows are missing.
-//! 5. Before the first row that only reads, the cluster is filled.
+//! 5. Before the first row that needs records, the cluster is filled.
+//! 6. After a load that writes much, the next row waits for the end of the compactions.
 
 use crate::error::Error;
 use crate::keys::{KeyMode, Keys};
@@ -24,8 +25,10 @@ use flotilla_kvserver::config::KvSettings;
 use flotilla_raftstore::log::LogEngine;
 use std::time::Duration;
 
-/// Limit of attempts to fill a cluster before a row that only reads.
-const FILLS_MAX: usize = 30;
+/// Limit of the windows that fill a cluster.
+const FILLS_MAX: usize = 60;
+/// A row with such values leaves compactions behind.
+const LARGE_VALUE_BYTES: usize = 1 << 10;
 
 /// The times and repetitions of each row.
 #[derive(Clone, Copy, Debug)]
@@ -125,7 +128,7 @@ impl Pass {
                 continue;
             }
             let workload = kind.workload(self.times.seconds, self.times.warmup, self.maximum);
-            if workload.write_percent == 0 && filled != Some(workload.keys) {
+            if kind.needs_records() && filled != Some(workload.keys) {
                 let name = format!("{}: its records", kind.name);
                 let running = |row: &str, progress| observer.running(row, progress);
                 if let Err(error) = fill(&name, &workload.filling(), &at, running).await {
@@ -133,6 +136,7 @@ impl Pass {
                     continue;
                 }
                 filled = Some(workload.keys);
+                wait_quiet(playground).await;
             }
             match run_on_own_cluster(kind.name, &workload, &at, observer).await {
                 Ok(mut row) => {
@@ -149,12 +153,22 @@ impl Pass {
                 }
                 Err(error) => observer.failed(kind.name, &error),
             }
+            if kind.value_bytes >= LARGE_VALUE_BYTES {
+                wait_quiet(playground).await;
+            }
         }
         Ok(())
     }
 }
 
-/// Puts until most of the keys exist.
+/// A cluster that stays busy is still measured. The next row reports a server that has ended.
+async fn wait_quiet(playground: &Playground) {
+    if let Ok(servers) = playground.servers() {
+        let _ = processes::wait_quiet(&servers).await;
+    }
+}
+
+/// Puts until most of the keys exist. A window counts even if a leader has moved in it.
 pub async fn fill(
     name: &str,
     filling: &Workload,
@@ -164,7 +178,7 @@ pub async fn fill(
     let mut ops = 0;
     for _ in 0..FILLS_MAX {
         let row = run_row(name, filling, placements, &mut running).await?;
-        if let Some(why) = row.invalid {
+        if let Some(why) = row.invalid.filter(|_| row.ops == 0) {
             return Err(Error::Cluster(why));
         }
         ops += row.ops;

@@ -10,7 +10,7 @@ use clap::Parser;
 use flotilla_benches::files::JsonLines;
 use flotilla_benches::keys::KeyMode;
 use flotilla_benches::playground::{Options, Playground};
-use flotilla_benches::processes::{Sample, Server};
+use flotilla_benches::processes::{self, QUIET_POLL, Sample, Server, cpu_s_since};
 use flotilla_benches::report::{ms, thousands};
 use flotilla_benches::suite::{self, RowSpec};
 use flotilla_benches::workload::{Workload, seconds, window};
@@ -22,12 +22,8 @@ use std::time::{Duration, Instant};
 
 /// A store with fewer bytes in its memtable has no checkpoint ahead that would disturb.
 const QUIET_TABLE_BYTES: f64 = (1 << 20) as f64;
-/// A quiet cluster takes less CPU time than this in [`QUIET_POLL`]; `/proc` counts in 10 ms.
-const QUIET_CPU_S: f64 = 0.025;
-const QUIET_POLL: Duration = Duration::from_millis(100);
 /// A checkpoint that is due begins sooner than this after a load.
 const CHECKPOINT_DELAY_MAX: Duration = Duration::from_secs(10);
-const QUIET_MAX: Duration = Duration::from_secs(60);
 
 /// Compares the servers beside this program with those of another build, in turns.
 #[derive(Debug, Parser)]
@@ -121,7 +117,7 @@ async fn run_pairs(
     json: &JsonLines,
 ) -> Result<Vec<[Turn; 2]>, Error> {
     let workload = kind.workload(cli.seconds, cli.warmup, None);
-    if workload.write_percent == 0 {
+    if kind.needs_records() {
         for cluster in clusters {
             table::fill(kind.name, &workload.filling(), &cluster.placements, |_, _| {}).await?;
             cluster.wait_quiet(&workload.filling()).await?;
@@ -191,7 +187,8 @@ impl Cluster {
         let (before, other_before) = (Sample::take(&self.servers), Sample::take(&other.servers));
         let row = table::run_row("compare", load, &self.placements, |_, _| {}).await?;
         self.wait_quiet(load).await?;
-        let (cpu_s, other_cpu_s) = (self.cpu_s_since(&before), other.cpu_s_since(&other_before));
+        let cpu_s = cpu_s_since(&before, &self.servers);
+        let other_cpu_s = cpu_s_since(&other_before, &other.servers);
         let p99_us = row.latency.p99_us;
         Ok((Turn { ops_per_s: row.ops_per_s, p99_us, cpu_s, other_cpu_s }, row.invalid))
     }
@@ -213,14 +210,7 @@ impl Cluster {
                 }
             }
         }
-        while began.elapsed() < QUIET_MAX {
-            let before = Sample::take(&self.servers);
-            tokio::time::sleep(QUIET_POLL).await;
-            if self.cpu_s_since(&before) < QUIET_CPU_S {
-                return Ok(());
-            }
-        }
-        Err(Error::Cluster(format!("a cluster is busy {} s after its load", QUIET_MAX.as_secs())))
+        processes::wait_quiet(&self.servers).await
     }
 
     /// The metric of every store that has it.
@@ -230,11 +220,6 @@ impl Cluster {
             values.extend(status::metric(address, name).await);
         }
         values
-    }
-
-    fn cpu_s_since(&self, before: &Sample) -> f64 {
-        let used = Sample::take(&self.servers).since(before, &self.servers);
-        used.iter().map(|usage| usage.cpu_s).sum()
     }
 }
 
