@@ -226,7 +226,11 @@ impl World {
     }
 
     /// Ends all faults: every store runs, and every connection works.
-    pub(super) fn heal(&mut self) {
+    ///
+    /// Work that a pause or a stall has put off, such as the next tick, keeps its time. Returns when
+    /// the last of it runs.
+    pub(super) fn heal(&mut self) -> u64 {
+        let mut resumed_at = self.now;
         self.faults_active = false;
         self.net.heal();
         self.heal_members();
@@ -240,8 +244,11 @@ impl World {
             self.nodes[node].log.cancel_failure();
             self.nodes[node].engine.cancel_failure();
             if let Some(process) = &mut self.nodes[node].process {
-                process.shards.iter_mut().for_each(|slot| slot.stalled_until = 0);
+                for slot in &mut process.shards {
+                    resumed_at = resumed_at.max(std::mem::take(&mut slot.stalled_until));
+                }
             }
+            resumed_at = resumed_at.max(self.nodes[node].paused_until);
             self.resume(node);
             let failing =
                 self.nodes[node].process.as_ref().is_some_and(|p| p.recording.is_failing());
@@ -250,5 +257,7 @@ impl World {
             }
             self.start(node);
         }
+        // A scenario can hold a shard without an end.
+        resumed_at.min(self.now + 60 * SECONDS)
     }
 }

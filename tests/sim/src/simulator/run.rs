@@ -145,10 +145,10 @@ impl World {
     /// Phases 2 to 4.
     pub(super) fn recover(&mut self) {
         if self.violations.is_empty() {
-            self.heal();
+            let resumed_at = self.heal();
             self.close_api();
             self.expect_recoveries();
-            self.expect_leaders();
+            self.expect_leaders(resumed_at);
             self.finish_api();
         }
         if self.violations.is_empty() {
@@ -159,9 +159,9 @@ impl World {
         }
     }
 
-    fn expect_leaders(&mut self) {
+    fn expect_leaders(&mut self, resumed_at: u64) {
         let election = self.config.election_ticks as u64 * self.config.tick_interval_ms * MILLIS;
-        let until = self.now + 10 * election;
+        let until = self.now.max(resumed_at) + 10 * election;
         let led = |world: &World| (0..world.regions.len()).all(|r| world.leader_of(r).is_some());
         while !led(self) && self.now < until && self.violations.is_empty() {
             let slice = self.now + 100 * MILLIS;

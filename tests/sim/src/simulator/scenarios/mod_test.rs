@@ -316,3 +316,14 @@ fn a_scenario_is_found_by_its_name() {
         assert!(SCENARIOS[..at].iter().all(|other| other.name != scenario.name));
     }
 }
+
+#[test]
+fn the_time_for_an_election_starts_when_paused_stores_tick_again() {
+    let report = crate::simulator::run::run_world(plan_without_faults(1), false, |world| {
+        world.start_cluster();
+        world.nodes.iter_mut().for_each(|node| node.paused_until = 15 * SECONDS);
+        world.run_until(SECONDS, |_| false);
+        world.recover();
+    });
+    assert_eq!(report.violations, Vec::<String>::new());
+}
