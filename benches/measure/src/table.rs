@@ -153,7 +153,7 @@ impl Pass {
                 }
                 Err(error) => observer.failed(kind.name, &error),
             }
-            if kind.value_bytes >= LARGE_VALUE_BYTES {
+            if workload.value_bytes >= LARGE_VALUE_BYTES {
                 wait_quiet(playground).await;
             }
         }
