@@ -98,13 +98,26 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
         kinds.sort_by_key(|kind| kind.keys != KeyMode::StartKey);
         let start = |programs, secure| Cluster::start(&kinds[0], programs, secure);
         let clusters = [start(Some(&cli.old), false).await?, start(None, cli.secure).await?];
+        let mut filled = None;
         for kind in &*kinds {
+            if kind.needs_records() && filled.replace(kind.keys) != Some(kind.keys) {
+                fill(cli, kind, &clusters).await?;
+            }
             let pairs = run_pairs(cli, kind, &clusters, &json).await?;
             println!("| {} | {} | {} |", kind.name, kind.keys, figures(&pairs));
         }
         for cluster in clusters {
             cluster.playground.stop().await?;
         }
+    }
+    Ok(())
+}
+
+async fn fill(cli: &Cli, kind: &RowSpec, clusters: &[Cluster; 2]) -> Result<(), Error> {
+    let filling = kind.workload(cli.seconds, cli.warmup, None).filling();
+    for cluster in clusters {
+        table::fill(kind.name, &filling, &cluster.placements, |_, _| {}).await?;
+        cluster.wait_quiet(&filling).await?;
     }
     Ok(())
 }
@@ -117,12 +130,6 @@ async fn run_pairs(
     json: &JsonLines,
 ) -> Result<Vec<[Turn; 2]>, Error> {
     let workload = kind.workload(cli.seconds, cli.warmup, None);
-    if kind.needs_records() {
-        for cluster in clusters {
-            table::fill(kind.name, &workload.filling(), &cluster.placements, |_, _| {}).await?;
-            cluster.wait_quiet(&workload.filling()).await?;
-        }
-    }
     let (mut pairs, mut discarded) = (Vec::new(), 0);
     while pairs.len() < usize::from(cli.pairs) {
         let (mut pair, mut invalid) = ([Turn::default(); 2], None);
