@@ -12,6 +12,9 @@ pub(super) const BLOCK_CACHE_BYTES: usize = 128 << 20;
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// About how much one compaction reads; RocksDB's default.
 pub(crate) const COMPACTION_BYTES_MAX: u64 = 25 * (64 << 20);
+/// Each checkpoint spans all keys, so a compaction of level 0 rewrites the whole next level. With
+/// RocksDB's default of 4 files, it does so twice as often. A read checks one filter for each file.
+const LEVEL_0_COMPACTION_FILES: i32 = 8;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 const BYTES_PER_SYNC: u64 = 1 << 20;
 /// RocksDB would preallocate 70 MiB of disk space for each new WAL file, which may be all that is
@@ -64,6 +67,7 @@ pub(super) fn family_options(name: &str, cache: &Cache) -> Result<Options, rocks
     if is_data_family(name) {
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_max_write_buffer_number(4);
+        options.set_level_zero_file_num_compaction_trigger(LEVEL_0_COMPACTION_FILES);
     }
     Ok(options)
 }
