@@ -12,8 +12,10 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{self, HeaderMap, HeaderValue, Method, Uri, header};
 use tonic::{Code, Status};
 
-use super::channel::{ClientContext, MESSAGE_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT, WINDOW_BYTES};
-use super::health::Health;
+use super::channel::{
+    CONNECT_TIMEOUT, ClientContext, MESSAGE_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT, WINDOW_BYTES,
+};
+use super::dial::Connector;
 use super::unary_body::UnaryBody;
 use crate::pb;
 
@@ -31,20 +33,16 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    /// Connects to `store`, or to one that forwards there. The error is for users.
-    pub(super) async fn open(
-        context: &ClientContext,
-        store: &Arc<Health>,
-    ) -> Result<Calls, String> {
-        let address = store.address.as_str();
+    /// Connects to the store at `address`, or to one that forwards there. The error is for users.
+    pub(super) async fn open(context: &ClientContext, address: &str) -> Result<Calls, String> {
         let server = context.way_to(address);
-        let credentials = &context.credentials;
+        let credentials = context.credentials.clone();
         let changed = credentials.changed();
         let scheme = if credentials.has_tls() { "https" } else { "http" };
         let uri = Uri::try_from(format!("{scheme}://{server}{CALL_PATH}"))
             .map_err(|error| format!("address {server:?} is not HOST:PORT: {error}"))?;
         let failed = |error: &dyn std::error::Error| format!("cannot connect to {server}: {error}");
-        let mut connector = context.connector(Some(store.clone()));
+        let mut connector = Connector { limit: CONNECT_TIMEOUT, credentials };
         let link = connector.call(uri.clone()).await.map_err(|e| failed(&e))?;
         let handshake = Builder::new()
             .initial_window_size(WINDOW_BYTES)

@@ -1,15 +1,14 @@
 //! Opens gRPC connections: HTTP/2 settings, message limits, and the cluster's name in every
 //! request.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{self, Endpoint};
 
-use super::dial::{Connector, Dialer};
-use super::health::Health;
+use super::dial::Dialer;
 use super::recent::Recent;
 use super::secure_channel::Channel;
 use crate::pb::{self, kv_client::KvClient};
@@ -120,7 +119,7 @@ impl ClientContext {
 
     /// Opens a connection to `address` itself, within [`CONNECT_TIMEOUT`].
     pub(crate) async fn direct_channel(&self, address: &str) -> Result<Channel, String> {
-        Ok(open(address.to_owned(), self.connector(None)).await?)
+        Ok(open(address.to_owned(), self.credentials.clone()).await?)
     }
 
     /// `address`, or that of a store that forwards there.
@@ -131,17 +130,9 @@ impl ClientContext {
         }
     }
 
-    /// A [connection](Self::channel) for operations on keys. Its silence makes the store suspect.
-    pub(super) async fn connect(
-        &self,
-        store: &Arc<Health>,
-    ) -> Result<KvClient<Channel>, ConnectError> {
-        let way = self.way_to(&store.address).to_owned();
-        open(way, self.connector(Some(store.clone()))).await.map(kv_client)
-    }
-
-    pub(super) fn connector(&self, health: Option<Arc<Health>>) -> Connector {
-        Connector { limit: CONNECT_TIMEOUT, credentials: self.credentials.clone(), health }
+    /// A [connection](Self::channel) for operations on keys.
+    pub(crate) async fn connect(&self, address: &str) -> Result<KvClient<Channel>, ConnectError> {
+        open(self.way_to(address).to_owned(), self.credentials.clone()).await.map(kv_client)
     }
 
     /// Asks the server at `address` for routes. With TLS, it uses a recent connection if there is one.
@@ -151,7 +142,7 @@ impl ClientContext {
         request: pb::RoutesRequest,
     ) -> Result<Result<pb::RoutesResponse, tonic::Status>, ConnectError> {
         let way = self.way_to(address);
-        let opening = open(way.to_owned(), self.connector(None));
+        let opening = open(way.to_owned(), self.credentials.clone());
         let channel = match self.credentials.has_tls() {
             true => self.recent.get(way, opening).await?,
             false => opening.await?,
@@ -178,9 +169,10 @@ impl ClientContext {
     }
 }
 
-async fn open(address: String, connector: Connector) -> Result<Channel, ConnectError> {
-    let endpoint = endpoint(&address).map_err(|text| ConnectError { text, is_tls: false })?;
-    Channel::with_connector(endpoint, connector).connected().await.map_err(|error| ConnectError {
+async fn open(address: String, credentials: Credentials) -> Result<Channel, ConnectError> {
+    let channel = Channel::lazy(&address, &credentials)
+        .map_err(|text| ConnectError { text, is_tls: false })?;
+    channel.connected().await.map_err(|error| ConnectError {
         text: format!("cannot connect to {address}: {}", root_cause(&error)),
         is_tls: is_tls_error(&error),
     })

@@ -23,7 +23,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -34,9 +33,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::codegen::Service;
 use tonic::transport::Uri;
 
-use super::health::Health;
 use super::hedge::Hedged;
-use super::watchdog::Watchdog;
 use crate::security::{Credentials, Handshake, PREFACE, Socket};
 
 /// Delay between the attempts at two addresses.
@@ -78,8 +75,7 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let credentials = Credentials::process_default();
-        Connector { limit: self.limit, credentials, health: None }.call(uri)
+        Connector { limit: self.limit, credentials: Credentials::process_default() }.call(uri)
     }
 }
 
@@ -88,8 +84,6 @@ impl Service<Uri> for Dialer {
 pub(super) struct Connector {
     pub(super) limit: Duration,
     pub(super) credentials: Credentials,
-    /// The store that becomes suspect when the connection falls silent. The caller sends pings.
-    pub(super) health: Option<Arc<Health>>,
 }
 
 impl Service<Uri> for Connector {
@@ -102,12 +96,10 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (limit, tls, health) = (self.limit, self.credentials.handshake(), self.health.clone());
+        let (limit, tls) = (self.limit, self.credentials.handshake());
         Box::pin(async move {
             let addresses = resolve(uri.authority().map_or("", |name| name.as_str())).await?;
-            let mut link = connect(&addresses, tls.as_deref(), Instant::now() + limit).await?;
-            link.watchdog = health.map(Watchdog::new);
-            Ok(TokioIo::new(link))
+            connect(&addresses, tls.as_deref(), Instant::now() + limit).await.map(TokioIo::new)
         })
     }
 }
@@ -139,10 +131,10 @@ async fn connect(
     let [only] = addresses else { return first_to_answer(addresses, tls, answered_by).await };
     let stream = timeout_at(deadline, open(*only)).await.map_err(|_| timed_out())??;
     let Some(tls) = tls else {
-        return Ok(Link::new(Box::new(stream), 0));
+        return Ok(Link { stream: Box::new(stream), preface_bytes_sent: 0 });
     };
     let stream = timeout_at(answered_by, tls.run(stream)).await.map_err(|_| timed_out())??;
-    Ok(Link::new(stream, PREFACE.len()))
+    Ok(Link { stream, preface_bytes_sent: PREFACE.len() })
 }
 
 async fn first_to_answer(
@@ -178,7 +170,7 @@ async fn connect_http2(
 ) -> (SocketAddr, io::Result<Link>) {
     let handshake = async {
         let mut stream = open(address).await?;
-        let link = |stream| Link::new(stream, PREFACE.len());
+        let link = |stream| Link { stream, preface_bytes_sent: PREFACE.len() };
         if let Some(tls) = tls {
             return tls.run(stream).await.map(link);
         }
@@ -211,13 +203,6 @@ pub struct Link {
     stream: Box<dyn Socket>,
     /// Bytes of the preface that were already sent and that the channel will send again.
     preface_bytes_sent: usize,
-    watchdog: Option<Watchdog>,
-}
-
-impl Link {
-    fn new(stream: Box<dyn Socket>, preface_bytes_sent: usize) -> Self {
-        Link { stream, preface_bytes_sent, watchdog: None }
-    }
 }
 
 impl AsyncRead for Link {
@@ -226,14 +211,7 @@ impl AsyncRead for Link {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let filled = buffer.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        match &mut self.watchdog {
-            Some(watchdog) if read.is_pending() => watchdog.on_pending(context),
-            Some(watchdog) if buffer.filled().len() > filled => watchdog.on_read(),
-            _ => {}
-        }
-        match read {
+        match Pin::new(&mut self.stream).poll_read(context, buffer) {
             // A server that was killed sends no TLS closure alert. HTTP/2 detects truncation itself.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 Poll::Ready(Ok(()))

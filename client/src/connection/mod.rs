@@ -5,9 +5,8 @@
 //!    queries and probes share a `recent` one.
 //! 2. `stream` sends the operations of all callers in frames, which `batch` packs; `unary` makes a
 //!    call for each, on a connection of `calls`. Both use `encode`, and `txn` for transactions and renewals.
-//! 3. `health` tells the routing whether the store answers, also on an idle connection (`watchdog`).
-//!    `status` tells whether a failed call may have done something, and `denial` whether the caller
-//!    lacks a right.
+//! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
+//!    done something, and `denial` whether the caller lacks a right.
 //! 4. `watch` has the stream of changes, on a connection of its own.
 
 mod batch;
@@ -26,7 +25,6 @@ mod txn;
 mod unary;
 mod unary_body;
 pub(crate) mod watch;
-mod watchdog;
 
 pub(crate) use batch::InflightRequests;
 pub use calls::CALL_PATH;

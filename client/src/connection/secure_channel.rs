@@ -43,11 +43,7 @@ impl Channel {
     /// called on a tokio runtime.
     #[must_use]
     pub fn new(endpoint: Endpoint, limit: Duration, credentials: &Credentials) -> Channel {
-        let credentials = credentials.clone();
-        Channel::with_connector(endpoint, Connector { limit, credentials, health: None })
-    }
-
-    pub(super) fn with_connector(endpoint: Endpoint, connector: Connector) -> Channel {
+        let connector = Connector { limit, credentials: credentials.clone() };
         let runtime = Handle::current();
         Channel(Arc::new(Shared { endpoint, connector, runtime, open: Mutex::default() }))
     }

@@ -171,7 +171,7 @@ impl ConnectionTask {
         let has_tls = self.context.credentials.has_tls();
         let opening = tokio::time::timeout(
             if has_tls { CONNECT_TIMEOUT + TLS_EXTRA_TIME } else { CONNECT_TIMEOUT },
-            open_stream(self.health.clone(), self.context.clone()),
+            open_stream(self.health.address.clone(), self.context.clone()),
         );
         tokio::pin!(opening);
         loop {
@@ -330,16 +330,15 @@ impl ConnectionTask {
 }
 
 async fn open_stream(
-    health: Arc<Health>,
+    address: String,
     context: Arc<ClientContext>,
 ) -> Result<OpenStream, OpenError> {
-    let address = &health.address;
     let mut client =
-        context.connect(&health).await.map_err(|error| OpenError::Failed(error.text))?;
+        context.connect(&address).await.map_err(|error| OpenError::Failed(error.text))?;
     let queued = if context.ops_max > 1 { FRAMES_QUEUED_BATCHED } else { FRAMES_QUEUED_SINGLE };
     let (frames, outgoing) = mpsc::channel(queued);
     let answers = client
-        .stream(context.request_to(address, ReceiverStream::new(outgoing)))
+        .stream(context.request_to(&address, ReceiverStream::new(outgoing)))
         .await
         .map_err(|status| match denial_in(&status) {
             Some(denial) => OpenError::Denied(Arc::new(denial)),

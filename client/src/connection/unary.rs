@@ -25,7 +25,7 @@ impl UnaryClient {
     /// Runs one attempt of an operation until its response or `expires`.
     pub(crate) async fn call(
         &self,
-        health: &Arc<Health>,
+        health: &Health,
         context: &ClientContext,
         operation: Operation,
         target: (u64, pb::Epoch),
@@ -82,7 +82,7 @@ impl UnaryClient {
     /// Opens a connection in the place of `ended`. Callers that come meanwhile wait for the same one.
     async fn open(
         &self,
-        health: &Arc<Health>,
+        health: &Health,
         context: &ClientContext,
         ended: Option<Arc<Calls>>,
     ) -> Result<Arc<Calls>, String> {
@@ -91,7 +91,7 @@ impl UnaryClient {
         if let Some(calls) = self.calls.load_full().filter(is_newer) {
             return Ok(calls);
         }
-        let calls = Arc::new(Calls::open(context, health).await?);
+        let calls = Arc::new(Calls::open(context, &health.address).await?);
         self.calls.store(Some(Arc::clone(&calls)));
         Ok(calls)
     }

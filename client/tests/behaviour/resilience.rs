@@ -7,10 +7,8 @@ use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::request;
 use flotilla_client::{Client, Consistency, Rpc, pb};
 use futures::future::join_all;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
 
-use crate::server::{FakeCluster, Fault, PATIENCE, listen, refusal, until};
+use crate::server::{FakeCluster, Fault, PATIENCE, refusal, until};
 
 /// Answers a get, whoever leads, with the store's id as the revision.
 fn answer_gets(fake: &FakeCluster, store: u64) {
@@ -116,48 +114,4 @@ async fn reads_complete_if_every_answer_takes_longer_than_a_first_attempt() {
     assert_eq!(scanner.page().await.unwrap().unwrap().records[0].key, "b");
     let at_leader = fake.read(|state| state.requests.iter().filter(|it| it.0 == 1).count());
     assert_eq!(at_leader, 1, "the scan knows that its pages are slow");
-}
-
-/// Passes connections on to `target`, and passes no more bytes once `is_silent` is set.
-fn relay(target: String, is_silent: watch::Receiver<bool>) -> String {
-    let listener = TcpListener::from_std(listen()).unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move {
-        while let Ok((mut near, _)) = listener.accept().await {
-            let (mut far, mut is_silent) =
-                (TcpStream::connect(&target).await.unwrap(), is_silent.clone());
-            tokio::spawn(async move {
-                tokio::select! {
-                    biased;
-                    _ = is_silent.wait_for(|silent| *silent) => {}
-                    _ = tokio::io::copy_bidirectional(&mut near, &mut far) => return,
-                }
-                std::future::pending::<()>().await;
-            });
-        }
-    });
-    address
-}
-
-#[tokio::test]
-async fn the_first_put_after_an_idle_time_avoids_a_leader_that_has_fallen_silent() {
-    join_all([Rpc::Stream, Rpc::Unary].map(async |rpc| {
-        let fake = FakeCluster::start().await;
-        let (silence, is_silent) = watch::channel(false);
-        let address = relay(fake.addresses[0].clone(), is_silent);
-        fake.set(|state| state.stores[0].address = address);
-        let builder = Client::builder().rpc(rpc).timeout(PATIENCE);
-        let client = builder.connect(&fake.addresses[1..]).await.unwrap();
-        client.put("a", "old").await.unwrap();
-
-        silence.send_replace(true);
-        fake.set_leader(1, 2);
-        // Too short for the connection to be closed. The second sleep lets late timers run first.
-        for milliseconds in [1_500, 10] {
-            tokio::time::sleep(Duration::from_millis(milliseconds)).await;
-        }
-        client.put("a", "new").await.unwrap();
-        assert_eq!(fake.read(|state| state.writes_seen.last().unwrap().0), 2, "{rpc:?}");
-    }))
-    .await;
 }
