@@ -213,7 +213,7 @@ sweep: build ## simulate fresh seeds for SIM_SECONDS, then changing regions, the
 
 sweep-scenarios: build ## simulate rollbacks, restores, lifetimes and placement's Raft group with 40 seeds each
 	for scenario in placement peers rollbacks whole-restore restored-peer split-election \
-	  api-lifetimes api-ttl-crashes api-restores; do $(BIN)/sim --seeds 1..40 --scenario $$scenario; done
+	  split-commit api-lifetimes api-ttl-crashes api-restores; do $(BIN)/sim --seeds 1..40 --scenario $$scenario; done
 
 sweep-short:
 	@$(MAKE) --no-print-directory sweep SIM_SECONDS=24

@@ -12,6 +12,8 @@
 //! 4. A store whose parent skips the entry, by a snapshot, is invited by the child's other members
 //!    (`shard/invite.rs`). It creates an empty replica, which votes and waits for a snapshot. If an
 //!    election needs its vote, that happens at once.
+//! 5. A child's snapshot proves that the split is committed. A parent that holds the entry commits it
+//!    then, because every store that knew of the commit may be gone.
 //!
 //! # Merge
 //!
@@ -22,7 +24,7 @@
 //!    tells that to the replicas that are left.
 
 use crate::members::GroupDesc;
-use crate::types::GroupId;
+use crate::types::{GroupId, LogPosition};
 use bytes::Bytes;
 use std::io::Read;
 
@@ -37,6 +39,16 @@ pub enum ReshapeEvent {
         desc: GroupDesc,
         /// This store proposed the split, and is to lead the child.
         campaign: bool,
+    },
+    /// Another store has applied the split that made `child`. If `group` is the parent and holds that
+    /// entry, the entry is committed.
+    SplitElsewhere {
+        /// A group that may be the parent.
+        group: GroupId,
+        /// The group that the split has made.
+        child: GroupId,
+        /// The position of the split in the parent's log.
+        position: LogPosition,
     },
     /// Snapshots from before `index` are of no use any more. Also told at a start and after an
     /// install, for every group that has ever been split or merged.
@@ -64,6 +76,7 @@ impl ReshapeEvent {
         match self {
             ReshapeEvent::Born { desc, .. } => desc.group,
             ReshapeEvent::Changed { group, .. }
+            | ReshapeEvent::SplitElsewhere { group, .. }
             | ReshapeEvent::Damaged { group, .. }
             | ReshapeEvent::Dissolved(group) => *group,
         }

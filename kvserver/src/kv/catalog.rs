@@ -183,6 +183,17 @@ impl Catalog {
             })
     }
 
+    /// Tells the regions that overlap `child` of its split. Its parent may be among them, and makes
+    /// room only by applying that split.
+    fn report_split(&mut self, child: &RegionMeta) {
+        let Some(birth) = &child.lineage.birth else { return };
+        let overlapping = self.regions.overlapping(&child.start, &child.end);
+        let (child, position) = (child.group, birth.position);
+        for group in overlapping.map(|old| old.group).filter(|group| *group != child) {
+            self.events.push(ReshapeEvent::SplitElsewhere { group, child, position });
+        }
+    }
+
     /// What may come next in the merge of `right`.
     fn steps(&self, right: &RegionMeta) -> Vec<MergeStep> {
         let (freeze, sealed) = match right.lineage.merge {
@@ -293,6 +304,7 @@ impl Reshape for SharedCatalog {
 
     fn inspect_snapshot(&self, group: GroupId, from: &mut dyn Read) -> io::Result<()> {
         let head = SnapshotReader::begin(group, from).map_err(io::Error::other)?;
+        self.change(|catalog| catalog.report_split(&head.meta));
         let mut catalog = self.catalog.write();
         // Only once: the next one is asked for after the merge.
         let overtaken = catalog.overtaken.remove(&group);

@@ -2,11 +2,14 @@
 //! flow.
 
 use super::{Replica, codec, members_message};
+use crate::commands::unpack;
 use crate::completion::OnceCompletion;
 use crate::effects::{Event, Round};
+use crate::reshape::Reshape;
 use crate::transport::{Envelope, Payload};
-use raft::StateRole;
+use crate::types::{EntryKind, GroupId, LogPosition};
 use raft::eraftpb::MessageType;
+use raft::{StateRole, Storage};
 
 impl Replica {
     /// The entry at `index` has split, frozen, thawed or enlarged the group.
@@ -15,6 +18,28 @@ impl Replica {
         if self.core.is_leader() {
             // Requests wait for the followers to apply it, so they hear of the commit at once.
             self.core.raw.raft.bcast_append();
+        }
+    }
+
+    /// Commits the entry at `position` if it is the split that has made `child` on another store.
+    /// The position alone proves nothing: related groups use the same indexes and terms.
+    pub(crate) fn commit_split(
+        &mut self,
+        position: LogPosition,
+        child: GroupId,
+        hooks: &dyn Reshape,
+    ) {
+        let LogPosition { index, term } = position;
+        let storage = self.core.raw.store();
+        if index <= self.core.log().committed || storage.term(index) != Ok(term) {
+            return;
+        }
+        // If the read fails, the child's next snapshot repeats the proof.
+        let entries = storage.read(index, index + 1, 0).unwrap_or_default();
+        let own = entries.iter().filter(|entry| entry.kind == EntryKind::Normal);
+        let mut commands = own.flat_map(|entry| unpack(&entry.data).unwrap_or_default());
+        if commands.any(|command| hooks.splits_off(&command, child)) {
+            self.core.raw.raft.raft_log.maybe_commit(index, term);
         }
     }
 

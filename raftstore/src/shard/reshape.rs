@@ -144,6 +144,12 @@ impl Shard {
     fn on_reshape_event(&mut self, event: ReshapeEvent, round: &mut Round) {
         match event {
             ReshapeEvent::Born { desc, campaign } => self.on_born(desc, campaign, round),
+            ReshapeEvent::SplitElsewhere { group, child, position } => {
+                crate::planted!("child_proves_no_commit", return);
+                let machine = self.reshape.state_machine.clone();
+                let Some(hooks) = machine.as_ref().and_then(|m| m.reshape()) else { return };
+                self.touch(group, |parent| parent.commit_split(position, child, hooks));
+            }
             ReshapeEvent::Changed { group, index } => {
                 self.touch(group, |replica| replica.on_reshaped(index));
                 self.invite_later(group);

@@ -230,6 +230,7 @@ pub const MUTANTS: &[Mutant] = &[
         "an election waits for a late voter",
         5,
     ),
+    mutant_in("split-commit", "child_proves_no_commit", "parent and child wait for each other", 5),
     mutant_in("api", "cache_misses_checkpoint", "a get returns an overwritten record", 100),
     mutant_in("api", "put_in_empty_range_hidden", "scans seek past a new record", 100),
     mutant_in("api", "put_of_same_apply_hidden", "a scan misses a put of its own apply", 100),

@@ -258,6 +258,13 @@ pub const SCENARIOS: &[Scenario] = &[
         heals: true,
     },
     Scenario {
+        name: "split-commit",
+        about: "the only store that knows that a split is committed dies: the child's snapshot proves it to the parent",
+        plan: merges::short_log_plan,
+        script: splits::unknown_commit,
+        heals: true,
+    },
+    Scenario {
         name: "split-replayed",
         about: "all who have a child have it from a replay at their start: they invite the voter that lags",
         plan: splits::unsynced_plan,

@@ -167,6 +167,11 @@ fn a_voter_that_missed_the_split_does_not_delay_an_election() {
 }
 
 #[test]
+fn a_snapshot_of_the_child_commits_the_split_in_the_parent() {
+    holds("split-commit");
+}
+
+#[test]
 fn a_removed_parent_keeps_its_log_for_its_child() {
     holds("split-removed");
 }

@@ -101,6 +101,33 @@ pub(super) fn missed_election(world: &mut World) -> ScenarioResult {
     world.await_calm()
 }
 
+/// The only store that knows that a split is committed dies. The second store has the split in the
+/// parent's log, and the third has only the child's state. So each of them refuses the other's snapshot
+/// as overlapping, and neither group can commit.
+pub(super) fn unknown_commit(world: &mut World) -> ScenarioResult {
+    let third = world.follower()?;
+    world.crash(third, true, 10 * SECONDS);
+    let parent = world.split_off()?;
+    world.await_moment("it skips the first split", |w| w.counts.get("snapshots installed") > 0)?;
+    world.hold(third, parent, true);
+    let first = world.leader(1)?;
+    let second = 3 - first - third;
+    let child = world.split_off()?;
+    world.crash(second, true, SECONDS);
+    world.cut_links_between(&[first], &[second]);
+    world.await_moment("it has the child", |w| w.invariants.applied_index(third, child) > 0)?;
+    world.run_for(SECONDS)?;
+    world.crash(first, false, 30 * SECONDS);
+    world.crash(third, false, SECONDS);
+    world.net.heal();
+    world.await_moment("both other stores have both regions", |world| {
+        let has_state = |node, group| world.status_on(node, group).is_some_and(|s| s.applied > 0);
+        has_state(second, child) && has_state(third, parent)
+    })?;
+    world.await_writes()?;
+    world.await_calm()
+}
+
 /// The two stores that have the child restart and replay the split, while the third one lags.
 pub(super) fn replayed(world: &mut World) -> ScenarioResult {
     let node = world.follower()?;
