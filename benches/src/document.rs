@@ -168,6 +168,8 @@ fn short(rows: &[&Repeated]) -> String {
         ">ops per server core-second",
         ">published (48 server cores)",
     ]);
+    let mut rows = rows.to_vec();
+    rows.sort_by_key(|repeated| repeated.row.published().is_none());
     for repeated in rows {
         let row = &repeated.row;
         let shown = suite::find(&row.name).is_some_and(|kind| kind.is_headline());
@@ -391,6 +393,17 @@ mod tests {
         assert!(!is_incomplete(&[planned(1, 2), planned(1, 2)]));
         assert!(is_incomplete(&[planned(2, 1)]));
         assert!(is_incomplete(&[planned(1, 2)]));
+    }
+
+    #[test]
+    fn the_short_table_begins_with_the_published_rows() {
+        let mut rows = ["one-put", "batched-rocksdb"].map(|name| median::row(name, 1.0, false));
+        for row in &mut rows {
+            row.sent.keys = "spread:1000000".to_owned();
+        }
+        let table = short(&median::of(&rows).iter().collect::<Vec<_>>());
+        let published: Vec<bool> = table.lines().skip(2).map(|l| l.contains("250 k+")).collect();
+        assert_eq!(published, [true, false], "{table}");
     }
 
     #[test]
