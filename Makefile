@@ -43,6 +43,8 @@ T ?=
 TEST_SLOTS ?= $(shell echo $$((5 * $$(nproc))))
 ## PREFIX: for install: the programs go into PREFIX/bin
 PREFIX ?= $(or $(CARGO_HOME),$(HOME)/.cargo)
+## PGO: for dist and package: PGO=yes, also optimise kvserver with a profile of the benchmarks; needs llvm-profdata
+PGO ?= no
 ## RELEASE: for released and bench-compare: RELEASE=0.1, the earlier version
 RELEASE ?= 0.2
 ## SEEDS: for sim: SEEDS=1..200
@@ -92,7 +94,9 @@ install: prepare ## install kvserver, placement, kv and mqgate into PREFIX/bin (
 	install -D --target-directory '$(PREFIX)/bin' $(PROGRAMS:%='$(BIN)/%')
 
 dist: prepare ## build the programs to deploy, with link-time optimisation: up to a tenth faster
+	@[[ '$(PGO)' =~ ^(yes|no)$$ ]] || { echo 'dist: PGO must be yes or no' >&2; exit 2; }
 	@scripts/dist '$(DIST)'
+	@[ '$(PGO)' = no ] || scripts/pgo '$(DIST)'
 
 demo: prepare ## run a cluster on real metadata, and kill a store (2 minutes after the build)
 	cargo build $(SOME_PROGRAMS) --bin kvserver --bin placement --bin kv --bin demo
