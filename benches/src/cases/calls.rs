@@ -30,8 +30,11 @@ use tokio::time::{sleep, timeout};
 use tonic::service::Routes;
 
 const STORE: StoreId = StoreId(1);
-/// Operations that are in flight together.
-const IN_FLIGHT: u64 = 512;
+/// Operations in one run. Puts are all in flight together.
+const OPERATIONS: u64 = 512;
+/// The client sends a get again after one second, which raises the count. Under valgrind on a slow
+/// machine, 512 gets take that long.
+const GETS_IN_FLIGHT: u64 = 32;
 /// Long enough for a slow machine under valgrind.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(100);
@@ -51,7 +54,7 @@ pub fn one_by_one(verb: Verb, rpc: Rpc) -> Case<()> {
     let served = Served::start(ClientBuilder::default().rpc(rpc).batching(false));
     served.run(Verb::Put);
     let name = format!("call/{verb:?}, {rpc:?}, client and store").to_lowercase();
-    Case::new(name, IN_FLIGHT, || (), move |()| served.run(verb))
+    Case::new(name, OPERATIONS, || (), move |()| served.run(verb))
 }
 
 /// A store with a client.
@@ -88,8 +91,14 @@ impl Served {
                 }
             })
         };
-        for outcome in self.runtime.block_on(join_all((0..IN_FLIGHT).map(call))) {
-            outcome.expect("no task panics").expect("the store answers");
+        let in_flight = match verb {
+            Verb::Put => OPERATIONS,
+            Verb::Get => GETS_IN_FLIGHT,
+        };
+        for first in (0..OPERATIONS).step_by(in_flight as usize) {
+            for outcome in self.runtime.block_on(join_all((first..first + in_flight).map(call))) {
+                outcome.expect("no task panics").expect("the store answers");
+            }
         }
     }
 }
