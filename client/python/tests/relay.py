@@ -1,5 +1,6 @@
 """A TCP relay whose open connections can start to drop all packets."""
 
+import math
 import socket
 import threading
 from contextlib import suppress
@@ -11,6 +12,7 @@ class Relay:
     def __init__(self, address: str, target: str) -> None:
         self.address = address
         self.target = target
+        self.packet_max = math.inf  # a larger write of a client stops its direction for ever
         self._listener = socket.create_server(host_and_port(address))
         self._sockets = [self._listener]
         self._dropping: set[socket.socket] = set()
@@ -41,13 +43,15 @@ class Relay:
                     client.close()
                     continue
                 self._sockets += [client, server]
-                for pair in ((client, server), (server, client)):
-                    threading.Thread(target=self._copy, args=pair, daemon=True).start()
+                for way in ((client, server, True), (server, client, False)):
+                    threading.Thread(target=self._copy, args=way, daemon=True).start()
 
-    def _copy(self, source: socket.socket, sink: socket.socket) -> None:
+    def _copy(self, source: socket.socket, sink: socket.socket, is_request: bool) -> None:
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(65536):
+                if is_request and len(data) > self.packet_max:
+                    self._dropping.add(source)
                 if source not in self._dropping:
                     sink.sendall(data)
 

@@ -1,5 +1,7 @@
 """How the client avoids a store that it cannot reach."""
 
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from unittest.mock import Mock, call
 
@@ -9,8 +11,6 @@ from cluster import PATIENCE, Cluster, read, until, write
 from relay import Relay
 
 from flotilla import Client, CompactedError, Range, UnavailableError, UnknownOutcomeError
-from flotilla._detours import Detours
-from flotilla._health import Health
 from flotilla._token import Token
 
 
@@ -22,19 +22,38 @@ def divert(monkeypatch: pytest.MonkeyPatch, server: str, to: str) -> None:
     )
 
 
+@pytest.fixture
+def without_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only a probe can end the wait for a silent store."""
+    monkeypatch.setattr("flotilla._deadline._ATTEMPT_FIRST", 10 * PATIENCE)
+    monkeypatch.setattr("flotilla._watch._SILENCE_SECONDS", 10 * PATIENCE)
+    monkeypatch.setattr("flotilla._router._CHANNEL_OPTIONS", [("grpc.enable_http_proxy", 0)])
+
+
+@pytest.fixture
+def path(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Relay]:
+    """The direct way of new clients to the leader of the key "path"."""
+    with closing(Relay(cluster.reserve(), cluster.leader("path"))) as relay:
+        divert(monkeypatch, relay.target, relay.address)
+        yield relay
+
+
 def test_a_store_that_has_failed_gets_no_put_until_it_answers_a_probe(
     kv: Client, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(kv, "suspect", "0")
     leader = cluster.leader("suspect")
     with monkeypatch.context() as patch:
-        patch.setattr(kv._router.health, "start_probe", lambda _: False)
-        patch.setattr(kv._router.health, "observe", sent := Mock(wraps=kv._router.health.observe))
+        patch.setattr(kv._router.health, "start_probe", lambda *_, **__: False)
+        patch.setattr(kv._router, "way_to", sent := Mock(wraps=kv._router.way_to))
         for store in cluster.stores:
-            kv._router.health.answered(store)
-        kv._router.health.failed(leader)
+            with kv._router.way_to(store) as connection:
+                kv._router.health.answered(connection)
+        with kv._router.way_to(leader) as connection:
+            kv._router.health.failed(connection)
+        sent.reset_mock()
         patch.setattr(kv._router.health, "failed", Mock())  # slow followers stay usable
-        # The put succeeds if the leader moves, or through a detour.
+        # The put succeeds if the leader moves.
         with suppress(UnknownOutcomeError, UnavailableError):
             kv.put("suspect", "1", timeout=1)
     assert sent.called
@@ -54,7 +73,7 @@ def test_a_client_goes_around_a_store_and_returns(
 
     def has_returned() -> bool:
         assert read(kv, "around") == b"2"
-        return kv._router.way_to(now := cluster.leader("around"))[0] == now
+        return kv._router.health.way_to(now := cluster.leader("around")) == now
 
     with closing(Relay(relay_address, leader)):
         until(has_returned)
@@ -67,7 +86,7 @@ def test_a_watch_is_not_compacted_while_a_replica_is_unreachable(
     follower = next(store for store in cluster.stores if store != leader)
     relay_address = cluster.reserve()
     divert(monkeypatch, follower, relay_address)
-    monkeypatch.setattr(kv._router, "_reaches", lambda *_: False)  # nor through another store
+    monkeypatch.setattr("flotilla._router._RELAYS_MAX", 0)  # nor through another store
     token = Token.at(Range.of("unreachable"), 2**60).text(None)
     with kv.watch("unreachable", after=token, lossy=True) as watch, pytest.raises(CompactedError):
         watch.poll(PATIENCE)
@@ -81,12 +100,8 @@ def test_a_watch_is_not_compacted_while_a_replica_is_unreachable(
             watch.poll(PATIENCE)
 
 
-def test_a_watch_and_a_snapshot_leave_a_store_that_answers_no_probe(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Without these two, only a probe can end the wait.
-    monkeypatch.setattr("flotilla._watch._SILENCE_SECONDS", 10 * PATIENCE)
-    monkeypatch.setattr("flotilla._router._CHANNEL_OPTIONS", [("grpc.enable_http_proxy", 0)])
+@pytest.mark.usefixtures("without_timeouts")
+def test_a_watch_and_a_snapshot_leave_a_store_that_answers_no_probe(cluster: Cluster) -> None:
     with (
         Client(cluster.placement, timeout=PATIENCE) as watcher,
         Client(cluster.placement, timeout=PATIENCE) as reader,
@@ -100,41 +115,57 @@ def test_a_watch_and_a_snapshot_leave_a_store_that_answers_no_probe(
             assert [event.revision for event in watch.poll(PATIENCE)] == [revision]
 
 
-def test_a_watch_takes_the_detour_that_a_put_has_found(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.usefixtures("without_timeouts")
+@pytest.mark.parametrize("operation", ["get", "put", "add"])
+def test_a_waiting_call_leaves_a_silent_way(kv: Client, path: Relay, operation: str) -> None:
+    key = f"path/{operation}"
+    kv.put(key, "0")
+    assert kv.add(key) == 1
+    path.drop_open_connections()
+    if operation == "put":
+        kv.put(key, "2")
+    if operation == "add":
+        assert kv.add(key) == 2
+    assert read(kv, key) == (b"1" if operation == "get" else b"2")
+
+
+@pytest.mark.usefixtures("without_timeouts")
+@pytest.mark.parametrize("writer", ["itself", "another client"])
+def test_a_watch_leaves_a_silent_way(
+    kv: Client, cluster: Cluster, path: Relay, writer: str
 ) -> None:
-    # The dead connection stays open, and a probe through the detour gets an answer.
-    monkeypatch.setattr("flotilla._watch._SILENCE_SECONDS", 10 * PATIENCE)
-    monkeypatch.setattr("flotilla._router._CHANNEL_OPTIONS", [("grpc.enable_http_proxy", 0)])
-    with (
-        closing(Relay(cluster.reserve(), cluster.leader("follows"))) as relay,
-        Client(cluster.placement, timeout=PATIENCE) as kv,
-    ):
-        divert(monkeypatch, relay.target, relay.address)
-        with kv.watch("follows") as watch:
+    with Client(cluster.placement, timeout=PATIENCE) as other:
+        write(other, "path/watched")
+        path.spare_open_connections()
+        with kv.watch("path/watched") as watch:
             for _ in range(2):
-                revision = write(kv, "follows")
+                revision = write(kv if writer == "itself" else other, "path/watched")
                 assert [event.revision for event in watch.poll(PATIENCE)] == [revision]
-                relay.drop_open_connections()
+                path.drop_open_connections()
 
 
-def test_a_search_does_not_repeat_a_failed_probe(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("flotilla._detours._RECENT_SECONDS", PATIENCE)
-    detours = Detours()
-    detours.note_silence("silent")
-    for store in ("silent", "slow"):
-        detours.search(store, ["relay"], lambda *_: True)
-    assert detours.relays == {"silent": "relay"}
+@pytest.mark.usefixtures("without_timeouts")
+def test_calls_outlast_a_pause_of_all_stores(kv: Client, cluster: Cluster) -> None:
+    kv.put("pause/put", "0")
+    assert kv.add("pause/add") == 1
+    with ThreadPoolExecutor() as pool, cluster.paused(*cluster.stores):
+        put, add = pool.submit(kv.put, "pause/put", "1"), pool.submit(kv.add, "pause/add")
+        until(lambda: all(map(kv._router.health.is_suspect, cluster.stores)))
+    record = kv.get("pause/put")
+    assert record
+    assert (record.mod_revision, add.result()) == (put.result(), 2)
 
 
-def test_a_silent_store_that_still_leads_is_probed_sooner(monkeypatch: pytest.MonkeyPatch) -> None:
-    now = 10.0
-    monkeypatch.setattr("flotilla._health.time", Mock(monotonic=lambda: now))
-    health = Health()
-    for store in ("replaced", "leading"):
-        health.failed(store, silent=True)
-        health.named_as_leader(store)
-    now += 0.6
-    health.named_as_leader("leading")
-    now += 0.2
-    assert [health.start_probe(store) for store in ("replaced", "leading")] == [False, True]
+def test_a_path_that_drops_large_packets_keeps_its_detour(
+    kv: Client, path: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path.packet_max = 1400
+    revision = kv.put("path/large", bytes(10_000))
+    record = kv.get("path/large")
+    assert record
+    assert record.mod_revision == revision
+    monkeypatch.setattr(
+        kv._router.health, "end_probe", ended := Mock(wraps=kv._router.health.end_probe)
+    )
+    until(lambda: kv.get("path/large") and ended.call_count >= 3)
+    assert call(path.target, path.target) not in ended.call_args_list

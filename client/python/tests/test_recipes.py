@@ -168,13 +168,13 @@ def test_every_read_takes_a_consistency(
 
 def test_follower_reads_go_to_followers(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     write(kv, "spread", "x")
-    rpc, asked = kv._router.rpc, set()
+    way_to, asked = kv._router.way_to, set()
 
     def noting(address: str) -> object:
         asked.add(address)
-        return rpc(address)
+        return way_to(address)
 
-    monkeypatch.setattr(kv._router, "rpc", noting)
+    monkeypatch.setattr(kv._router, "way_to", noting)
     until(lambda: kv.get("spread", consistency="follower") and len(asked) > 1)
 
 

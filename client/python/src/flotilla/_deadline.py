@@ -30,6 +30,8 @@ class Deadline:
 
     def __init__(self, seconds: float) -> None:
         self._end = time.monotonic() + seconds
+        # On a slow link, a large message delays a probe too. So a call leaves each way only once.
+        self.abandoned_ways: set[tuple[str, str]] = set()
         self._answer = min(_ANSWER_SECONDS, seconds / 8)
         self._attempt = _ATTEMPT_FIRST
         self._pause = _PAUSE_FIRST

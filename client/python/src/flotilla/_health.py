@@ -1,108 +1,268 @@
-"""Which servers answer.
+"""Which servers answer, and on which way. It does no I/O: the router acts on its decisions.
 
-A server that has failed is suspect until it answers again. It gets requests only if no other
-replica is left. A caller that would have chosen it starts a probe instead, which risks no write.
+A way to a store is direct, or a detour through another store. Each way has its own connection.
+
+1. A call or stream that hears nothing starts a probe, which risks no write and tries all ways.
+2. If only a relay gets an answer, the store gets that detour. It ends after ten direct answers.
+3. If no way answers, the store is suspect. It gets requests only if no other replica is left.
+4. In both cases the connection is abandoned. That is how a blocking gRPC call can be ended: the
+   calls and streams on it fail at once, and their callers try again on the better way.
 """
 
+import math
 import threading
 import time
-from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import grpc
 
-_STALL_SECONDS = 0.7  # a server with open calls is silent if it answers none for this long
+from .proto.kv_pb2_grpc import KvStub
+from .proto.watch_pb2_grpc import WatchStub
+
+QUIET_SECONDS = 0.25  # a call that hears nothing for this long starts a probe
+_DOUBT_SECONDS = 0.45  # the time for that probe, before its connection is abandoned
+_STALL_SECONDS = 0.7  # a store is stalled if it answers probes, but no request for this long
 _PROBE_AFTER_FAILURE = 0.1
-_PROBE_AFTER_SILENCE = 2.0  # longer, because a store whose disk hangs still answers probes
-_ELECTION_SECONDS = 0.5  # so long after its silence was noticed, a sick leader has a successor
+_PROBE_AFTER_STALL = 2.0  # longer, because a store whose disk hangs still answers probes
+_PROBE_ON_DETOUR = 0.4
+_RETURN_AFTER_PROBES = 10  # direct answers in a row, because a bad link may come and go
+_ELECTION_SECONDS = 0.5  # so long after its stall was noticed, a sick leader has a successor
+
+
+class AbandonedError(grpc.RpcError):
+    """The connection was abandoned just before this call. Nothing was sent."""
+
+    def code(self) -> grpc.StatusCode:
+        return grpc.StatusCode.CANCELLED
+
+    def details(self) -> str:
+        return "the connection was given up"
+
+    def trailing_metadata(self) -> tuple[()]:
+        return ()
+
+
+class Connection:
+    """A channel to `server`, for calls to `address`. On a detour they differ."""
+
+    def __init__(self, address: str, server: str, channel: grpc.Channel) -> None:
+        self.address = address
+        self.server = server
+        self.channel = channel
+        # gRPC does not check that a channel is still open when it makes a stub.
+        self.kv, self.watch = KvStub(channel), WatchStub(channel)
+        self.is_abandoned = False
+        self.heard = -math.inf  # the last answer to a request or a probe
+        self.requests = 0
+        self.served = 0.0  # the last answer to a request, or the first request after an idle time
+
+    @property
+    def way(self) -> tuple[str, str]:
+        return self.address, self.server
+
+
+@dataclass(eq=False)
+class Waiter:
+    """A call or a stream. Its connection is not abandoned before `patient_until`."""
+
+    connection: Connection
+    patient_until: float = -math.inf
+    quiet: float = QUIET_SECONDS
+    is_request: bool = False
+    is_endless: bool = False
+    # A stream's last message. It shows only one direction, so it counts for no other waiter.
+    heard: float = field(default_factory=lambda: time.monotonic())
+    doubted: float = -math.inf
 
 
 @dataclass
 class _Server:
-    probe_at: float | None = None  # None: it is not suspect
-    probing: bool = False
-    calls: int = 0
-    silent_since: float = 0.0  # its last answer, or the first call after an idle time
+    way: str  # itself, or its relay
+    is_suspect: bool = False
+    stalled_until: float = -math.inf
+    probe_ended: float = -math.inf
+    is_probed: bool = False
+    direct_answers: int = 0
+
+
+@dataclass
+class Verdict:
+    """What the router must do now, and when it must ask again."""
+
+    probes: set[str]
+    abandoned: set[Connection]
+    due: float
 
 
 class Health:
     """The state of each server, by address. All threads of a client share it."""
 
     def __init__(self) -> None:
-        self._servers: defaultdict[str, _Server] = defaultdict(_Server)
+        self._servers: dict[str, _Server] = {}
+        self._waiters: set[Waiter] = set()
+        self._unwanted: set[Connection] = set()
+        self._is_monitored = False
+        self._was_used = False
         self._lock = threading.RLock()
 
-    @contextmanager
-    def observe(self, address: str) -> Iterator[None]:
-        """Surrounds a request to a store, and records how it ends."""
-        start = time.monotonic()
-        with self._lock:
-            server = self._servers[address]
-            if not server.calls:
-                server.silent_since = start
-            server.calls += 1
-        try:
-            yield
-        except grpc.RpcError as failure:
-            if failure.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
-                self.failed(address)
-            elif time.monotonic() - start > _STALL_SECONDS:  # else the caller had too little time
-                self.failed(address, silent=True)
-            raise
-        else:
-            self.answered(address)
-        finally:
-            with self._lock:
-                server.calls -= 1
+    def way_to(self, address: str) -> str:
+        """The server that gets the calls for `address`."""
+        server = self._servers.get(address)
+        return server.way if server else address
 
-    def open_calls(self, address: str) -> int:
+    def add(self, waiter: Waiter) -> None:
+        connection = waiter.connection
         with self._lock:
-            return self._servers[address].calls
+            if connection.is_abandoned:
+                raise AbandonedError
+            self._waiters.add(waiter)
+            if waiter.is_request:
+                if not connection.requests:
+                    connection.served = waiter.heard
+                connection.requests += 1
 
-    def answered(self, address: str) -> None:
+    def remove(self, waiter: Waiter) -> None:
         with self._lock:
-            server = self._servers[address]
-            server.probe_at, server.silent_since = None, time.monotonic()
+            self._waiters.remove(waiter)
+            waiter.connection.requests -= waiter.is_request
 
-    def failed(self, address: str, *, silent: bool = False) -> None:
-        probe_at = time.monotonic() + (_PROBE_AFTER_SILENCE if silent else _PROBE_AFTER_FAILURE)
+    def answered(self, connection: Connection) -> None:
+        """A request got an answer."""
         with self._lock:
-            server = self._servers[address]
-            server.probe_at = max(probe_at, server.probe_at or 0.0)
+            connection.heard = connection.served = time.monotonic()
+            if self._is_current(connection):
+                server = self._server(connection.address)
+                server.is_suspect, server.stalled_until = False, -math.inf
+
+    def failed(self, connection: Connection) -> None:
+        """A failure on a way that was left says nothing about the present one."""
+        with self._lock:
+            if self._is_current(connection):
+                self._server(connection.address).is_suspect = True
+
+    def timed_out(self, waiter: Waiter) -> None:
+        """The deadline of a request has passed."""
+        with self._lock:
+            if time.monotonic() - waiter.heard > _STALL_SECONDS:  # else it had too little time
+                self.failed(waiter.connection)
+                if waiter.connection.heard > waiter.heard:
+                    self._stall(waiter.connection)
 
     def named_as_leader(self, address: str) -> None:
-        """A silent store that still leads has only stalled, so it gets its probe sooner."""
+        """A stalled store that still leads is only slow, so it gets its probe sooner."""
         now = time.monotonic()
         with self._lock:
-            server = self._servers[address]
-            if (
-                server.probe_at
-                and now >= server.probe_at - _PROBE_AFTER_SILENCE + _ELECTION_SECONDS
-            ):
-                server.probe_at = min(server.probe_at, now + _PROBE_AFTER_FAILURE)
+            server = self._server(address)
+            if now >= server.stalled_until - _PROBE_AFTER_STALL + _ELECTION_SECONDS:
+                server.stalled_until = min(server.stalled_until, now + _PROBE_AFTER_FAILURE)
 
     def is_suspect(self, address: str) -> bool:
         with self._lock:
-            server = self._servers[address]
-            if server.calls and time.monotonic() - server.silent_since > _STALL_SECONDS:
-                self.failed(address, silent=True)
-            return server.probe_at is not None
+            return self._server(address).is_suspect
 
-    def start_probe(self, address: str) -> bool:
+    def is_reached(self, address: str) -> bool:
+        """Whether a store answers, if only probes."""
+        with self._lock:
+            server = self._server(address)
+            return not server.is_suspect or time.monotonic() < server.stalled_until
+
+    def start_probe(self, address: str, *, doubted: bool = False) -> bool:
         """Whether a probe is due. If so, the caller sends it and then calls `end_probe`."""
         with self._lock:
-            server = self._servers[address]
-            if server.probing or server.probe_at is None or time.monotonic() < server.probe_at:
+            server = self._server(address)
+            if doubted:
+                due = server.probe_ended + _PROBE_AFTER_FAILURE
+            elif server.is_suspect:
+                due = max(server.probe_ended + _PROBE_AFTER_FAILURE, server.stalled_until)
+            else:
+                due = server.probe_ended + _PROBE_ON_DETOUR if server.way != address else math.inf
+            if server.is_probed or time.monotonic() < due:
                 return False
-            server.probing = True
+            server.is_probed = True
             return True
 
-    def end_probe(self, address: str, started: float, answered: bool) -> None:
+    def end_probe(self, address: str, way: str | None) -> None:
+        """`way` is the best server through which the store has answered."""
+        now = time.monotonic()
         with self._lock:
-            server = self._servers[address]
-            server.probing = False
-            # If a request has failed since the probe started, that counts more.
-            if answered and (server.probe_at or 0.0) <= started:
-                server.probe_at = None
+            server = self._server(address)
+            server.is_probed, server.probe_ended = False, now
+            server.direct_answers = server.direct_answers + 1 if way == address else 0
+            # A detour that fails is left at once.
+            stays = 0 < server.direct_answers < _RETURN_AFTER_PROBES and not server.is_suspect
+            if not stays and server.way != (way or address):
+                if way == address and not server.is_suspect:
+                    self._let_calls_finish(address)
+                server.way, server.stalled_until = way or address, -math.inf
+            if way is None:
+                server.is_suspect, server.stalled_until = True, -math.inf
+            elif now >= server.stalled_until:
+                server.is_suspect = False
+
+    def discard(self, connection: Connection) -> None:
+        """It is abandoned when no patient waiter needs it any more."""
+        with self._lock:
+            self._unwanted.add(connection)
+
+    def start_monitor(self) -> bool:
+        """Whether the caller must start a thread, which calls `check` until that returns None."""
+        with self._lock:
+            was_monitored, self._is_monitored, self._was_used = self._is_monitored, True, True
+            return not was_monitored
+
+    def check(self) -> Verdict | None:
+        """A new waiter is not due before the verdict's time, so it need not wake the monitor."""
+        now = time.monotonic()
+        with self._lock:
+            if not (self._was_used or self._waiters or self._unwanted):
+                self._is_monitored = False
+                return None
+            self._was_used = False
+            verdict = Verdict(set(), set(self._unwanted), now + QUIET_SECONDS)
+            for waiter in self._waiters:
+                if not waiter.connection.is_abandoned:
+                    self._check(waiter, now, verdict)
+            verdict.abandoned -= {w.connection for w in self._waiters if now < w.patient_until}
+            self._unwanted -= verdict.abandoned
+            for connection in verdict.abandoned:
+                connection.is_abandoned = True
+            return verdict
+
+    def _check(self, waiter: Waiter, now: float, verdict: Verdict) -> None:
+        connection = waiter.connection
+        if not self._is_current(connection):
+            verdict.abandoned.add(connection)
+            return
+        heard = max(waiter.heard, connection.heard)
+        is_doubted = now >= heard + waiter.quiet
+        if self.start_probe(connection.address, doubted=is_doubted):
+            verdict.probes.add(connection.address)
+        # Counted from the probe, since this process may have been the one that was paused.
+        if is_doubted and waiter.doubted <= heard:
+            waiter.doubted = now
+        due = waiter.doubted + _DOUBT_SECONDS if is_doubted else heard + waiter.quiet
+        if now < due:
+            verdict.due = min(verdict.due, due)
+        else:
+            self.failed(connection)
+            verdict.abandoned.add(connection)
+        if waiter.is_request and connection.served + _STALL_SECONDS < connection.heard:
+            self.failed(connection)
+            self._stall(connection)
+
+    def _stall(self, connection: Connection) -> None:
+        if self._is_current(connection):
+            self._server(connection.address).stalled_until = time.monotonic() + _PROBE_AFTER_STALL
+
+    def _let_calls_finish(self, address: str) -> None:
+        for waiter in self._waiters:
+            if waiter.connection.address == address and not waiter.is_endless:
+                waiter.patient_until = math.inf
+
+    def _is_current(self, connection: Connection) -> bool:
+        return not connection.is_abandoned and connection.server == self.way_to(connection.address)
+
+    def _server(self, address: str) -> _Server:
+        if address not in self._servers:
+            self._servers[address] = _Server(address)
+        return self._servers[address]

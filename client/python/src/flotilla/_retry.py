@@ -1,16 +1,16 @@
 """One request, from its first attempt to one of the three outcomes."""
 
+import math
 from collections.abc import Callable
-from contextlib import nullcontext
 from enum import Enum, auto
 
 import grpc
 
 from . import errors
 from ._deadline import Deadline
+from ._health import AbandonedError, Connection, Waiter
 from ._router import Route, Router, is_denial, trailers
 from .proto import kv_pb2 as pb
-from .proto.kv_pb2_grpc import KvStub
 from .records import Range
 
 # An error that says where to go is followed without a pause, so many times a call.
@@ -55,7 +55,7 @@ def call(
             before_attempt(route)
             message = request(route.keys) if callable(request) else request
             # A leader that is slow to answer still lets sessions expire, so renewals follow hints.
-            insist = hinted and message.HasField("renew")
+            insist = hinted and message.HasField("renew") and router.is_reached(route.store)
             # A follower may lag behind, so every second attempt goes to the leader.
             follower = message.consistency in _ANY_REPLICA and failures % 2 == 0
             store = route.store if insist else router.pick(route, follower=follower)
@@ -116,33 +116,53 @@ def _attempt(
     address = router.addresses.get(store)
     if address is None:
         return _failed(pb.Error.CLOSED, f"the address of store {store} is not known")
-    ahead = router.health.open_calls(address)
-    timeout = deadline.left() if repeat is Repeat.NEVER else deadline.attempt(ahead)
-    if request.stamp.writer:
-        timeout = min(timeout, deadline.attempt(ahead) + len(request.writes) * _BYTE_SECONDS)
-    server, metadata = router.way_to(address)
-    if request.HasField("renew"):
-        metadata += (("flotilla-renewals", "1"),)  # the user's quotas do not refuse such a call
-    request.forward = server != address
-    # The end of a forwarded call says nothing about the direct way, or about the relay.
-    observed = nullcontext() if request.forward else router.health.observe(address)
     try:
-        with router.rpc(server) as channel, observed:
-            response = KvStub(channel).Call(request, timeout=timeout, metadata=metadata)
+        with router.way_to(address) as connection:
+            response = _send(router, connection, request, deadline, repeat)
     except grpc.RpcError as failure:
-        if request.forward:
-            router.failed(address)
         if is_denial(failure):
             raise errors.DeniedError(failure.details()) from None
-        if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-            deadline.attempt_timed_out()
         kind = pb.Error.CLOSED if not_accepted(failure) else pb.Error.UNKNOWN
+        if connection.is_abandoned:
+            deadline.abandoned_ways.add(connection.way)
+            return _failed(kind, f"{address} does not answer")
         return _failed(kind, f"{address}: {router.credentials.explain(failure.details())}")
-    if response.error.kind == pb.Error.CLOSED:
-        router.failed(address)
     skipped = len(response.results) != len(request.txns) or response.reverse != request.scan.reverse
     if skipped and not response.HasField("error"):
         return _failed(pb.Error.REFUSED, f"the store at {address} is too old for this: upgrade it")
+    return response
+
+
+def _send(
+    router: Router, connection: Connection, request: pb.Request, deadline: Deadline, repeat: Repeat
+) -> pb.Response:
+    """Makes the gRPC call, and records how it ends."""
+    waiter = Waiter(connection, is_request=True)
+    timeout = deadline.attempt(connection.requests)
+    if request.stamp.writer:
+        timeout = min(deadline.left(), timeout + len(request.writes) * _BYTE_SECONDS)
+    elif repeat is Repeat.NEVER:
+        timeout, waiter.patient_until = deadline.left(), math.inf
+    if connection.way in deadline.abandoned_ways:
+        waiter.patient_until = math.inf
+    metadata = router.metadata(connection)
+    if request.HasField("renew"):
+        metadata += (("flotilla-renewals", "1"),)  # the user's quotas do not refuse such a call
+    request.forward = connection.server != connection.address
+    try:
+        with router.monitored(waiter):
+            response = connection.kv.Call(request, timeout=timeout, metadata=metadata)
+    except grpc.RpcError as failure:
+        if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+            deadline.attempt_timed_out()
+            router.health.timed_out(waiter)
+        else:
+            router.health.failed(connection)
+        raise
+    if response.error.kind == pb.Error.CLOSED:
+        router.health.failed(connection)
+    else:
+        router.health.answered(connection)
     return response
 
 
@@ -152,7 +172,8 @@ def _failed(kind: "pb.Error.Kind.ValueType", message: str) -> pb.Response:
 
 def not_accepted(failure: grpc.RpcError) -> bool:
     return (
-        "flotilla-settled" in trailers(failure)
+        isinstance(failure, AbandonedError)
+        or "flotilla-settled" in trailers(failure)
         or failure.code() in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.UNIMPLEMENTED)
         # Only this text tells that gRPC had no connection. Should it change, such a write counts
         # as unknown, which is safe.

@@ -1,13 +1,14 @@
-"""Which store to ask for a key: the cluster's id, the cached routes, a channel for each server."""
+"""Which store to ask for a key: the cluster's id, the cached routes, a channel for each way."""
 
 import random
 import re
 import threading
 import time
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from queue import Empty, SimpleQueue
 from weakref import WeakSet
@@ -17,19 +18,16 @@ import grpc
 from . import _fork
 from ._credentials import Credentials
 from ._deadline import Deadline
-from ._detours import Detours
-from ._health import Health
+from ._health import AbandonedError, Connection, Health, Waiter
+from ._probe import REQUEST, find_way, in_background
 from .errors import DeniedError, InvalidError, UnavailableError
 from .proto import kv_pb2 as pb
-from .proto.kv_pb2_grpc import KvStub
 from .records import Range
 
 _CLUSTER = "flotilla-cluster"
 _FORWARD = "flotilla-forward"
 _FORWARD_LEVEL = 4  # from this feature level on, every store forwards
-_REACH_SECONDS = 0.3
-# A silent stream's store gets a probe after this time, and has as much again to answer it.
-PROBE_SECONDS = 0.55
+_RELAYS_MAX = 4  # for one probe. Two of five stores may be sick.
 _ROUTES_PAGE = 256
 _SECOND_OPINION_SECONDS = 0.3
 _HEDGE_SECONDS = 0.15  # the next server is asked for routes if this one has not answered by then
@@ -100,13 +98,6 @@ def _epoch(region: pb.Region) -> tuple[int, int]:
     return region.epoch.version, region.epoch.members
 
 
-def _in_background(job: Callable[..., None], *arguments: object) -> None:
-    try:
-        threading.Thread(target=job, args=arguments, name="flotilla-routes", daemon=True).start()
-    except RuntimeError:  # the interpreter is exiting, and an atexit handler still makes calls
-        job(*arguments)
-
-
 # A server's address, with its routes, why it gave none, or the error for the caller.
 _Answers = SimpleQueue[tuple[str, pb.RoutesResponse | str | Exception]]
 
@@ -137,26 +128,28 @@ class Router:
         self.credentials = credentials
         self.health = Health()
         self.level = 0  # the highest feature level that routes have named
-        self._detours = Detours()
         self._referrals: list[str] = []
         self._routes: list[Route] = []  # sorted and disjoint
-        self._channels: dict[str, grpc.Channel] = {}
+        # By address and server. The calls of `rpc` have no address, so none of them is abandoned.
+        self._connections: dict[tuple[str, str], Connection] = {}
         self._tls = credentials.tls  # of these channels
-        # Channels with earlier TLS files. gRPC closes each when its last call has ended.
+        # These take no new calls. gRPC closes each when its last call has ended.
         self._retired: WeakSet[grpc.Channel] = WeakSet()
+        self._check_now = threading.Event()
         self._closed = False
         self._lock = threading.Lock()
         _fork.register(self)
 
     def _after_fork(self) -> None:
-        self.health, self._detours = Health(), Detours()
-        self._channels, self._retired = {}, WeakSet()
+        self.health, self._check_now = Health(), threading.Event()
+        self._connections, self._retired = {}, WeakSet()
         self._lock = threading.Lock()
 
     def close(self) -> None:
         with self._lock:
             self._closed = True
-        for channel in [*self._channels.values(), *self._retired]:
+            channels = [*(each.channel for each in self._connections.values()), *self._retired]
+        for channel in channels:
             with _fork.rpc():
                 channel.close()
 
@@ -165,89 +158,72 @@ class Router:
             raise InvalidError("the client is closed")
 
     @contextmanager
-    def rpc(self, address: str) -> Iterator[grpc.Channel]:
-        """The channel to a server, for one call or for opening one stream."""
+    def rpc(self, server: str) -> Iterator[grpc.Channel]:
+        """The channel to a server, for one call or for opening one stream. Nothing monitors it."""
+        with self._connect("", server) as connection:
+            yield connection.channel
+
+    @contextmanager
+    def way_to(self, address: str) -> Iterator[Connection]:
+        """The current way to a store, for one call or for opening one stream."""
+        with self._connect(address, self.health.way_to(address)) as connection:
+            yield connection
+
+    @contextmanager
+    def _connect(self, address: str, server: str) -> Iterator[Connection]:
         with _fork.rpc():
             self.credentials.refresh()
             with self._lock:
                 self.check_open()
                 if self._tls != self.credentials.tls:
-                    self._retired.update(self._channels.values())
-                    self._tls, self._channels = self.credentials.tls, {}
-                if address not in self._channels:
-                    self._channels[address] = self.credentials.channel(address, _CHANNEL_OPTIONS)
-                    _fork.register_channel(self._channels[address])
-                channel = self._channels[address]
+                    self._retired.update(each.channel for each in self._connections.values())
+                    self._tls, self._connections = self.credentials.tls, {}
+                connection = self._connections.get((address, server))
+                if connection is None or connection.is_abandoned:
+                    channel = self.credentials.channel(server, _CHANNEL_OPTIONS)
+                    _fork.register_channel(channel)
+                    connection = Connection(address, server, channel)
+                    self._connections[connection.way] = connection
             try:
-                yield channel
+                yield connection
             except ValueError:
                 self.check_open()  # gRPC raises this if another thread has closed the channel
+                if connection.is_abandoned:
+                    raise AbandonedError from None
                 raise
 
-    def metadata(self) -> tuple[tuple[str, str], ...]:
-        return (((_CLUSTER, self.cluster),) if self.cluster else ()) + self.credentials.metadata
+    def metadata(self, connection: Connection | None = None) -> tuple[tuple[str, str], ...]:
+        metadata = (((_CLUSTER, self.cluster),) if self.cluster else ()) + self.credentials.metadata
+        if connection and connection.server != connection.address:
+            return (*metadata, (_FORWARD, connection.address))
+        return metadata
+
+    @contextmanager
+    def monitored(self, waiter: Waiter) -> Iterator[None]:
+        """Surrounds the waiting for a call or a stream, which fails if its way is abandoned."""
+        health = self.health
+        health.add(waiter)
+        try:
+            self._start_monitor()
+            yield
+        finally:
+            health.remove(waiter)
 
     def is_suspect(self, address: str) -> bool:
         """Whether a server should be avoided. Starts a probe if one is due."""
-        suspect = self.health.is_suspect(address)
-        if suspect and self.health.start_probe(address):
-            _in_background(self._probe, address, time.monotonic())
-        return suspect
+        if self.health.start_probe(address):
+            in_background(self._probe, address)
+        return self.health.is_suspect(address)
 
     def is_usable(self, store: int) -> bool:
-        """Whether a store answers, directly or through another. Looks for a detour if not."""
+        """Whether a store answers, directly or through another."""
         address = self.addresses.get(store)
-        if address is None:
-            return False
-        if not self.is_suspect(address):
-            self._detours.relays.pop(address, None)
-            return True
-        if address in self._detours.relays:
-            return True
-        if self.level >= _FORWARD_LEVEL and self._detours.start_search(address):
-            others = [at for at in self.addresses.copy().values() if not self.health.is_suspect(at)]
-            _in_background(self._detours.search, address, others, self._reaches)
-        return False
+        return address is not None and not self.is_suspect(address)
 
-    def way_to(self, address: str) -> tuple[str, tuple[tuple[str, str], ...]]:
-        """The server to call for the store at `address`, and the metadata of that call."""
-        server = self._detours.relays.get(address, address)
-        return server, self._metadata_through(server, address)
-
-    def failed(self, address: str) -> None:
-        """A call on the current way to a store has failed."""
-        self.health.failed(address)
-        self._detours.relays.pop(address, None)
-
-    def if_silent(self, address: str, then: Callable[[], object]) -> None:
-        """Probes a store in the background, and calls `then` if no answer comes in time."""
-
-        def probe() -> None:
-            server, metadata = self.way_to(address)
-            request = pb.RoutesRequest(limit=1)
-            try:
-                with suppress(InvalidError), self.rpc(server) as channel:
-                    KvStub(channel).Routes(request, timeout=PROBE_SECONDS, metadata=metadata)
-            except grpc.RpcError as failure:
-                # A relay that reaches the deadline first cancels the call.
-                if failure.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED):
-                    if server == address:
-                        self._detours.note_silence(address)
-                    then()
-
-        _in_background(probe)
-
-    def _metadata_through(self, server: str, address: str) -> tuple[tuple[str, str], ...]:
-        return self.metadata() + (((_FORWARD, address),) if server != address else ())
-
-    def _reaches(self, server: str, address: str) -> bool:
-        """Whether the store at `address` answers on a connection to `server`."""
-        request, metadata = pb.RoutesRequest(limit=1), self._metadata_through(server, address)
-        with suppress(grpc.RpcError, InvalidError), self.rpc(server) as channel:
-            routes = KvStub(channel).Routes(request, timeout=_REACH_SECONDS, metadata=metadata)
-            # A relay of version 0.3 drops the fields that it does not know: this one, and stamps.
-            return server == address or routes.feature_level != 0
-        return False
+    def is_reached(self, store: int) -> bool:
+        """Whether a store is usable, or at least answers probes."""
+        address = self.addresses.get(store)
+        return address is not None and self.health.is_reached(address)
 
     def pick(self, route: Route, *, follower: bool = False) -> int:
         """The store for an attempt: the presumed leader, or a follower. Suspect ones come last."""
@@ -296,7 +272,7 @@ class Router:
             return unidentified
         # At random, so that one server with an old view cannot mislead the client for ever.
         waiting = list({*self.seeds, *self._referrals, *self.addresses.copy().values()})
-        waiting.sort(key=lambda address: (not self.is_suspect(address), random.random()))
+        waiting.sort(key=lambda address: (self._is_direct(address), random.random()))
         answers: _Answers = SimpleQueue()
         failures: dict[str, str] = {}
         running = 0
@@ -304,7 +280,7 @@ class Router:
             if waiting:
                 address = waiting.pop()
                 failures[address] = f"{address} does not answer"
-                _in_background(self._fetch, address, key, answers)
+                in_background(self._fetch, address, key, answers)
                 running += 1
             wait = min(deadline.left(), _HEDGE_SECONDS if waiting else _ROUTES_SECONDS)
             if received := _receive(answers, wait):
@@ -324,7 +300,7 @@ class Router:
         answers: _Answers = SimpleQueue()
         failures = {address: f"{address} does not answer" for address in self.seeds}
         for address in failures:
-            _in_background(self._fetch, address, b"", answers)
+            in_background(self._fetch, address, b"", answers)
         clusters: dict[str, str] = {}
         for _ in range(len(failures)):
             if not (received := _receive(answers, deadline.left())):
@@ -354,22 +330,82 @@ class Router:
         except Exception as error:
             answers.put((address, error))
 
-    def _probe(self, address: str, started: float) -> None:
+    def _is_direct(self, address: str) -> bool:
+        return not self.is_suspect(address) and self.health.way_to(address) == address
+
+    def _start_monitor(self) -> None:
+        if self.health.start_monitor():
+            # While the interpreter exits no thread starts, and calls have only their timeouts.
+            with suppress(RuntimeError):
+                threading.Thread(target=self._monitor, name="flotilla-health", daemon=True).start()
+
+    def _monitor(self) -> None:
+        while verdict := self.health.check():
+            for connection in verdict.abandoned:
+                with _fork.rpc():
+                    connection.channel.close()
+            for address in verdict.probes:
+                in_background(self._probe, address)
+            self._check_now.wait(verdict.due - time.monotonic())
+            self._check_now.clear()
+
+    def _probe(self, address: str) -> None:
+        stores = self.addresses.copy().values()
+        relays = []
+        if self.level >= _FORWARD_LEVEL and address in stores:
+            relays = [
+                store
+                for store in stores
+                if address != store == self.health.way_to(store)
+                and not self.health.is_suspect(store)
+            ]
+        relays = random.sample(relays, min(len(relays), _RELAYS_MAX))
+        current = self.health.way_to(address)
+        way = find_way(address, current, relays, partial(self._reaches, address))
+        self.health.end_probe(address, way)
+        if way == address == self.health.way_to(address):
+            self._discard_detours(address)
+        self._check_now.set()
+
+    def _discard_detours(self, address: str) -> None:
+        with self._lock:
+            for to, server in list(self._connections):
+                if to == address != server:
+                    connection = self._connections.pop((to, server))
+                    self._retired.add(connection.channel)
+                    self.health.discard(connection)
+        self._start_monitor()
+
+    def _reaches(self, address: str, server: str) -> bool:
         """A store gives routes only while it serves, and only to clients of its cluster."""
-        answered = True  # a denial is an answer too
-        with suppress(InvalidError, DeniedError):  # InvalidError: the client was closed
-            answered = not isinstance(self._ask(address, pb.RoutesRequest(limit=1)), str)
-        self.health.end_probe(address, started, answered)
+        try:
+            with self._connect(address, server) as connection:
+                metadata = self.metadata(connection)
+                routes = connection.kv.Routes(REQUEST, timeout=_ROUTES_SECONDS, metadata=metadata)
+            # A relay of version 0.3 drops the fields that it does not know: this one, and stamps.
+            answered = server == address or routes.feature_level != 0
+        except grpc.RpcError as failure:
+            if connection.is_abandoned and server == address:
+                return self._reaches(address, server)  # a new connection may work
+            # A denial is an answer too, and so is placement's referral to the stores.
+            told = trailers(failure)
+            refers = "flotilla-stores" in told and self.cluster in (None, told.get(_CLUSTER))
+            answered = server == address and (refers or is_denial(failure))
+        except InvalidError:  # the client was closed
+            return False
+        if answered:
+            connection.heard = time.monotonic()
+        return answered
 
     def _ask(self, address: str, request: pb.RoutesRequest) -> pb.RoutesResponse | str:
         try:
-            with self.rpc(address) as channel:
-                stub = KvStub(channel)
-                answer = stub.Routes(request, timeout=_ROUTES_SECONDS, metadata=self.metadata())
+            with self._connect(address, address) as connection:
+                metadata = self.metadata()
+                answer = connection.kv.Routes(request, timeout=_ROUTES_SECONDS, metadata=metadata)
         except grpc.RpcError as failure:
             if is_denial(failure):
                 raise DeniedError(failure.details()) from None
-            self.health.failed(address)
+            self.health.failed(connection)
             told = trailers(failure)
             if not told.get("flotilla-stores"):
                 return f"{address}: {self.credentials.explain(failure.details())}"

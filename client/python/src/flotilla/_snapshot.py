@@ -1,19 +1,21 @@
 """What a watch begins from: the records of a range with their token, or only the token."""
 
-import threading
+import math
+import time
+from contextlib import ExitStack
 from typing import NamedTuple
 
 import grpc
 
 from . import _fork, _green
 from ._deadline import Deadline
+from ._health import Waiter
 from ._retry import call, raise_if_final, redirect
-from ._router import PROBE_SECONDS, Router, is_denial
+from ._router import Router, is_denial
 from ._token import Token
 from .errors import DeniedError, UnavailableError
 from .proto import kv_pb2 as pb
 from .proto.watch_pb2 import RangeSnapshotRequest
-from .proto.watch_pb2_grpc import WatchStub
 from .records import Range, Record, to_record
 
 
@@ -39,8 +41,6 @@ def now(router: Router, keys: Range, deadline: Deadline) -> Token:
 def snapshot(router: Router, keys: Range, keys_only: bool, deadline: Deadline) -> Snapshot:
     _green.prepare_for_streams()
     records, revisions = [], {}
-    # On a slow link, a large page delays a probe too. So a store's second attempt gets no probe.
-    failed: set[int] = set()
     rest: Range | None = keys
     while rest:
         route = router.route(rest.start, deadline)
@@ -52,9 +52,8 @@ def snapshot(router: Router, keys: Range, keys_only: bool, deadline: Deadline) -
             end=rest.end,
             keys_only=keys_only,
         )
-        answer = _read(router, store, request, deadline, probe=store not in failed)
+        answer = _read(router, store, request, deadline)
         if isinstance(answer, pb.Error):
-            failed.add(store)
             raise_if_final(answer)
             redirected = redirect(router, route, store, answer)
             deadline.back_off()
@@ -70,32 +69,34 @@ def snapshot(router: Router, keys: Range, keys_only: bool, deadline: Deadline) -
 
 
 def _read(
-    router: Router, store: int, request: RangeSnapshotRequest, deadline: Deadline, *, probe: bool
+    router: Router, store: int, request: RangeSnapshotRequest, deadline: Deadline
 ) -> tuple[int, list[Record]] | pb.Error:
+    address = router.addresses.get(store)
+    if address is None:
+        return pb.Error(message=f"the address of store {store} is not known")
     records: list[Record] = []
-    if address := router.addresses.get(store):
-        server, metadata = router.way_to(address)
-        with router.rpc(server) as channel:
-            pages = WatchStub(channel).Snapshot(request, timeout=deadline.left(), metadata=metadata)
-            _fork.track(pages, pages.cancel)
-        silence = threading.Timer(
-            PROBE_SECONDS, router.if_silent, [address, lambda: records or pages.cancel()]
-        )
-        try:
-            if probe:
-                silence.start()
+    try:
+        with ExitStack() as ending:
+            with router.way_to(address) as connection:
+                is_patient = connection.way in deadline.abandoned_ways
+                waiter = Waiter(connection, math.inf if is_patient else -math.inf)
+                ending.enter_context(router.monitored(waiter))
+                metadata = router.metadata(connection)
+                pages = connection.watch.Snapshot(request, deadline.left(), metadata)
+                ending.callback(pages.cancel)
+                _fork.track(pages, pages.cancel)
             for page in pages:
+                waiter.heard = time.monotonic()
                 if page.HasField("error"):
                     return page.error
                 records += map(to_record, page.records)
                 if not page.more:
                     return page.revision, records
-        except grpc.RpcError as failure:
-            if is_denial(failure):
-                raise DeniedError(failure.details()) from None
-            router.failed(address)
-            return pb.Error(message=f"{address}: {failure.code().name} {failure.details()}")
-        finally:
-            silence.cancel()
-            pages.cancel()
+    except grpc.RpcError as failure:
+        if is_denial(failure):
+            raise DeniedError(failure.details()) from None
+        if connection.is_abandoned:
+            deadline.abandoned_ways.add(connection.way)
+        router.health.failed(connection)
+        return pb.Error(message=f"{address}: {failure.code().name} {failure.details()}")
     return pb.Error(message=f"store {store} has sent no whole snapshot")

@@ -13,7 +13,6 @@ import time
 import weakref
 from collections import deque
 from dataclasses import dataclass
-from functools import partial
 from itertools import count, groupby
 from queue import Empty, SimpleQueue
 
@@ -21,20 +20,21 @@ import grpc
 
 from . import _fork, _green
 from ._deadline import Deadline
+from ._health import AbandonedError, Waiter
 from ._retry import redirect
-from ._router import PROBE_SECONDS, Route, Router, is_denial
+from ._router import Route, Router, is_denial
 from ._token import Token
 from .errors import CompactedError, DeniedError, InvalidError, RefusedError, UnavailableError
 from .proto import kv_pb2 as pb
 from .proto.watch_pb2 import Subscribe, WatchRequest, WatchResponse, WatchUpdate
-from .proto.watch_pb2_grpc import WatchStub
 from .records import Range, Record, to_record
 
 _SILENCE_SECONDS = 4.0  # for a store that answers probes
 _QUICK_HEARTBEAT_LEVEL = 5  # from this feature level on, a store sends something every 400 ms
-# On a slow link, a large message delays a probe too. So a store that was left gets none for a time.
-_PROBE_PAUSE_SECONDS = 10.0
-_HEALTHY_MESSAGES = 5  # so many on its next stream end that time
+_QUIET_SECONDS = 0.5  # so long after such a message, the store gets a probe
+# On a slow link, a large message delays a probe too. So the next stream on an abandoned way stays.
+_PATIENT_SECONDS = 10.0
+_HEALTHY_MESSAGES = 5  # so many messages end that time
 _TICK_SECONDS = 0.1
 _UNREAD_MAX = 16  # messages of a stream
 _RESTART_SECONDS = 30.0  # how long an unreachable replica is awaited, if another lacks the changes
@@ -52,21 +52,23 @@ class Event:
 class _Stream:
     """Puts a store's messages into the inbox, and at last how the stream has ended."""
 
-    def __init__(self, router: Router, store: int, inbox: _Inbox) -> None:
+    def __init__(
+        self, router: Router, store: int, inbox: _Inbox, patience: dict[tuple[str, str], float]
+    ) -> None:
         self.store = store
-        self.heard = self.probed = time.monotonic()
         self.room = threading.Semaphore(_UNREAD_MAX)
         self.requests: SimpleQueue[WatchRequest | None] = SimpleQueue()
         self.interrupted = False  # by a fork
         self.denial: DeniedError | None = None
-        self.messages = 0
-        self.server, metadata = router.way_to(router.addresses[store])
-        with router.rpc(self.server) as channel:
+        quiet = _QUIET_SECONDS if router.level >= _QUICK_HEARTBEAT_LEVEL else math.inf
+        with router.way_to(router.addresses[store]) as connection:
+            patient_until = patience.get(connection.way, -math.inf)
+            self.waiter = Waiter(connection, patient_until, quiet, is_endless=True)
             requests = iter(self.requests.get, None)
-            self._call = WatchStub(channel).Changes(requests, metadata=metadata)
+            self._call = connection.watch.Changes(requests, metadata=router.metadata(connection))
             _fork.track(self._call, self._interrupt)
         threading.Thread(
-            target=self._read, args=[inbox], name="flotilla-watch", daemon=True
+            target=self._read, args=[router, inbox], name="flotilla-watch", daemon=True
         ).start()
 
     def close(self) -> None:
@@ -74,23 +76,21 @@ class _Stream:
         self.requests.put(None)
         self.room.release(_UNREAD_MAX)
 
-    def leave_if_silent(self, since: float, inbox: _Inbox) -> None:
-        if self.heard <= since:
-            inbox.put((self, grpc.StatusCode.DEADLINE_EXCEEDED))
-
     def _interrupt(self) -> None:
         self.interrupted = True
         self._call.cancel()
 
-    def _read(self, inbox: _Inbox) -> None:
+    def _read(self, router: Router, inbox: _Inbox) -> None:
         try:
-            for response in self._call:
-                if response.updates:
-                    self.heard = math.inf  # waiting for the caller is not the store's silence
-                    self.room.acquire()
-                    inbox.put((self, response))
-                self.heard = time.monotonic()
-                self.messages += 1
+            with router.monitored(self.waiter):
+                for number, response in enumerate(self._call, 1):
+                    if response.updates:
+                        self.waiter.heard = math.inf  # waiting for the caller is no silence
+                        self.room.acquire()
+                        inbox.put((self, response))
+                    self.waiter.heard = time.monotonic()
+                    if number == _HEALTHY_MESSAGES:
+                        self.waiter.patient_until = -math.inf
         except grpc.RpcError as failure:
             if is_denial(failure):
                 self.denial = DeniedError(failure.details())
@@ -131,7 +131,7 @@ class Watch:
         self._streams: dict[int, _Stream] = {}
         self._subscriptions: dict[int, _Subscription] = {}
         self._ids = count(1)
-        self._probe_from: dict[int, float] = {}  # by store
+        self._patient_until: dict[tuple[str, str], float] = {}  # by way
         self._ready: deque[tuple[Range, int, list[Event]]] = deque()
         self._subscribe_at = 0.0  # infinite while all keys have a subscription
         self._doubted: bytes | None = None  # a key whose route may be out of date
@@ -212,12 +212,11 @@ class Watch:
     def _receive(self, deadline: Deadline) -> bool:
         """Takes a message, if one comes. Only with nothing ready, so that the token is current."""
         for stream in list(self._streams.values()):
-            if time.monotonic() > stream.heard + _SILENCE_SECONDS:
+            if time.monotonic() > stream.waiter.heard + _SILENCE_SECONDS:
                 self._lose(stream, grpc.StatusCode.DEADLINE_EXCEEDED)
         if time.monotonic() >= self._subscribe_at:
             self._subscribe_all(Deadline(max(deadline.attempt(), _TICK_SECONDS)))
-        due = min([self._subscribe_at, *map(self._probe, self._streams.values())])
-        wait = min(deadline.attempt(), max(0.0, due - time.monotonic()))
+        wait = min(deadline.attempt(), max(0.0, self._subscribe_at - time.monotonic()))
         try:
             received = self._inbox.get(timeout=wait)
         except Empty:
@@ -230,28 +229,6 @@ class Watch:
             case stream, grpc.StatusCode() as code if stream in self._streams.values():
                 self._lose(stream, code)
         return True
-
-    def _probe(self, stream: _Stream) -> float:
-        """Probes the store of a silent stream. Returns when to check again."""
-        now = time.monotonic()
-        paused = now < self._probe_from.get(stream.store, 0.0)
-        paused &= stream.messages < _HEALTHY_MESSAGES
-        if paused or self._router.level < _QUICK_HEARTBEAT_LEVEL:
-            return math.inf
-        if now < (due := max(min(stream.heard, now), stream.probed) + PROBE_SECONDS):
-            return due
-        stream.probed = now
-        leave = partial(stream.leave_if_silent, now, self._inbox)
-        address = self._router.addresses[stream.store]
-        # The client's other calls may have noticed the failure already.
-        if self._router.is_usable(stream.store) and self._is_on_current_way(stream):
-            self._router.if_silent(address, leave)
-        else:
-            leave()
-        return now + PROBE_SECONDS
-
-    def _is_on_current_way(self, stream: _Stream) -> bool:
-        return stream.server == self._router.way_to(self._router.addresses[stream.store])[0]
 
     def _take(self, update: WatchUpdate) -> None:
         subscription = self._subscriptions.get(update.id)
@@ -276,7 +253,11 @@ class Watch:
     def _lose(self, stream: _Stream, code: grpc.StatusCode) -> None:
         self._streams.pop(stream.store).close()
         self._error = self._error or stream.denial
-        if stream.interrupted:
+        connection = stream.waiter.connection
+        if connection.is_abandoned or code is grpc.StatusCode.DEADLINE_EXCEEDED:
+            self._patient_until[connection.way] = time.monotonic() + _PATIENT_SECONDS
+            self._subscribe_at = 0.0  # the silence was pause enough
+        if stream.interrupted or (connection.is_abandoned and self._router.is_usable(stream.store)):
             self._subscriptions = {
                 number: subscription
                 for number, subscription in self._subscriptions.items()
@@ -284,11 +265,7 @@ class Watch:
             }
             self._subscribe_soon()
             return
-        if self._is_on_current_way(stream):
-            self._router.failed(self._router.addresses[stream.store])
-        if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            self._probe_from[stream.store] = time.monotonic() + _PROBE_PAUSE_SECONDS
-            self._subscribe_at = 0.0  # the silence was pause enough
+        self._router.health.failed(connection)
         too_old = RefusedError(f"store {stream.store} is too old for watches: upgrade it")
         for number, subscription in list(self._subscriptions.items()):
             if subscription.store == stream.store:
@@ -338,7 +315,7 @@ class Watch:
                     self._subscribe(route)
                     ends[rest.start] = route.keys.end
                 rest = rest.after(ends[rest.start])
-        except UnavailableError:
+        except (UnavailableError, AbandonedError):
             self._subscribe_soon()
         except DeniedError as denial:
             self._error = denial
@@ -356,13 +333,13 @@ class Watch:
             store = random.choice(
                 [r.store for r in region.replicas if r.store not in refusal[1]] or [store]
             )
+        if store in self._router.addresses and store not in self._streams:
+            self._streams[store] = _Stream(self._router, store, self._inbox, self._patient_until)
         number = next(self._ids)
         self._subscriptions[number] = _Subscription(keys, route, store)
-        if store not in self._router.addresses:
+        if store not in self._streams:
             self._end(number, pb.Error())
             return
-        if store not in self._streams:
-            self._streams[store] = _Stream(self._router, store, self._inbox)
         subscribe = Subscribe(
             id=number,
             region=region.region,

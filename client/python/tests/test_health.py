@@ -1,0 +1,156 @@
+"""When the client probes a store, changes its way, and abandons a connection."""
+
+import math
+import threading
+from unittest.mock import Mock
+
+import pytest
+
+from flotilla._health import AbandonedError, Connection, Health, Verdict, Waiter
+from flotilla._probe import find_way
+
+
+class Clock:
+    """The time of `_health`."""
+
+    def __init__(self) -> None:
+        self.now = 10.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def check_after(self, seconds: float, health: Health) -> Verdict:
+        self.now += seconds
+        verdict = health.check()
+        assert verdict
+        return verdict
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    monkeypatch.setattr("flotilla._health.time", clock := Clock())
+    return clock
+
+
+def wait(health: Health, server: str = "store", address: str = "store") -> Waiter:
+    health.add(waiter := Waiter(Connection(address, server, Mock()), is_request=True))
+    return waiter
+
+
+def test_silence_starts_a_probe_and_then_ends_the_connection(clock: Clock) -> None:
+    health = Health()
+    connection = wait(health).connection
+    assert not clock.check_after(0.2, health).probes
+    # Even after a pause of this process, the probe gets its time.
+    verdict = clock.check_after(60, health)
+    assert (verdict.probes, verdict.abandoned) == ({"store"}, set())
+    assert clock.check_after(0.5, health).abandoned == {connection}
+    assert health.is_suspect("store")
+    assert not health.is_reached("store")
+    with pytest.raises(AbandonedError):
+        health.add(Waiter(connection))
+
+
+def test_a_store_that_answers_other_calls_gets_no_probe(clock: Clock) -> None:
+    health = Health()
+    connection = wait(health).connection
+    for _ in range(20):
+        health.answered(connection)
+        verdict = clock.check_after(0.2, health)
+        assert (verdict.probes, verdict.abandoned) == (set(), set())
+        assert not health.is_suspect("store")
+
+
+def test_a_store_that_answers_only_probes_is_avoided_and_keeps_its_calls(clock: Clock) -> None:
+    health = Health()
+    connection = wait(health).connection
+    for _ in range(5):
+        assert not clock.check_after(0.3, health).abandoned
+        connection.heard = clock.now
+        health.end_probe("store", "store")
+    assert health.is_suspect("store")
+    assert health.is_reached("store")
+
+
+def test_a_patient_call_keeps_its_connection(clock: Clock) -> None:
+    health = Health()
+    connection = wait(health).connection
+    health.add(patient := Waiter(connection, math.inf))
+    health.end_probe("store", "relay")
+    assert not clock.check_after(60, health).abandoned
+    health.remove(patient)
+    assert clock.check_after(0, health).abandoned == {connection}
+
+
+def test_a_detour_ends_after_ten_direct_answers_in_a_row(clock: Clock) -> None:
+    health = Health()
+    for way in ["relay", *9 * ["store"]] * 2:
+        health.end_probe("store", way)
+        assert health.way_to("store") == "relay"
+    call = wait(health, "relay")
+    health.add(Waiter(call.connection, is_endless=True))
+    health.end_probe("store", "store")
+    assert health.way_to("store") == "store"
+    # The call may finish, and then the watch follows.
+    assert not clock.check_after(1, health).abandoned
+    health.remove(call)
+    assert clock.check_after(0, health).abandoned == {call.connection}
+
+
+def test_a_detour_that_fails_ends_after_one_direct_answer() -> None:
+    health = Health()
+    health.end_probe("store", "relay")
+    health.failed(wait(health).connection)  # the way that was left
+    assert not health.is_suspect("store")
+    health.failed(wait(health, "relay").connection)
+    health.end_probe("store", "store")
+    assert (health.way_to("store"), health.is_suspect("store")) == ("store", False)
+
+
+def test_a_stalled_store_that_still_leads_is_probed_sooner(clock: Clock) -> None:
+    health = Health()
+    waiters = [wait(health, store, store) for store in ("replaced", "leading")]
+    clock.now += 1
+    for waiter in waiters:
+        waiter.connection.heard = clock.now
+        health.timed_out(waiter)
+        health.named_as_leader(waiter.connection.address)
+    clock.now += 0.6
+    health.named_as_leader("leading")
+    clock.now += 0.2
+    assert [health.start_probe(store) for store in ("replaced", "leading")] == [False, True]
+
+
+def test_the_monitor_ends_when_the_client_is_idle() -> None:
+    health = Health()
+    assert [health.start_monitor(), health.start_monitor()] == [True, False]
+    assert health.check()
+    assert health.check() is None
+    assert health.start_monitor()
+
+
+@pytest.mark.parametrize(
+    ("direct", "first", "second", "best"),
+    [
+        ("answers", "answers", "answers", "direct"),
+        ("silent", "answers", "silent", "first"),
+        ("silent", "silent", "answers", "second"),
+        ("fails", "fails", "answers", "second"),
+        ("fails", "fails", "fails", None),
+    ],
+)
+def test_a_probe_finds_the_best_way(
+    direct: str, first: str, second: str, best: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flotilla._probe._PROBE_SECONDS", 60)
+    monkeypatch.setattr("flotilla._probe._RELAY_SECONDS", 60)
+    ways, ended = {"direct": direct, "first": first, "second": second}, threading.Event()
+
+    def reaches(server: str) -> bool:
+        if ways[server] == "silent":
+            ended.wait()
+        return ways[server] == "answers"
+
+    found = find_way("direct", "direct", ["first", "second"], reaches)
+    ended.set()
+    assert found == best
