@@ -14,6 +14,7 @@ import flotilla.client.internal.Loop;
 import java.net.InetAddress;
 import java.time.Duration;
 import java.util.Arrays;
+import java.util.Collections;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
@@ -65,6 +66,23 @@ class FaultsTest {
     @Test
     void storeWhoseAnswersAreLost() throws Exception {
         underLoad("unanswered", (store, active) -> cluster.relays.get(store).losesAnswers = active);
+    }
+
+    @Test
+    void aPathThatDropsLargePacketsFailsTheProbes() throws Exception {
+        Relay path = cluster.relays.get(cluster.leader("large"));
+        try (Client client = cluster.builder().connect()) {
+            int before = path.brokenConnections.get();
+            path.packetMax = 1_400;
+            long revision = client.blocking().put("large", String.join("", Collections.nCopies(10_000, "x")));
+            // The put breaks the first connection. Only a probe can break the second.
+            Processes.until(() -> {
+                assertEquals(revision, client.blocking().get("large").get().modRevision());
+                return path.brokenConnections.get() >= before + 2;
+            });
+        } finally {
+            path.packetMax = Integer.MAX_VALUE;
+        }
     }
 
     @Test

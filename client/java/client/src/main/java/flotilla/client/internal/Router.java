@@ -33,6 +33,7 @@ import java.util.function.Supplier;
 public final class Router {
     static final long ROUTES_MS = 2_000;
     private static final int PAGE_REGIONS = 256;
+    private static final int PACKET_BYTES = 1_500;
     private static final long SECOND_OPINION_MS = 300;
     private static final long REFRESH_INTERVAL_MS = 200;
 
@@ -247,8 +248,15 @@ public final class Router {
         });
     }
 
+    /** Its key fills a packet, so that a path which drops only large packets fails the probe. */
+    CompletableFuture<RoutesResponse> probe(String server, String target) {
+        byte[] end = new byte[PACKET_BYTES];
+        Arrays.fill(end, (byte) 0xff);
+        return ask(server, target, RoutesRequest.newBuilder().setEnd(ByteString.copyFrom(end)).setLimit(1));
+    }
+
     /** One call of Routes. It replaces a silent channel, because a new connection may work. */
-    CompletableFuture<RoutesResponse> ask(String server, String target, RoutesRequest.Builder request) {
+    private CompletableFuture<RoutesResponse> ask(String server, String target, RoutesRequest.Builder request) {
         return Futures.start(() -> {
             ManagedChannel channel = core.channels.to(server);
             Metadata headers = headers(server, target);

@@ -8,7 +8,6 @@ import flotilla.client.BusyException;
 import flotilla.client.FlotillaException;
 import flotilla.client.UnavailableException;
 import flotilla.client.UnknownOutcomeException;
-import flotilla.kv.v1.KvOuterClass.RoutesRequest;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.ClientStreamTracer;
@@ -173,7 +172,7 @@ public final class Servers {
             FlotillaException error = ServiceErrors.of(server, failure, harmless);
             if (Rpc.code(failure) == Status.Code.DEADLINE_EXCEEDED) {
                 // This replaces the connection if it is dead.
-                core.router.ask(server, server, RoutesRequest.newBuilder().setLimit(1));
+                core.router.probe(server, server);
             }
             if (Futures.isOutage(error) && server.equals(order.peek())) {
                 order.add(order.poll());

@@ -1,7 +1,6 @@
 package flotilla.client.internal;
 
 import flotilla.client.UnavailableException;
-import flotilla.kv.v1.KvOuterClass.RoutesRequest;
 import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
 import java.util.ArrayList;
@@ -138,7 +137,7 @@ final class Store {
     }
 
     private CompletableFuture<String> reach(String way, String target) {
-        return core.router.ask(way, target, RoutesRequest.newBuilder().setLimit(1)).handle((page, error) -> {
+        return core.router.probe(way, target).handle((page, error) -> {
             // A denial is an answer too. A relay of version 0.3 drops the feature level, and would drop stamps.
             if (error == null ? way.equals(target) || page.getFeatureLevel() != 0 : Rpc.isDenial(error)) {
                 return way;
