@@ -162,8 +162,8 @@ pub enum TransferRefusal {
     },
     /// Its store has a slow disk.
     #[error(
-        "replica {replica} is on store {store}, whose disk is slow: choose another, or wait until it \
-         is fast again"
+        "replica {replica} is on store {store}, whose disk is slow or which is stopping: choose \
+         another, or try again later"
     )]
     SlowDisk {
         /// As asked.

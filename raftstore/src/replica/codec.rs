@@ -289,6 +289,29 @@ mod tests {
     }
 
     #[test]
+    fn votes_and_heartbeats_without_reads_are_control_messages() {
+        use MessageType::*;
+        let is_control = |kind: MessageType, context: &'static [u8]| {
+            let message =
+                Message { msg_type: kind, context: Bytes::from_static(context), ..sample() };
+            let bytes = encode(&message, Some(Stamp::default()));
+            let (id, payload) = (crate::ReplicaId(1), crate::Payload::Raft { bytes, bulk: false });
+            crate::Envelope { group: crate::GroupId(1), from: id, to: id, payload }.is_control()
+        };
+        for kind in
+            [MsgRequestVote, MsgRequestVoteResponse, MsgRequestPreVote, MsgRequestPreVoteResponse]
+        {
+            assert!(is_control(kind, b"") && is_control(kind, raft::CAMPAIGN_TRANSFER), "{kind:?}");
+        }
+        for kind in [MsgHeartbeat, MsgHeartbeatResponse] {
+            assert!(is_control(kind, b"") && !is_control(kind, &[0; 24]), "{kind:?}");
+        }
+        for kind in [MsgAppend, MsgAppendResponse, MsgSnapshot, MsgTimeoutNow] {
+            assert!(!is_control(kind, b""), "{kind:?}");
+        }
+    }
+
+    #[test]
     fn torn_and_foreign_bytes_are_refused() {
         let bytes = encode(&sample(), Some(Stamp { sent: 300, promise_ms: 900 }));
         crate::fuzz::check(&bytes, |bytes| decode(&bytes).is_ok());

@@ -13,7 +13,7 @@ use crate::feature::FeatureGate;
 use crate::members::{GroupRecord, ReplicaDesc};
 use crate::message::Asker;
 use crate::snapshot::SnapshotId;
-use crate::transport::{Envelope, Payload};
+use crate::transport::{CONTROL_LANE_LEVEL, Envelope, Payload};
 use crate::types::{GroupId, ReplicaId, StoreId};
 use raft::{Progress, ProgressState, RaftLog, RawNode, StateRole};
 use std::collections::BTreeMap;
@@ -90,6 +90,12 @@ impl Core {
     /// Whether the cluster has [`FAST_FAILOVER_LEVEL`].
     pub(super) fn has_fast_failover(&self) -> bool {
         self.features.allows(FAST_FAILOVER_LEVEL)
+    }
+
+    /// Whether the cluster has [`CONTROL_LANE_LEVEL`]. A store that is not heard is then not just
+    /// waiting behind log entries.
+    pub(super) fn has_control_lane(&self) -> bool {
+        self.features.allows(CONTROL_LANE_LEVEL)
     }
 
     pub(super) fn is_leader(&self) -> bool {

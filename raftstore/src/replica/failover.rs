@@ -13,6 +13,10 @@
 //! 4. With five or more voters, two candidates can still both win the pre-vote. If the better one has
 //!    not won the vote by its next tick, it asks again.
 //!
+//! A leader that hears no quorum may still be heard, for example behind a firewall. From feature level 5
+//! on it steps down after the shortest election timeout, and asks for pre-votes once. Its followers take
+//! that request as the reason to suspect it.
+//!
 //! A promise (`lease.rs`) binds in all of these steps: until it ends, the voter neither campaigns nor
 //! votes. If the early election fails, the random timeouts of `election.rs` decide.
 
@@ -94,6 +98,24 @@ impl Replica {
         self.suspicion = Some(Box::new(Suspicion::new(core, true)));
     }
 
+    /// Call it after the tick of a leader, in which raft-rs may have stepped down by itself. Its own
+    /// check of the quorum takes up to two election timeouts.
+    pub(super) fn resign_without_quorum(&mut self) {
+        crate::planted!("deaf_leader_lingers", return);
+        let core = &mut self.core;
+        // Replicas with slow disks answer late, but the heartbeats of their stores still arrive.
+        if self.hibernation.has_lost_quorum()
+            && !core.record.desc.has_quorum(|member| core.is_live(member.replica))
+        {
+            core.raw.raft.become_follower(core.raw.raft.term, INVALID_ID);
+        }
+        if !core.is_leader() && !core.never_leads() && self.may_campaign() {
+            self.core.events.push(Event::ElectionBegun);
+            // raft-rs returns no error for this message.
+            let _ = self.core.raw.campaign();
+        }
+    }
+
     fn suspect_silent_leader(&mut self) {
         crate::planted!("silence_waits_for_chance", return);
         if self.core.raw.raft.election_elapsed >= self.core.config.election_ticks {
@@ -160,6 +182,9 @@ impl Replica {
             return false;
         }
         crate::planted!("suspicion_by_hearsay", self.suspect_leader());
+        if request.from == self.core.raw.raft.leader_id && self.core.has_control_lane() {
+            self.suspect_leader();
+        }
         self.suspect_silent_leader();
         crate::planted!("no_agreed_successor", return false);
         if !self.is_early_candidate(time) {

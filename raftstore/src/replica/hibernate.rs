@@ -40,6 +40,10 @@ impl HibernateState {
         self.lost_quorum = lost_quorum;
     }
 
+    pub(super) fn has_lost_quorum(&self) -> bool {
+        self.lost_quorum
+    }
+
     /// Once a tick, on a leader: hibernates when the group has been idle for long enough.
     /// `allowed` by the settings and by all other parts. Returns whether it hibernates now.
     pub(super) fn drive(&mut self, core: &Core, allowed: bool, round: &mut Round) -> bool {

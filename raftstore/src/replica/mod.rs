@@ -212,7 +212,7 @@ impl Replica {
     /// pause.
     pub(crate) fn tick(&mut self, time: Time) {
         if self.core.is_leader() {
-            self.core.raw.tick();
+            self.tick_leader();
         } else {
             let withheld = self.lease.vote_withheld(&self.core, time);
             let able = self.may_campaign();
@@ -230,6 +230,15 @@ impl Replica {
         self.members.tick();
         self.offers.tick();
         self.shrink_buffers();
+    }
+
+    fn tick_leader(&mut self) {
+        let queued = self.core.raw.raft.msgs.len();
+        self.core.raw.tick();
+        if self.core.has_control_lane() {
+            outbox::copy_heartbeats_without_reads(&mut self.core.raw.raft.msgs, queued);
+            self.resign_without_quorum();
+        }
     }
 
     /// A follower on a stalled store applies nothing, so its callers should ask the leader. What it

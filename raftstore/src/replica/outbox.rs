@@ -11,6 +11,7 @@ use crate::effects::Round;
 use crate::message::{FetchTask, Fetched};
 use crate::transport::{Envelope, Payload};
 use crate::types::{ReplicaId, StoreId};
+use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use smallvec::SmallVec;
 
@@ -105,6 +106,17 @@ fn is_fetch_useful(core: &Core, low: u64) -> bool {
     let critical = |store| core.shortage_at(store).is_some_and(Shortage::is_critical);
     let accepts = |store| !core.withholds_entries_from(store) && !critical(store);
     stores.peek().is_none() || stores.any(accepts)
+}
+
+/// While reads wait, raft-rs gives their context to its periodic heartbeats too, and these then wait
+/// behind log entries. So each heartbeat in `messages[first..]` gets a copy for the control lane.
+pub(super) fn copy_heartbeats_without_reads(messages: &mut Vec<Message>, first: usize) {
+    for at in first..messages.len() {
+        let message = &messages[at];
+        if message.get_msg_type() == MessageType::MsgHeartbeat && !message.context.is_empty() {
+            messages.push(Message { context: Bytes::new(), ..message.clone() });
+        }
+    }
 }
 
 /// Whether `message` is a heartbeat that can be left out, because its receiver has acknowledged an

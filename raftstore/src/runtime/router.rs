@@ -218,8 +218,10 @@ impl Router {
     pub(crate) fn set_losing_packets(&self, losing: bool) {
         if self.losing_packets.swap(losing, Ordering::Relaxed) != losing {
             match losing {
-                true => tracing::warn!("this machine loses packets: leaders go to other stores"),
-                false => tracing::info!("this machine no longer loses packets"),
+                true => tracing::warn!(
+                    "this machine loses or delays packets: leaders go to other stores"
+                ),
+                false => tracing::info!("this machine no longer loses or delays packets"),
             }
             self.announce_eviction();
         }

@@ -55,6 +55,17 @@ fn a_message_of_the_leader_ends_the_suspicion_until_the_next_refusal() {
 }
 
 #[test]
+fn a_leader_that_asks_for_pre_votes_has_stepped_down() {
+    let mut voter = follower();
+    voter.shard.raise_feature_level(5);
+    // This request is from before its election.
+    assert!(!asks(&voter.hear(message(MsgRequestPreVote, 2, 5))));
+    assert!(!grants(&voter.hear(better_candidate())));
+    voter.hear(message(MsgRequestPreVote, 2, 6));
+    assert!(grants(&voter.hear(better_candidate())));
+}
+
+#[test]
 fn a_mixed_cluster_ignores_refusals() {
     let mut voter = Voter::following();
     voter.now += OVER;

@@ -207,26 +207,32 @@ impl Shard {
         if ticks.is_multiple_of(self.parts.config.heartbeat_ticks as u64)
             || self.disks.own_is_stalled()
         {
-            let alive = StoreHeartbeat {
-                shard: self.parts.shard as u32,
-                shards: self.parts.config.shards as u32,
-                life: self.hibernation.incarnation,
-                slow: self.disks.own_is_slow(),
-                shortage: self.disk_space.own(),
-            };
-            for store in &self.hibernation.peer_stores {
-                let (from, to) = (ReplicaId(0), ReplicaId(0));
-                let payload = Payload::Alive(alive);
-                round.send(*store, Envelope { group: NO_GROUP, from, to, payload });
-            }
+            self.send_store_heartbeats(round);
         }
         for (store, shard) in self.hibernation.mark_silent(timeout) {
+            // Its last report is outdated, and a silent store gets no leadership anyway.
+            self.disks.update(store, false);
             self.wake_led_by(store, shard);
             self.wake_without_quorum(store, shard);
         }
         for _ in 0..WAKES_PER_TICK {
             let Some(group) = self.hibernation.waking.pop_front() else { break };
             self.wake(group);
+        }
+    }
+
+    pub(super) fn send_store_heartbeats(&self, round: &mut Round) {
+        let alive = StoreHeartbeat {
+            shard: self.parts.shard as u32,
+            shards: self.parts.config.shards as u32,
+            life: self.hibernation.incarnation,
+            slow: self.declines_leaderships(),
+            shortage: self.disk_space.own(),
+        };
+        for store in &self.hibernation.peer_stores {
+            let (from, to) = (ReplicaId(0), ReplicaId(0));
+            let payload = Payload::Alive(alive);
+            round.send(*store, Envelope { group: NO_GROUP, from, to, payload });
         }
     }
 

@@ -13,7 +13,7 @@ use crate::message::{
 use crate::replica::StepError;
 use crate::reshape::SplitProof;
 use crate::transport::{Envelope, Payload};
-use crate::types::{GroupId, StoreId};
+use crate::types::StoreId;
 use std::sync::Arc;
 
 impl Shard {
@@ -64,13 +64,7 @@ impl Shard {
                 let _ = to.send(self.levels());
             }
             ShardMessage::DiskSlow(slow) => self.disk_changed(slow),
-            ShardMessage::Leave => {
-                let groups: Vec<GroupId> = self.slots.keys().copied().collect();
-                for group in groups {
-                    self.wake(group);
-                    self.touch(group, |r| r.transfers.stop_leading(&mut r.core));
-                }
-            }
+            ShardMessage::Leave => self.leave(round),
             ShardMessage::Stop => {
                 self.live().for_each(|live| live.replica().close(&Error::Closed));
                 self.stopped = true;

@@ -6,6 +6,7 @@
 use super::Shard;
 use super::slot::Slot;
 use crate::disk::stall::StallDetector;
+use crate::effects::Round;
 use crate::types::GroupId;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,6 +25,8 @@ pub(super) struct LeaderEviction {
     ticks_to_next: usize,
     /// The verdict of the store's [`StallDetector`].
     stalled: Arc<AtomicBool>,
+    /// The store is about to stop.
+    is_leaving: bool,
 }
 
 impl Shard {
@@ -39,6 +42,23 @@ impl Shard {
             self.disks.set_own_stalled(stalled);
             self.restart_eviction_scan();
         }
+    }
+
+    /// Transfers all leaderships before a stop. The other stores hear of the stop first. Otherwise they
+    /// would hand leaderships back, and refuse writes until those transfers time out.
+    pub(super) fn leave(&mut self, round: &mut Round) {
+        self.leader_eviction.is_leaving = true;
+        self.send_store_heartbeats(round);
+        let groups: Vec<GroupId> = self.slots.keys().copied().collect();
+        for group in groups {
+            self.wake(group);
+            self.touch(group, |r| r.transfers.stop_leading(&mut r.core));
+        }
+    }
+
+    /// Whether other stores should transfer no leadership to this one.
+    pub(super) fn declines_leaderships(&self) -> bool {
+        self.disks.own_is_slow() || self.leader_eviction.is_leaving
     }
 
     /// The disk of this store's log has become slow, or fast again.

@@ -1,11 +1,11 @@
 //! The interface to the network: messages that a store sends and receives.
 //!
 //! 1. A shard groups a round's messages by destination store and calls [`Transport::send`].
-//! 2. The transport packs envelopes of all groups into frames on one stream to that store.
+//! 2. The transport packs envelopes of all groups into frames, and sends them to that store.
 //! 3. The receiving end hands whole frames to [`Inbound::deliver`].
 //!
-//! Messages may be lost, but are never reordered between two stores, and duplicated only by a
-//! faulty network; Raft tolerates all three.
+//! Raft tolerates messages that are lost, duplicated or reordered. But an append that overtakes
+//! another one is sent again, so only heartbeats and votes should overtake the messages of their group.
 
 use crate::disk::Shortage;
 use crate::members::{GroupDesc, codec};
@@ -25,6 +25,9 @@ pub use crate::compat::Alive;
 
 /// The group id in messages between stores, which concern no single replica. No group has this id.
 pub(crate) const NO_GROUP: GroupId = GroupId(0);
+
+/// From this feature level on, heartbeats and votes have a connection of their own.
+pub(crate) const CONTROL_LANE_LEVEL: u32 = 5;
 
 /// The content of a message from one replica to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,8 +80,8 @@ pub struct StoreHeartbeat {
     pub shards: u32,
     /// A number that differs after every start of the store.
     pub life: u64,
-    /// Its store should get no leadership, because the disk of its log is slow or it refuses
-    /// clients.
+    /// Its store should get no leadership, because the disk of its log is slow, it refuses
+    /// clients, or it is about to stop.
     pub slow: bool,
     /// The shortage of disk space on its store, if there is one.
     pub shortage: Option<Shortage>,
@@ -125,6 +128,30 @@ impl Envelope {
     #[must_use]
     pub fn is_bulk(&self) -> bool {
         matches!(self.payload, Payload::Raft { bulk: true, .. })
+    }
+
+    /// Whether it keeps a leader in office or elects one. A heartbeat that confirms reads does not
+    /// count: such heartbeats are frequent, and cost less in the frames of the writes.
+    #[cfg(any(feature = "grpc", test))]
+    pub(crate) fn is_control(&self) -> bool {
+        // The first byte of an encoded message, for requests and responses. The layout is in
+        // `replica/codec.rs`, with a test of this function.
+        const VOTES: [u8; 4] = [5, 6, 17, 18];
+        const HEARTBEATS: [u8; 2] = [8, 9];
+        const NUMBERS_BEFORE_CONTEXT: usize = 10;
+        match &self.payload {
+            Payload::Raft { bytes, .. } => match &bytes[..] {
+                [kind, _, numbers @ ..] if HEARTBEATS.contains(kind) => {
+                    let mut last_bytes = numbers.iter().filter(|byte| **byte < 0x80);
+                    last_bytes.nth(NUMBERS_BEFORE_CONTEXT) == Some(&0)
+                }
+                [kind, ..] => VOTES.contains(kind),
+                [] => false,
+            },
+            // A heartbeat that arrived after `Sleep` would wake the follower again.
+            Payload::Alive(_) | Payload::Sleep(_) => true,
+            _ => false,
+        }
     }
 }
 

@@ -120,6 +120,12 @@ pub const MUTANTS: &[Mutant] = &[
     mutant_in("stalls", "hung_apply_unnoticed", "only the log is watched for stalls", 5),
     mutant_in("stalls", "stalled_store_keeps_callers", "writes wait for a log that hangs", 5),
     mutant_in("stalls", "stalled_store_does_not_listen", "leaders move although all hang", 30),
+    mutant_in(
+        "failover",
+        "deaf_leader_lingers",
+        "followers wait for a leader that hears nobody",
+        5,
+    ),
     mutant_in("failover", "silence_waits_for_chance", "a silent leader costs a random timeout", 30),
     mutant_in(
         "failover",

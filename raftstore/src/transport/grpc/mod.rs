@@ -1,8 +1,8 @@
-//! Store-to-store messages over gRPC: one ordered stream per ordered pair of stores.
+//! Store-to-store messages over gRPC: two ordered streams (`lanes`) per ordered pair of stores.
 //!
 //! 1. Shards and the log writer call [`Transport::send`]; envelopes land in the destination's
 //!    bounded queue (`queue`).
-//! 2. One task per destination (`peer`) connects, sends the handshake, and packs all waiting
+//! 2. One task per stream (`peer`) connects, sends the handshake, and packs all waiting
 //!    envelopes into frames (`frame`).
 //! 3. The other store's service (`server`) checks the handshake and the frames, and passes the
 //!    envelopes to its [`Inbound`].
@@ -14,6 +14,7 @@
 
 mod connector;
 pub mod frame;
+mod lanes;
 mod peer;
 mod queue;
 mod server;
@@ -38,13 +39,14 @@ pub use server::PeerService;
 use crate::error::StartError;
 use crate::feature::FeatureGate;
 use crate::snapshot::{RateLimiter, SnapshotId};
-use crate::transport::{Blocks, Envelope, Inbound, Transport};
+use crate::transport::{Blocks, CONTROL_LANE_LEVEL, Envelope, Inbound, Transport};
 use crate::types::{ClusterId, StoreId};
 pub use flotilla_base::http2::tune;
 use flotilla_base::http2::{KEEPALIVE_INTERVAL_MS, KEEPALIVE_TIMEOUT_MS};
+use lanes::Lanes;
 use parking_lot::{Mutex, RwLock};
 pub use pb::peer_server::PeerServer;
-use peer::Peer;
+use peer::{Lane, Peer};
 use queue::QueueLimits;
 use rustc_hash::{FxHashMap, FxHashSet};
 use serde::{Deserialize, Serialize};
@@ -226,8 +228,8 @@ struct TransportInner {
     store: StoreId,
     inbound: RwLock<Option<Arc<dyn Inbound>>>,
     connector: OnceLock<Box<dyn Connector>>,
-    peers: RwLock<FxHashMap<StoreId, Arc<Peer>>>,
-    streams: Mutex<FxHashMap<StoreId, StreamCount>>,
+    peers: RwLock<FxHashMap<StoreId, Arc<Lanes>>>,
+    streams: Mutex<FxHashMap<(StoreId, Lane), StreamCount>>,
     refusals: Mutex<FxHashSet<(StoreId, String)>>,
     /// Limits the number of snapshots that are sent at the same time.
     send_permits: Arc<Semaphore>,
@@ -281,12 +283,13 @@ impl GrpcTransport {
         if store == self.shared.store {
             return;
         }
-        let peer = self.peer(store);
-        peer.set_address(address);
-        let mut task = peer.task.lock();
-        if task.is_none() && !self.shared.is_closed() {
-            let body = peer::run(Arc::clone(&peer), Arc::clone(&self.shared));
-            *task = Some(self.runtime.spawn(body).abort_handle());
+        for peer in self.lanes(store).both() {
+            peer.set_address(address);
+            let mut task = peer.task.lock();
+            if task.is_none() && !self.shared.is_closed() {
+                let body = peer::run(Arc::clone(peer), Arc::clone(&self.shared));
+                *task = Some(self.runtime.spawn(body).abort_handle());
+            }
         }
     }
 
@@ -353,7 +356,7 @@ impl GrpcTransport {
     #[must_use]
     pub fn peers(&self) -> Vec<PeerStatus> {
         let mut peers: Vec<PeerStatus> =
-            self.shared.peers.read().values().map(|peer| status(peer)).collect();
+            self.shared.peers.read().values().map(|lanes| lanes.status()).collect();
         peers.sort_by_key(|peer| peer.store);
         peers
     }
@@ -362,8 +365,8 @@ impl GrpcTransport {
     #[must_use]
     pub fn unconnected_stores(&self) -> Vec<StoreId> {
         let peers = self.shared.peers.read();
-        let mut stores: Vec<StoreId> =
-            peers.values().filter(|peer| peer.lacks_connection()).map(|peer| peer.store).collect();
+        let unconnected = peers.iter().filter(|(_, lanes)| lanes.lack_connection());
+        let mut stores: Vec<StoreId> = unconnected.map(|(store, _)| *store).collect();
         stores.sort_unstable();
         stores
     }
@@ -371,13 +374,14 @@ impl GrpcTransport {
     /// The IP addresses at which the other stores answered last.
     #[must_use]
     pub fn peer_hosts(&self) -> Vec<std::net::IpAddr> {
-        self.shared.peers.read().values().filter_map(|peer| peer.host()).collect()
+        let peers = self.shared.peers.read();
+        peers.values().filter_map(|lanes| lanes.both().find_map(|peer| peer.host())).collect()
     }
 
     /// Ends all streams in both directions and drops the [`Inbound`]. Idempotent; does not wait.
     pub fn shutdown(&self) {
         self.shared.closed.send_replace(true);
-        for peer in self.shared.peers.read().values() {
+        for peer in self.shared.peers.read().values().flat_map(|lanes| lanes.both()) {
             if let Some(task) = peer.task.lock().take() {
                 task.abort();
             }
@@ -387,22 +391,20 @@ impl GrpcTransport {
         *self.shared.inbound.write() = None;
     }
 
-    fn peer(&self, store: StoreId) -> Arc<Peer> {
-        if let Some(peer) = self.shared.peers.read().get(&store) {
-            return Arc::clone(peer);
+    fn lanes(&self, store: StoreId) -> Arc<Lanes> {
+        if let Some(lanes) = self.shared.peers.read().get(&store) {
+            return Arc::clone(lanes);
         }
         let mut peers = self.shared.peers.write();
-        let new = || Arc::new(Peer::new(store, &self.shared.config));
+        let new = || Arc::new(Lanes::new(store, &self.shared.config));
         Arc::clone(peers.entry(store).or_insert_with(new))
     }
-}
 
-impl Transport for GrpcTransport {
-    fn send(&self, to: StoreId, envelopes: Vec<Envelope>) {
-        if envelopes.is_empty() || to == self.shared.store || self.shared.is_closed() {
+    fn push(&self, peer: &Peer, envelopes: Vec<Envelope>) {
+        if envelopes.is_empty() {
             return;
         }
-        let pushed = self.peer(to).queue.push(envelopes);
+        let (to, pushed) = (peer.store, peer.queue.push(envelopes));
         if pushed.too_large > 0 {
             tracing::error!(
                 store = self.shared.store.0,
@@ -420,9 +422,22 @@ impl Transport for GrpcTransport {
             self.shared.unreachable(to);
         }
     }
+}
+
+impl Transport for GrpcTransport {
+    fn send(&self, to: StoreId, mut envelopes: Vec<Envelope>) {
+        if envelopes.is_empty() || to == self.shared.store || self.shared.is_closed() {
+            return;
+        }
+        let lanes = self.lanes(to);
+        if self.shared.features.allows(CONTROL_LANE_LEVEL) {
+            self.push(&lanes.control, envelopes.extract_if(.., |it| it.is_control()).collect());
+        }
+        self.push(&lanes.data, envelopes);
+    }
 
     fn fetch(&self, from: StoreId, id: SnapshotId, first: u64) -> io::Result<Blocks> {
-        let address = self.peer(from).socket_address().ok_or_else(|| {
+        let address = self.lanes(from).data.socket_address().ok_or_else(|| {
             io::Error::new(io::ErrorKind::NotConnected, format!("no address of store {from}"))
         })?;
         let shared = Arc::clone(&self.shared);
@@ -475,18 +490,18 @@ impl TransportInner {
         }
     }
 
-    /// Reconnects to `store` without waiting for the backoff: it has just connected to this store,
-    /// so it is running.
+    /// Reconnects to `store` without waiting for the backoff: another stream from it or to it has
+    /// just begun, so it is running.
     fn retry_now(&self, store: StoreId) {
-        if let Some(peer) = self.peers.read().get(&store)
-            && !peer.connected.load(Ordering::Relaxed)
-        {
-            peer.retry.notify_one();
+        for peer in self.peers.read().get(&store).into_iter().flat_map(|lanes| lanes.both()) {
+            if !peer.connected.load(Ordering::Relaxed) {
+                peer.retry.notify_one();
+            }
         }
     }
 
-    fn streams_of(&self, store: StoreId) -> StreamCount {
-        Arc::clone(self.streams.lock().entry(store).or_default())
+    fn streams_of(&self, store: StoreId, lane: Lane) -> StreamCount {
+        Arc::clone(self.streams.lock().entry((store, lane)).or_default())
     }
 
     /// Whether `start` is the latest known start of `store`. An older process of it may still be
@@ -518,17 +533,5 @@ impl TransportInner {
 impl fmt::Debug for TransportInner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "transport of store {} in cluster {}", self.store, self.cluster)
-    }
-}
-
-fn status(peer: &Peer) -> PeerStatus {
-    let (queued_bytes, dropped_envelopes) = peer.queue.totals();
-    PeerStatus {
-        store: peer.store,
-        address: peer.address(),
-        connected: peer.connected.load(Ordering::Relaxed),
-        queued_bytes,
-        dropped_envelopes,
-        frames_sent: peer.frames_sent.load(Ordering::Relaxed),
     }
 }

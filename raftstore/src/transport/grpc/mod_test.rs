@@ -169,6 +169,10 @@ fn a_peer_of_another_cluster_is_refused() {
     stranger.stop();
 }
 
+fn packet(body: pb::packet::Body) -> pb::Packet {
+    pb::Packet { body: Some(body), ..pb::Packet::default() }
+}
+
 /// The status that a hello with these fields gets from store 2 of [`CLUSTER`].
 fn refusal(hello: pb::Hello) -> tonic::Status {
     let runtime = runtime();
@@ -176,8 +180,8 @@ fn refusal(hello: pb::Hello) -> tonic::Status {
     let address = format!("http://{}", node.address);
     let status = runtime.block_on(async move {
         let mut client = pb::peer_client::PeerClient::connect(address).await.unwrap();
-        let body = Some(pb::packet::Body::Hello(hello));
-        client.open(tokio_stream::iter([pb::Packet { body }])).await.unwrap_err()
+        let body = pb::packet::Body::Hello(hello);
+        client.open(tokio_stream::iter([packet(body)])).await.unwrap_err()
     });
     node.stop();
     status
@@ -221,9 +225,8 @@ fn answer(runtime: &Runtime, node: &Node, level: u32, start: u64) -> Result<u32,
     let address = format!("http://{}", node.address);
     runtime.block_on(async move {
         let mut client = pb::peer_client::PeerClient::connect(address).await.unwrap();
-        let body = Some(pb::packet::Body::Hello(hello));
-        let mut answers =
-            client.open(tokio_stream::iter([pb::Packet { body }])).await?.into_inner();
+        let body = pb::packet::Body::Hello(hello);
+        let mut answers = client.open(tokio_stream::iter([packet(body)])).await?.into_inner();
         Ok(answers.message().await?.expect("accepted").level)
     })
 }
@@ -267,10 +270,8 @@ fn a_damaged_frame_ends_the_stream_and_delivers_nothing() {
         to_store: 2,
         ..pb::Hello::default()
     };
-    let packets = [
-        pb::Packet { body: Some(pb::packet::Body::Hello(hello)) },
-        pb::Packet { body: Some(pb::packet::Body::Frame(damaged.into())) },
-    ];
+    let packets =
+        [packet(pb::packet::Body::Hello(hello)), packet(pb::packet::Body::Frame(damaged.into()))];
     let address = format!("http://{}", node.address);
     let status = runtime.block_on(async move {
         let mut client = pb::peer_client::PeerClient::connect(address).await.unwrap();
@@ -379,6 +380,52 @@ fn towards_a_silent_store_bulk_is_dropped_and_small_messages_wait() {
     a.stop();
 }
 
+/// Holds each frame with log entries until it is released, like a slow link.
+struct Congested {
+    recorder: Recorder,
+    released: Receiver<()>,
+}
+
+impl Inbound for Congested {
+    fn deliver(&self, from: StoreId, envelopes: Vec<Envelope>) {
+        if envelopes.iter().any(Envelope::is_bulk) {
+            let _ = tokio::task::block_in_place(|| self.released.recv());
+        }
+        self.recorder.deliver(from, envelopes);
+    }
+
+    fn snapshot_block(&self, id: SnapshotId, number: u64) -> io::Result<Bytes> {
+        self.recorder.snapshot_block(id, number)
+    }
+
+    fn unreachable(&self, _: StoreId) {}
+}
+
+#[test]
+fn votes_pass_the_log_entries_of_their_group_once_all_stores_accept_two_streams() {
+    const VOTE: u64 = 5;
+    let (entries, vote) = (raft(1, 0, 4_000), raft(1, VOTE, 8));
+    for level in [CONTROL_LANE_LEVEL - 1, CONTROL_LANE_LEVEL] {
+        let runtime = runtime();
+        let a = Node::start(&runtime, CLUSTER, 1, GrpcConfig::default());
+        let mut b = Node::start(&runtime, CLUSTER, 2, GrpcConfig::default());
+        let ((sender, events), (release, released)) = (unbounded(), unbounded::<()>());
+        b.events = events;
+        b.transport.set_inbound(Arc::new(Congested { recorder: Recorder(sender), released }));
+        a.transport.features().raise(level);
+        a.knows(&b, 2);
+        a.transport.send(StoreId(2), vec![entries.clone(), vote.clone()]);
+        let mut expected = vec![entries.clone(), vote.clone()];
+        if level == CONTROL_LANE_LEVEL {
+            assert_eq!(b.receive(1), expected.split_off(1));
+        }
+        drop(release);
+        assert_eq!(b.receive(expected.len()), expected);
+        a.stop();
+        b.stop();
+    }
+}
+
 /// The stream begins at the requested block and ends after the last one. Requests of another
 /// cluster and of unknown snapshots are refused, and the number of concurrent snapshots is limited.
 #[test]
@@ -421,7 +468,7 @@ fn each_address_of_a_name_is_tried_until_the_store_answers() {
         [1, 2, 3].map(|store| Node::start(&runtime, ClusterId(7), store, GrpcConfig::default()));
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addresses = vec![silent.local_addr().unwrap(), other.address, wanted.address];
-    let peer = Arc::new(peer::Peer::new(StoreId(2), &GrpcConfig::default()));
+    let peer = Arc::new(peer::Peer::new(StoreId(2), Lane::Data, &GrpcConfig::default()));
     let _stream =
         runtime.block_on(peer::open(&peer, &sender.transport.shared, addresses, None)).unwrap();
     peer.connected.store(true, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! The sending end towards one store: one task on the tokio runtime that owns the stream.
+//! The sending end of one lane towards one store: one task on the tokio runtime that owns the stream.
 //!
 //! 1. Wait until something is queued, resolve the address, and try the handshake with each of its
 //!    IP addresses until the store answers.
@@ -10,6 +10,10 @@
 //!    attempts come first. Each refused connection is reported, because it starts a failover.
 //! 4. When the connector calls the connection outdated, a new one is opened first. Then the stream is
 //!    closed in order, and goes on there. Waiting messages stay in the queue, and nothing is reported.
+//!
+//! A path with a wrong MTU drops only large packets. A leader behind it would keep its followers, and
+//! commit no large write. So the handshake and some frames are padded: such a link then
+//! carries nothing at all, and is handled like any other broken link.
 
 use super::frame::{self, Link};
 use super::pb::{self, packet::Body, peer_client::PeerClient};
@@ -18,6 +22,7 @@ use super::{GrpcConfig, PROTOCOL, TransportInner};
 use crate::feature::FEATURE_LEVEL;
 use crate::transport::Envelope;
 use crate::types::StoreId;
+use bytes::Bytes;
 use futures::Stream;
 use futures::future::poll_fn;
 use parking_lot::Mutex;
@@ -39,11 +44,25 @@ use tonic::{Code, Status};
 /// connection, and its last messages may be delivered after the first refusal.
 const QUICK_WAITS_MS: &[u64] = &[1, 4, 10, 20, 40, 80];
 const REPLACEMENT_ATTEMPTS: usize = 3;
+/// A handshake has all of it, which fills a jumbo frame.
+static PADDING: [u8; 9_000] = [0; 9_000];
+/// This fills an ordinary packet.
+const FRAME_PADDING_BYTES: usize = 1_500;
+/// With default settings, every second heartbeat between stores is padded.
+const PADDING_INTERVAL: Duration = Duration::from_millis(300);
+
+/// Which of the two streams towards a store: see `lanes`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Lane {
+    Data,
+    Control,
+}
 
 /// The state that senders and the task share.
 #[derive(Debug)]
 pub struct Peer {
     pub store: StoreId,
+    lane: Lane,
     pub queue: Queue,
     /// `None` until it is set.
     address: watch::Sender<Option<String>>,
@@ -59,9 +78,10 @@ pub struct Peer {
 }
 
 impl Peer {
-    pub fn new(store: StoreId, config: &GrpcConfig) -> Self {
+    pub fn new(store: StoreId, lane: Lane, config: &GrpcConfig) -> Self {
         Peer {
             store,
+            lane,
             queue: Queue::new(config.queue_limits()),
             address: watch::Sender::new(None),
             socket_address: Mutex::new(None),
@@ -202,6 +222,7 @@ async fn stream(
         };
         *accepted_at = Some(Instant::now());
         peer.connected.store(true, Ordering::Relaxed);
+        shared.retry_now(peer.store);
         outage.over(peer, shared, address, accepted.election_timeout_ms);
         tokio::select! {
             error = until_ended(&mut answers) => return error,
@@ -350,12 +371,13 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 pub fn hello(shared: &TransportInner, to: StoreId) -> pb::Hello {
     pb::Hello {
         protocol: PROTOCOL,
-        cluster: bytes::Bytes::copy_from_slice(&shared.cluster.0.to_be_bytes()),
+        cluster: Bytes::copy_from_slice(&shared.cluster.0.to_be_bytes()),
         from_store: shared.store.0,
         to_store: to.0,
         election_timeout_ms: shared.config.election_timeout_ms,
         level: FEATURE_LEVEL,
         start: shared.start.load(Ordering::Acquire),
+        control: false,
     }
 }
 
@@ -367,14 +389,30 @@ struct Packets {
     hello: Option<pb::Hello>,
     /// Kept between frames for its capacity.
     batch: Vec<Envelope>,
+    padded_at: Instant,
 }
 
 impl Packets {
     fn new(peer: Arc<Peer>, shared: &TransportInner) -> Self {
         let link = Link { cluster: shared.cluster, from: shared.store, to: peer.store };
-        let hello = hello(shared, peer.store);
+        let hello = pb::Hello { control: peer.lane == Lane::Control, ..hello(shared, peer.store) };
         let session = peer.queue.start_session();
-        Packets { peer, link, session, hello: Some(hello), batch: Vec::new() }
+        Packets {
+            peer,
+            link,
+            session,
+            hello: Some(hello),
+            batch: Vec::new(),
+            padded_at: Instant::now(),
+        }
+    }
+
+    fn frame_padding(&mut self) -> Bytes {
+        if self.padded_at.elapsed() < PADDING_INTERVAL {
+            return Bytes::new();
+        }
+        self.padded_at = Instant::now();
+        Bytes::from_static(&PADDING[..FRAME_PADDING_BYTES])
     }
 }
 
@@ -384,7 +422,8 @@ impl Stream for Packets {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<pb::Packet>> {
         let this = &mut *self;
         if let Some(hello) = this.hello.take() {
-            return Poll::Ready(Some(pb::Packet { body: Some(Body::Hello(hello)) }));
+            let padding = Bytes::from_static(&PADDING);
+            return Poll::Ready(Some(pb::Packet { body: Some(Body::Hello(hello)), padding }));
         }
         if ready!(this.peer.queue.poll_take(this.session, &mut this.batch, cx)).is_none() {
             return Poll::Ready(None);
@@ -393,7 +432,10 @@ impl Stream for Packets {
         this.batch.clear();
         this.batch.shrink_to(CAPACITY_KEPT);
         this.peer.frames_sent.fetch_add(1, Ordering::Relaxed);
-        Poll::Ready(Some(pb::Packet { body: Some(Body::Frame(frame)) }))
+        Poll::Ready(Some(pb::Packet {
+            body: Some(Body::Frame(frame)),
+            padding: this.frame_padding(),
+        }))
     }
 }
 
@@ -406,11 +448,13 @@ struct Outage {
 
 impl Outage {
     fn report(&mut self, peer: &Peer, shared: &TransportInner, address: &str, error: &StreamError) {
-        let (store, peer) = (shared.store.0, peer.store);
+        let (store, lane, peer) = (shared.store.0, peer.lane, peer.store);
         if self.since.is_none() {
             self.since = Some(Instant::now());
-            tracing::warn!(store, peer = peer.0, address, reason = %error, "store out of reach");
-            shared.unreachable(peer);
+            tracing::warn!(store, peer = peer.0, ?lane, address, reason = %error, "store out of reach");
+            if lane == Lane::Data {
+                shared.unreachable(peer);
+            }
         }
         if matches!(error, StreamError::Refused(_)) && !self.refused {
             self.refused = true;
@@ -425,12 +469,12 @@ impl Outage {
         address: &str,
         election_timeout_ms: u64,
     ) {
-        let (store, peer) = (shared.store.0, peer.store.0);
+        let (store, lane, peer) = (shared.store.0, peer.lane, peer.store.0);
         let seconds = self.since.map(|since| since.elapsed().as_secs_f32());
         *self = Outage::default();
-        tracing::info!(store, peer, address, outage_s = seconds, "store reached");
+        tracing::info!(store, peer, ?lane, address, outage_s = seconds, "store reached");
         let own = shared.config.election_timeout_ms;
-        if election_timeout_ms != own && election_timeout_ms != 0 {
+        if lane == Lane::Data && election_timeout_ms != own && election_timeout_ms != 0 {
             tracing::warn!(
                 store,
                 peer,

@@ -1,14 +1,15 @@
-//! The receiving end: one call per sending store, run by the connection's task.
+//! The receiving end: one call per sending store and lane, run by the connection's task.
 //!
 //! 1. The first packet identifies the sending and the receiving store; a mismatch ends the call
 //!    before a frame is read.
 //! 2. Every frame repeats cluster and stores and is checked again. Then all its envelopes are
 //!    delivered.
-//! 3. A newer stream of the same store takes over: messages still on an old one are dropped, so
-//!    that the order is kept.
+//! 3. A newer stream of the same store and lane takes over: messages still on an old one are
+//!    dropped, so that the order is kept.
 
 use super::frame::{self, FrameError, Link};
 use super::pb::{self, packet::Body};
+use super::peer::Lane;
 use super::{PROTOCOL, TransportInner, snapshot};
 use crate::feature::FEATURE_LEVEL;
 use crate::types::{ClusterId, StoreId};
@@ -62,7 +63,7 @@ impl pb::peer_server::Peer for PeerService {
         let first = timeout(shared.config.handshake_timeout(), packets.message())
             .await
             .map_err(|_| Status::deadline_exceeded("no hello in time"))??;
-        let Some(pb::Packet { body: Some(Body::Hello(hello)) }) = first else {
+        let Some(pb::Packet { body: Some(Body::Hello(hello)), .. }) = first else {
             return Err(Status::invalid_argument("the first packet must be a hello"));
         };
         let link = check(&shared, &hello)?;
@@ -72,7 +73,8 @@ impl pb::peer_server::Peer for PeerService {
             election_timeout_ms: shared.config.election_timeout_ms,
             level: FEATURE_LEVEL,
         };
-        let received = stream::once(receive(shared, packets, link))
+        let lane = if hello.control { Lane::Control } else { Lane::Data };
+        let received = stream::once(receive(shared, packets, link, lane))
             .filter_map(|end| future::ready(end.err().map(Err)));
         let answers = stream::once(future::ready(Ok(accepted))).chain(received);
         Ok(Response::new(Box::pin(answers)))
@@ -141,8 +143,9 @@ async fn receive(
     shared: Arc<TransportInner>,
     mut packets: Streaming<pb::Packet>,
     link: Link,
+    lane: Lane,
 ) -> Result<(), Status> {
-    let newest = shared.streams_of(link.from);
+    let newest = shared.streams_of(link.from, lane);
     let own = newest.fetch_add(1, Ordering::AcqRel) + 1;
     let mut closed = shared.closed();
     loop {
@@ -181,5 +184,5 @@ fn refused(shared: &TransportInner, error: &FrameError, link: Link) -> Status {
     }
 }
 
-/// Counts the streams of one store, so that the newest is known.
+/// Counts the streams of one store and lane, so that the newest is known.
 pub(super) type StreamCount = Arc<AtomicU64>;

@@ -68,7 +68,7 @@ impl World {
                 .collect(),
             stats: report.led().filter_map(|region| measure(process, region, hot_key)).collect(),
             split_keys: std::mem::take(&mut agent.split_keys),
-            slow: target.stopping || target.slow_until > self.now,
+            slow: target.slow_until > self.now,
             full: target.shortage.is_some(),
             level: FEATURE_LEVEL,
             prepared: FEATURE_LEVEL,

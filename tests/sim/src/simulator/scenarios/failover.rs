@@ -29,7 +29,7 @@ pub(super) fn one_group_plan(seed: u64) -> Plan {
 }
 
 /// Leaders are killed: of busy groups, of groups with a lagging follower, and of hibernating groups.
-/// Others fall silent.
+/// Others fall silent, or hear nothing.
 pub(super) fn in_time(world: &mut World) -> ScenarioResult {
     for lags in [false, true, false, true] {
         world.run_for(SETTLE)?;
@@ -41,12 +41,15 @@ pub(super) fn in_time(world: &mut World) -> ScenarioResult {
         kill(world, leader, if lags { "a follower lags" } else { "busy" })?;
     }
     pause_leader(world, "busy")?;
+    deafen_leader(world, "busy")?;
     world.clients.closed = true;
     await_hibernation(world)?;
     let leader = world.leader(0)?;
     kill(world, leader, "hibernating")?;
     await_hibernation(world)?;
     pause_leader(world, "hibernating")?;
+    await_hibernation(world)?;
+    deafen_leader(world, "hibernating")?;
     resume_clients(world);
     world.await_writes()
 }
@@ -76,6 +79,16 @@ fn pause_leader(world: &mut World, case: &str) -> ScenarioResult {
     world.nodes[leader].paused_until = world.now + AFTER_SILENCE + TWO_ATTEMPTS;
     let within = AFTER_SILENCE + if world.nodes.len() == 3 { 0 } else { 100 * MILLIS };
     expect_successors(world, leader, within, &format!("silent, {case}"))
+}
+
+/// The followers still hear the leader.
+fn deafen_leader(world: &mut World, case: &str) -> ScenarioResult {
+    world.run_for(SETTLE)?;
+    let leader = world.leader(0)?;
+    (0..world.nodes.len()).for_each(|other| world.cut_link(other, leader));
+    expect_successors(world, leader, AFTER_SILENCE + TWO_ATTEMPTS, &format!("deaf, {case}"))?;
+    world.net.heal();
+    Ok(())
 }
 
 /// After `within`, other stores than `failed` lead all groups.
