@@ -28,6 +28,8 @@ pub const REQUIRED: &[&str] = &[
     "frames duplicated",
     "frames reordered",
     "slow disks",
+    "logs that hang",
+    "applies that hang",
     "true refusals",
     "false refusals",
     "disks found slow",

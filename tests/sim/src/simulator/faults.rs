@@ -63,9 +63,15 @@ impl World {
             Fault::CutOneWay => self.cut_one_way(node),
             Fault::CutHalves => self.cut_halves(),
             Fault::SlowDisk => {
-                self.counts.add("slow disks");
-                self.nodes[node].slow_until =
-                    self.now + self.rng.random_range(SECONDS..8 * SECONDS);
+                let length = self.rng.random_range(SECONDS..8 * SECONDS);
+                let node = &mut self.nodes[node];
+                let (what, until) = match length % 4 {
+                    0 => ("logs that hang", &mut node.log_hangs_until),
+                    1 => ("applies that hang", &mut node.apply_hangs_until),
+                    _ => ("slow disks", &mut node.slow_until),
+                };
+                *until = self.now + length;
+                self.counts.add(what);
             }
             Fault::LogSyncFails => {
                 if self.nodes[node].process.is_some() {
@@ -249,6 +255,8 @@ impl World {
                 }
             }
             resumed_at = resumed_at.max(self.nodes[node].paused_until);
+            resumed_at = resumed_at.max(std::mem::take(&mut self.nodes[node].log_hangs_until));
+            resumed_at = resumed_at.max(std::mem::take(&mut self.nodes[node].apply_hangs_until));
             self.resume(node);
             let failing =
                 self.nodes[node].process.as_ref().is_some_and(|p| p.recording.is_failing());
