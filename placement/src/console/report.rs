@@ -64,7 +64,7 @@ pub(super) fn store_alerts(summary: &StoreSummary) -> Vec<String> {
     }
     if summary.slow {
         alerts.push(format!(
-            "store {store} gets no leaders, because its disk is slow, it loses packets, or all its connections are in use"
+            "store {store} gets no leaders, because its disk is slow, it loses or delays packets, or all its connections are in use"
         ));
     }
     if let Some(drain) = summary.drain.as_ref().filter(|drain| !drain.waits_for.is_empty()) {

@@ -39,7 +39,7 @@ const PROBATION_MAX: u64 = 600 * SECOND;
 pub enum Symptom {
     /// A log write or an apply did not end.
     Stalled,
-    /// Most of its links lose packets.
+    /// Most of its links lose or delay packets.
     Lossy,
     /// Its heartbeats were missing, although its process ran on.
     Silent,
@@ -107,7 +107,7 @@ impl fmt::Display for Diagnosis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (subject, state) = match self.symptom {
             Symptom::Stalled => ("its log or its storage engine", "stalled"),
-            Symptom::Lossy => ("its network", "losing packets"),
+            Symptom::Lossy => ("its network", "losing or delaying packets"),
             Symptom::Silent => ("it", "silent again and again"),
             Symptom::Starved => ("its process", "starved of CPU time"),
             Symptom::SlowDisk => ("its disk", "slower than those of the other stores"),

@@ -1,9 +1,9 @@
-//! Finds out whether this machine loses packets. Such a machine is heard often enough to stay a
+//! Finds out whether this machine loses or delays packets. Such a machine is heard often enough to stay a
 //! leader, but its clients wait for seconds.
 //!
-//! 1. Twice a second, `sockets` reads TCP's counters. Unlike a round-trip time, they do not grow with
-//!    distance, queues or a busy CPU.
+//! 1. Twice a second, `sockets` reads TCP's counters and times. A busy process does not change them.
 //! 2. The link to another server's machine is *lossy* if it has lost 2 % of its recent segments.
+//!    So is a link whose round trips take much longer than they did before. Distance alone is no fault.
 //! 3. If most links are lossy, and at least two, the cause is here. The server then transfers its
 //!    leaderships by itself, because it may not hear placement's orders.
 
@@ -27,6 +27,9 @@ const LOST_PERCENT_MIN: i64 = 2;
 const LOST_SEGMENTS_MIN: i64 = 4;
 /// One loss puts a whole window out of order, so a connection counts at most so many in a sample.
 const OUT_OF_ORDER_MAX: u32 = 3;
+/// A link is late if its round trips take so much longer than its shortest one. The queue of a
+/// narrow link usually adds less.
+const DELAY_MIN: Duration = Duration::from_millis(250);
 const LINKS_MIN: usize = 2;
 
 /// Tells `store` whether its machine loses packets, until the future is dropped.
@@ -60,6 +63,29 @@ struct Traffic {
     segments: i64,
     /// Negative if segments of an earlier sample have proved not to be lost.
     lost: i64,
+    sent: u32,
+    round_trip: Duration,
+    round_trip_min: Duration,
+}
+
+/// What the connections to one machine have carried during the last samples.
+struct Link {
+    segments: i64,
+    lost: i64,
+    /// The segments that the busiest sender has sent in the last sample, and its round-trip time. The
+    /// time of a connection that sends nothing is outdated.
+    busiest: (u32, Duration),
+    round_trip_min: Duration,
+}
+
+impl Link {
+    const UNUSED: Link =
+        Link { segments: 0, lost: 0, busiest: (0, Duration::ZERO), round_trip_min: Duration::MAX };
+
+    fn is_lossy(&self) -> bool {
+        self.lost >= LOST_SEGMENTS_MIN.max(self.segments * LOST_PERCENT_MIN / 100)
+            || self.busiest.1.saturating_sub(self.round_trip_min) >= DELAY_MIN
+    }
 }
 
 #[derive(Default)]
@@ -71,13 +97,16 @@ struct Links {
 
 impl Links {
     fn record(&mut self, sockets: &[Socket]) {
-        let traffic = |&Socket { id, remote, counters: now, .. }: &Socket| {
-            let before = self.totals.get(&id)?;
-            let resent = now.resent.wrapping_sub(before.resent) as i32;
-            let gaps = now.out_of_order.wrapping_sub(before.out_of_order).min(OUT_OF_ORDER_MAX);
-            let segments = now.segments.wrapping_sub(before.segments).into();
-            Some(Traffic { host: remote, segments, lost: i64::from(resent) + i64::from(gaps) })
-        };
+        let traffic =
+            |&Socket { id, remote, counters: now, round_trip, round_trip_min, .. }: &Socket| {
+                let before = self.totals.get(&id)?;
+                let resent = now.resent.wrapping_sub(before.resent) as i32;
+                let gaps = now.out_of_order.wrapping_sub(before.out_of_order).min(OUT_OF_ORDER_MAX);
+                let segments = now.segments.wrapping_sub(before.segments).into();
+                let lost = i64::from(resent) + i64::from(gaps);
+                let sent = now.sent.wrapping_sub(before.sent);
+                Some(Traffic { host: remote, segments, lost, sent, round_trip, round_trip_min })
+            };
         let sample = sockets.iter().filter_map(traffic).collect();
         self.samples.push_front(sample);
         self.samples.truncate(SAMPLES);
@@ -85,15 +114,18 @@ impl Links {
     }
 
     fn are_most_lossy(&self) -> bool {
-        let mut links = FxHashMap::<IpAddr, (i64, i64)>::default();
+        let mut links = FxHashMap::<IpAddr, Link>::default();
         for traffic in self.samples.iter().flatten() {
-            let (segments, lost) = links.entry(traffic.host).or_default();
-            *segments += traffic.segments;
-            *lost += traffic.lost;
+            let link = links.entry(traffic.host).or_insert(Link::UNUSED);
+            link.segments += traffic.segments;
+            link.lost += traffic.lost;
+            link.round_trip_min = link.round_trip_min.min(traffic.round_trip_min);
         }
-        let lossy = links.values().filter(|(segments, lost)| {
-            *lost >= LOST_SEGMENTS_MIN.max(segments * LOST_PERCENT_MIN / 100)
-        });
+        for traffic in self.samples.iter().take(1).flatten().filter(|it| it.sent > 0) {
+            let link = links.entry(traffic.host).or_insert(Link::UNUSED);
+            link.busiest = link.busiest.max((traffic.sent, traffic.round_trip));
+        }
+        let lossy = links.values().filter(|link| link.is_lossy());
         lossy.count() >= LINKS_MIN.max(links.len() / 2 + 1)
     }
 }
@@ -103,9 +135,9 @@ mod tests {
     use super::*;
 
     /// `faults` has a letter for each link: it loses packets **o**utgoing or **i**ncoming, or it is
-    /// **b**usy and loses a few.
+    /// **b**usy and loses a few. It may also have become **s**low, or be **f**ar.
     fn run(links: &mut Links, samples: usize, faults: &str) -> bool {
-        let near_the_end = Counters { segments: !50, resent: !3, out_of_order: !3 };
+        let near_the_end = Counters { segments: !50, sent: !50, resent: !3, out_of_order: !3 };
         for _ in 0..samples {
             let socket = |(id, fault): (u64, char)| {
                 let (segments, resent, out_of_order) = match fault {
@@ -117,10 +149,19 @@ mod tests {
                 let before = links.totals.get(&id).unwrap_or(&near_the_end);
                 let counters = Counters {
                     segments: before.segments.wrapping_add(segments),
+                    sent: before.sent.wrapping_add(segments / 2),
                     resent: before.resent.wrapping_add(resent),
                     out_of_order: before.out_of_order.wrapping_add(out_of_order),
                 };
-                Socket { id, local: [0_u8; 4].into(), remote: [id as u8; 4].into(), counters }
+                let [round_trip, round_trip_min] = match fault {
+                    's' => [600, 1],
+                    'f' => [320, 300],
+                    'b' => [150, 1],
+                    _ => [1, 1],
+                }
+                .map(Duration::from_millis);
+                let (local, remote) = ([0_u8; 4].into(), [id as u8; 4].into());
+                Socket { id, local, remote, counters, round_trip, round_trip_min }
             };
             let sockets: Vec<_> = (1..).zip(faults.chars()).map(socket).collect();
             links.record(&sockets);
@@ -130,10 +171,10 @@ mod tests {
 
     #[test]
     fn a_machine_is_the_cause_only_if_most_of_its_links_are_lossy() {
-        for faults in ["oo", "ii", "oio."] {
+        for faults in ["oo", "ii", "oio.", "ss", "so"] {
             assert!(run(&mut Links::default(), 3, faults), "{faults}");
         }
-        for faults in ["", "o", "o.", "oi..", "bb"] {
+        for faults in ["", "o", "o.", "oi..", "bb", "s.", "ff"] {
             assert!(!run(&mut Links::default(), 20, faults), "{faults}");
         }
     }

@@ -4,6 +4,7 @@
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use std::io;
 use std::net::IpAddr;
+use std::time::Duration;
 
 const HEADER_BYTES: usize = 16;
 const REQUEST_BYTES: usize = HEADER_BYTES + 56;
@@ -25,6 +26,7 @@ const TCPF_ESTABLISHED: u32 = 2;
 pub(super) struct Counters {
     /// Sent and received.
     pub segments: u32,
+    pub sent: u32,
     /// Sent again, except those that the other end has reported as duplicates.
     pub resent: u32,
     /// Received while an earlier one was missing.
@@ -38,6 +40,10 @@ pub(super) struct Socket {
     pub local: IpAddr,
     pub remote: IpAddr,
     pub counters: Counters,
+    /// The smoothed round-trip time.
+    pub round_trip: Duration,
+    /// The shortest one of the last minutes.
+    pub round_trip_min: Duration,
 }
 
 /// The connections of this network namespace. There are none before Linux 5.4, which lacks a counter.
@@ -89,11 +95,22 @@ fn parse(message: &[u8]) -> Option<Socket> {
         [100, 152, 156, 216, 224].map(|offset| field(info, offset).map(u32::from_ne_bytes));
     let counters = Counters {
         segments: data_segs_in?.wrapping_add(data_segs_out?),
+        sent: data_segs_out?,
         resent: total_retrans?.wrapping_sub(dsack_dups?),
         out_of_order: rcv_ooopack?,
     };
     let id = u64::from_ne_bytes(field(message, 44)?);
-    Some(Socket { id, local: address(8)?, remote: address(24)?, counters })
+    let time =
+        |offset| Some(Duration::from_micros(u32::from_ne_bytes(field(info, offset)?).into()));
+    let (round_trip, round_trip_min) = (time(68)?, time(148)?);
+    Some(Socket {
+        id,
+        local: address(8)?,
+        remote: address(24)?,
+        counters,
+        round_trip,
+        round_trip_min,
+    })
 }
 
 fn tcp_info(mut attributes: &[u8]) -> Option<&[u8]> {
@@ -129,7 +146,9 @@ mod tests {
         }
         // A list can miss a connection while others come and go.
         let mut sockets = (0..10).flat_map(|_| read().unwrap());
-        let counters = sockets.find(|it| it.remote == address.ip()).unwrap().counters;
+        let Socket { counters, round_trip, round_trip_min, .. } =
+            sockets.find(|it| it.remote == address.ip()).unwrap();
+        assert!(!round_trip.is_zero() && round_trip_min <= round_trip, "{round_trip:?}");
         assert!((5..20).contains(&counters.segments) && counters.out_of_order == 0, "{counters:?}");
     }
 }
