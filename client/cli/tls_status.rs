@@ -13,6 +13,8 @@ use tokio::time::timeout;
 use tonic::codegen::{Body, Service, http};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// For a server that placement lists as down. It may just have returned.
+const TIMEOUT_IF_DOWN: Duration = Duration::from_millis(300);
 const CONCURRENT_MAX: usize = 32;
 const BODY_BYTES_MAX: usize = 1 << 20;
 
@@ -42,16 +44,19 @@ pub async fn servers(client: &Client, stores: &[pb::StoreDetail]) -> Vec<Server>
     }
     let members = client.with_timeout(TIMEOUT).admin().placement_members().await;
     let members = members.unwrap_or_default().into_iter();
-    let members = members.map(|member| (format!("placement {}", member.member), member.address));
+    let members = members.map(|it| (format!("placement {}", it.member), it.address, it.state));
     let stores = stores.iter().flat_map(|detail| &detail.store).filter(|it| it.state != "lost");
-    let stores = stores.map(|store| (format!("store {}", store.store), store.address.clone()));
-    let servers: Vec<_> =
-        members.chain(stores).map(|(name, address)| describe(name, address)).collect();
+    let stores =
+        stores.map(|it| (format!("store {}", it.store), it.address.clone(), it.state.clone()));
+    let servers: Vec<_> = members
+        .chain(stores)
+        .map(|(name, address, state)| describe(name, address, state == "down"))
+        .collect();
     stream::iter(servers).buffered(CONCURRENT_MAX).collect().await
 }
 
-async fn describe(server: String, address: String) -> Server {
-    let answer = timeout(TIMEOUT, ask(&address)).await;
+async fn describe(server: String, address: String, is_down: bool) -> Server {
+    let answer = timeout(if is_down { TIMEOUT_IF_DOWN } else { TIMEOUT }, ask(&address)).await;
     let state = answer.unwrap_or_else(|_| Err("no answer in time".to_owned()));
     let unknown =
         |why| Server { mode: "unknown".to_owned(), error: Some(why), ..Server::default() };

@@ -1,5 +1,6 @@
 //! A call to placement. Every member passes it on to the leading one, so the client's addresses are
-//! tried in turn until the deadline, beginning with the one that answered last.
+//! tried in turn until the deadline, beginning with the one that answered last. With `--peers`, a read
+//! also goes to other stores, because the link from a given address to the leader may be cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -9,11 +10,16 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
 use super::client::Client;
-use crate::connection::{Channel, is_settled, is_wrong_cluster, settled_status, was_not_accepted};
+use crate::connection::{
+    Channel, Hedged, is_settled, is_wrong_cluster, settled_status, was_not_accepted,
+};
 use crate::{Error, Refusal, Result};
 
 /// After so long a call that may be repeated goes to the next address.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Each of the other peers starts so long after the one before it. They all get [`PEERS_TIMEOUT`].
+const PEER_DELAY: Duration = Duration::from_millis(100);
+const PEERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Between two rounds over all addresses.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -69,12 +75,12 @@ impl Client {
                     denial
                 });
             }
-            let message = status.message().to_owned();
+            let text = || status.message().to_owned();
             match status.code() {
-                Code::InvalidArgument => return Err(Error::Invalid { message }),
+                Code::InvalidArgument => return Err(Error::Invalid { message: text() }),
                 // A member of another cluster has the same code, and is passed over.
                 Code::FailedPrecondition if !is_wrong_cluster(&status) => {
-                    return Err(Error::NotApplied { kind: Refusal::Refused, message });
+                    return Err(Error::NotApplied { kind: Refusal::Refused, message: text() });
                 }
                 _ => maybe_applied |= effect != Effect::Reads && !was_not_accepted(&status),
             }
@@ -87,6 +93,13 @@ impl Client {
                 break;
             }
             if (attempt + 1) % addresses.len() == 0 {
+                if effect == Effect::Reads {
+                    let until = deadline.min(Instant::now() + PEERS_TIMEOUT);
+                    let asked = timeout_at(until, self.ask_other_peers(&message, &ask)).await;
+                    if let Ok(Some(answer)) = asked {
+                        return Ok(answer);
+                    }
+                }
                 sleep(RETRY_PAUSE).await;
             }
         }
@@ -95,6 +108,29 @@ impl Client {
         failures.retain(|_, s| !is_settled(s) || said.insert(s.message().to_owned()));
         let message = failures.into_iter().map(describe).collect::<Vec<_>>().join("; ");
         Err(if maybe_applied { Error::unknown(message) } else { Error::unavailable(message) })
+    }
+
+    /// The first answer of a peer that the caller has not named.
+    async fn ask_other_peers<M: Clone, T, F>(
+        &self,
+        message: &M,
+        ask: &impl Fn(Channel, Request<M>) -> F,
+    ) -> Option<T>
+    where
+        F: Future<Output = std::result::Result<Response<T>, Status>>,
+    {
+        let mut attempts = Hedged::new(PEER_DELAY, []);
+        for address in self.router().other_peers() {
+            attempts.push(async move {
+                let to = self.router().context.direct_channel(&address).await.ok()?;
+                ask(to, self.request(message.clone())).await.ok()
+            });
+        }
+        loop {
+            if let Some(answer) = attempts.next().await? {
+                return Some(answer.into_inner());
+            }
+        }
     }
 }
 

@@ -78,6 +78,11 @@ impl Health {
         }
     }
 
+    /// A suspect store has shown a sign of life that proves little. A probe decides soon.
+    pub(super) fn shorten_suspicion(&self) {
+        self.probe_at_ms.fetch_min(self.ms_in(SUSPECT_AFTER_BREAK), Relaxed);
+    }
+
     /// Starts a probe if one is due.
     pub(crate) fn is_suspect(self: &Arc<Self>) -> bool {
         let probe_at = self.probe_at_ms.load(Relaxed);

@@ -4,6 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use tokio::time::timeout;
 
@@ -13,6 +14,8 @@ use crate::pb;
 
 /// The direct way starts this long before the first relay, and each relay before the next.
 const HEAD_START: Duration = Duration::from_millis(150);
+/// It fills a packet, so that a path which drops only large packets fails the probe.
+static LONG_KEY: [u8; 1_500] = [0xff; 1_500];
 
 /// Why a way has failed.
 #[derive(Clone)]
@@ -67,7 +70,8 @@ async fn first_relay(context: &ClientContext, address: &str) -> Option<String> {
 }
 
 async fn ask(context: &ClientContext, server: &str, address: &str) -> Result<(), Failure> {
-    let request = pb::RoutesRequest { limit: 1, ..Default::default() };
+    let request =
+        pb::RoutesRequest { start: Bytes::new(), end: Bytes::from_static(&LONG_KEY), limit: 1 };
     match context.routes_through(server, address, request).await {
         // A relay of version 0.3 drops the fields that it does not know: this one, and stamps.
         Ok(Ok(routes))

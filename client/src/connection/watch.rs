@@ -42,8 +42,11 @@ pub(crate) enum End {
     #[error("{0}")]
     Unreachable(String),
     /// The client has left the stream, which says nothing about the size of its next message.
+    #[error("it has fallen silent")]
+    Silent,
+    /// The client has a better connection now. The store has done nothing wrong.
     #[error("{0}")]
-    Left(&'static str),
+    Replaced(&'static str),
     #[error("its program is too old for watches and snapshots")]
     Unsupported,
     #[error("the watcher takes no more for now")]
@@ -214,9 +217,9 @@ impl WatchStream {
             // The watchers subscribe again, as after any break.
             let ended = tokio::select! {
                 () = context.credentials.changed() => {
-                    Err(End::Left("the credentials have changed"))
+                    Err(End::Replaced("the credentials have changed"))
                 }
-                () = rerouted => Err(End::Left("the way to the store has changed")),
+                () = rerouted => Err(End::Replaced("the way to the store has changed")),
                 ended = run(&weak, &context, &health, queued) => ended,
             };
             if let Err(end) = ended
@@ -305,6 +308,6 @@ async fn while_alive<T>(
     tokio::select! {
         biased;
         result = call => result,
-        true = silence, if context.has_level(QUICK_HEARTBEAT_LEVEL) => Err(End::Left("it has fallen silent")),
+        true = silence, if context.has_level(QUICK_HEARTBEAT_LEVEL) => Err(End::Silent),
     }
 }

@@ -87,6 +87,16 @@ impl Router {
         &self.seeds
     }
 
+    /// The known stores that are not among the seeds. None if no seed is a store, because placement
+    /// is then a separate program.
+    pub(crate) fn other_peers(&self) -> Vec<String> {
+        let is_seed = |to: &Arc<StoreConnection>| self.seeds.contains(&to.health.address);
+        match self.connections.load().values().any(is_seed) {
+            true => self.sources(&[]).split_off(self.seeds.len()),
+            false => Vec::new(),
+        }
+    }
+
     /// The index of the seed that has given the last routes; 0 if another server has.
     pub(crate) fn answering_seed(&self) -> usize {
         let last = self.last_answered.lock();
@@ -104,7 +114,7 @@ impl Router {
     }
 
     /// Picks the store for an attempt. A read that any replica may serve goes to the client's zone at
-    /// first, else to the followers in turn.
+    /// first, else to the followers in turn. A follower may lag, so every second attempt skips them.
     ///
     /// Everything else, and such reads when no follower answers, goes to the leader's store
     /// if it is known and answers, or to the replicas' stores in turn: each either leads by now or
@@ -113,7 +123,7 @@ impl Router {
         let region_cache = self.region_cache.load();
         let region = region_cache.find(operation.key())?;
         let connections = self.connections.load();
-        if operation.consistency().allows_any_replica() {
+        if operation.consistency().allows_any_replica() && attempt.is_multiple_of(2) {
             let is_near = |health: &Health| attempt == 0 && health.is_near.load(Ordering::Relaxed);
             let follower = || self.pick_replica(region, |health| health.store != region.leader());
             if let Some(target) = self.pick_replica(region, is_near).or_else(follower) {

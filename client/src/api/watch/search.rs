@@ -135,7 +135,8 @@ impl Search {
                     Error::NotApplied { kind: Refusal::Refused, message }.into(),
                 ));
             }
-            End::Unreachable(_) | End::Left(_) => {
+            End::Replaced(why) => return self.retry(client, Error::unavailable(named(why)), false),
+            End::Unreachable(_) | End::Silent => {
                 region.forget_leader(store);
                 if !health.is_suspect() {
                     health.mark_suspect(SUSPECT_AFTER_BREAK);
