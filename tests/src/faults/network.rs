@@ -25,7 +25,7 @@ const ROUTER: &str = "cd /proc/sys/net/ipv4
     ip route add default dev sink table 100";
 
 /// The ports on which servers listen.
-const SERVER_PORTS: &str = "7110-7111";
+pub(super) const SERVER_PORTS: &str = "7110-7111";
 
 /// Runs a command and returns its standard output. If it fails, the error has its standard error.
 pub fn output(command: &mut Command) -> Result<String> {

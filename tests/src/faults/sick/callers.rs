@@ -11,7 +11,7 @@ use tokio::time::{Instant, interval, sleep};
 const PAUSE: Duration = Duration::from_millis(20);
 /// Calls that begin in this part of a fault show whether the cluster has adapted to it.
 const ADAPTED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::from_secs(14);
-/// The size of the values of [`flood`].
+/// The size of the values of [`Recorder::flood`].
 pub(super) const FLOOD_BYTES: usize = 63 << 10;
 
 /// What one kind of call has met.
@@ -35,6 +35,8 @@ pub(super) type Report = BTreeMap<&'static str, Noticed>;
 #[derive(Default)]
 struct State {
     fault_began: Option<Instant>,
+    /// While a flood runs, this is in the future.
+    calm_from: Option<Instant>,
     is_over: bool,
     report: Report,
 }
@@ -54,13 +56,14 @@ impl Recorder {
     }
 
     fn record(&self, kind: &'static str, began: Instant, result: Result<()>) {
-        let State { fault_began: Some(fault_began), report, .. } = &mut *self.0.lock() else {
+        let State { fault_began: Some(fault_began), calm_from, report, .. } = &mut *self.0.lock()
+        else {
             return;
         };
         let noticed = report.entry(kind).or_default();
         noticed.errors.extend(result.err().map(|error| error.to_string()));
         noticed.longest = noticed.longest.max(began.elapsed());
-        if ADAPTED.contains(&(began - *fault_began)) {
+        if ADAPTED.contains(&(began - *fault_began)) && calm_from.is_none_or(|from| began >= from) {
             noticed.adapted.push(began.elapsed());
         }
     }
@@ -79,15 +82,21 @@ impl Recorder {
         callers.join_all().await;
         Ok(std::mem::take(&mut self.0.lock().report))
     }
-}
 
-/// Starts 200 puts a second for 6 s, whatever becomes of them. It begins just after the fault.
-pub(super) async fn flood<F: Future<Output = ()> + Send + 'static>(put: impl Fn(usize) -> F) {
-    sleep(Duration::from_millis(2_500)).await;
-    let (mut ticks, mut puts) = (interval(Duration::from_millis(5)), JoinSet::new());
-    for number in 0..1_200 {
-        ticks.tick().await;
-        puts.spawn(put(number));
+    /// Starts 200 puts a second for 6 s, whatever becomes of them. It begins just after the fault. The
+    /// overload lasts until the last of these puts has ended, so the p99 counts from a second after that.
+    pub(super) async fn flood<F: Future<Output = ()> + Send + 'static>(
+        self,
+        put: impl Fn(usize) -> F,
+    ) {
+        self.0.lock().calm_from = Some(Instant::now() + 2 * ADAPTED.end);
+        sleep(Duration::from_millis(2_500)).await;
+        let (mut ticks, mut puts) = (interval(Duration::from_millis(5)), JoinSet::new());
+        for number in 0..1_200 {
+            ticks.tick().await;
+            puts.spawn(put(number));
+        }
+        puts.join_all().await;
+        self.0.lock().calm_from = Some(Instant::now() + Duration::from_secs(1));
     }
-    puts.join_all().await;
 }

@@ -1,7 +1,7 @@
 //! Three members of etcd with default settings, whose leader becomes sick. The calls go to a healthy
 //! follower. That is the best case for etcd: its client does not have to find one.
 
-use super::callers::{FLOOD_BYTES, Recorder, Report, flood};
+use super::callers::{FLOOD_BYTES, Recorder, Report};
 use super::sickness::{Sickness, Victims};
 use super::{MAIN_CALLS, post};
 use crate::faults::cluster::store_address;
@@ -37,7 +37,7 @@ pub(super) async fn observe(
         callers.spawn(async move { while own.call(MAIN_CALLS, call(path, body.into())).await {} });
     }
     if sickness.heavy_clients() > 0 {
-        callers.spawn(flood(move |_| async move {
+        callers.spawn(recorder.clone().flood(move |_| async move {
             let value = "AAAA".repeat(FLOOD_BYTES / 3);
             drop(call(PUT.0, format!(r#"{{"key":"Ymln","value":"{value}"}}"#)).await);
         }));

@@ -1,6 +1,6 @@
 //! The callers of a Flotilla cluster. All use a region whose leader becomes sick.
 
-use super::callers::{FLOOD_BYTES, Recorder, Report, flood};
+use super::callers::{FLOOD_BYTES, Recorder, Report};
 use super::sickness::{Sickness, Victims};
 use super::{MAIN_CALLS, post};
 use crate::faults::cluster::{Cluster, Deployment, store_address, store_on};
@@ -14,6 +14,11 @@ use tokio::task::JoinSet;
 
 /// No round splits the keys with this prefix.
 const PREFIX: &str = "sick/";
+const HTTP_CALLS: [(&str, &str); 3] = [
+    ("/v1/put", r#"{"key":"sick/http","value":"v"}"#),
+    ("/v1/get", r#"{"key":"sick/http"}"#),
+    ("/v1/txn", r#"{"then":[{"op":"add","key":"sick/http-counter"}]}"#),
+];
 
 /// Makes the largest minority of a region's replicas sick, with its leader, and heals them.
 pub(super) async fn observe(
@@ -37,20 +42,19 @@ pub(super) async fn observe(
     let mut callers =
         start_callers(builder().connect(&addresses).await?, drivers, &recorder).await?;
     if cluster.deployment != Deployment::Secure {
-        let (recorder, door) = (recorder.clone(), store_address(healthy[0]));
-        let put = r#"{"key":"sick/http","value":"v"}"#;
-        callers.spawn(async move {
-            while recorder.call("HTTP", async { post(&door, "/v1/put", put).await.map(drop) }).await
-            {
-            }
-        });
+        for (path, body) in HTTP_CALLS {
+            let (own, door) = (recorder.clone(), store_address(healthy[0]));
+            callers.spawn(async move {
+                while own.call("HTTP", async { post(&door, path, body).await.map(drop) }).await {}
+            });
+        }
     }
     let mut heavy = Vec::new();
     for _ in 0..sickness.heavy_clients() {
         heavy.push(builder().connect(&addresses).await?);
     }
     if !heavy.is_empty() {
-        callers.spawn(flood(move |number| {
+        callers.spawn(recorder.clone().flood(move |number| {
             let (heavy, key) =
                 (heavy[number % heavy.len()].clone(), format!("{PREFIX}large/{}", number % 16));
             async move { drop(heavy.put(key, vec![0; FLOOD_BYTES]).await) }
@@ -100,6 +104,8 @@ async fn start_callers(
             async move { while own.call(watch, await_own_event(&mut driver, &key)).await {} },
         );
     }
+    let (large, own) = (client.clone(), recorder.clone());
+    callers.spawn(async move { while own.call("large values", put_and_get(&large)).await {} });
     let (guard, own) = (client.lock("sick/lock").acquire().await?, recorder.clone());
     callers.spawn(async move {
         while own.call("lock", check_lock(&client, &guard)).await {}
@@ -110,6 +116,12 @@ async fn start_callers(
 
 async fn send(driver: &mut Driver, request: &Request<'_>) -> Result<Reply> {
     driver.call(request).await.map_err(|it| format!("{request:?}: {it:?}").into())
+}
+
+/// The value takes several packets.
+async fn put_and_get(client: &Client) -> Result<()> {
+    client.put("sick/value", vec![0; 4 << 10]).await?;
+    Ok(require(client.get("sick/value").await?.value.is_some(), "the value is lost")?)
 }
 
 /// Waits for the event of a new write.

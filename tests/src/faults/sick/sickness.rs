@@ -2,7 +2,7 @@
 //! for any system.
 
 use crate::faults::Result;
-use crate::faults::network::{Network, host, output};
+use crate::faults::network::{Network, SERVER_PORTS, host, output};
 use flotilla_harness::child::{ChildProcess, signal};
 use rustix::process::Signal;
 use std::process::Command;
@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Longer than the default lease of a lock.
 const DURATION: Duration = Duration::from_secs(14);
+const LARGE: &str = "meta length gt 1400";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(in crate::faults) enum Sickness {
@@ -26,6 +27,16 @@ pub(in crate::faults) enum Sickness {
     Deaf,
     /// Outgoing packets are dropped
     Mute,
+    /// A firewall drops the connections to its ports
+    Blocked,
+    /// A firewall drops the connections that it opens
+    Confined,
+    /// Packets above 1,400 bytes are dropped
+    LowMtu,
+    /// The same, but only incoming packets
+    LowMtuIn,
+    /// The same, but only outgoing packets
+    LowMtuOut,
     /// A tenth of the incoming packets is dropped
     Lossy,
     /// Syncs do not end
@@ -67,7 +78,7 @@ pub(super) struct Victims<'a> {
 impl Victims<'_> {
     /// Injects the fault, waits, and ends it. Killed processes stay dead.
     pub async fn suffer(&self, sickness: Sickness) -> Result<()> {
-        let end = Instant::now() + DURATION;
+        let (end, to_servers) = (Instant::now() + DURATION, format!("tcp dport {SERVER_PORTS}"));
         match sickness {
             Sickness::None => {}
             Sickness::Killed => self.signal(Signal::KILL),
@@ -80,6 +91,11 @@ impl Victims<'_> {
             }
             Sickness::Deaf => self.drop_packets(Some(""), None, DURATION).await?,
             Sickness::Mute => self.drop_packets(None, Some(""), DURATION).await?,
+            Sickness::Blocked => self.drop_packets(Some(&to_servers), None, DURATION).await?,
+            Sickness::Confined => self.drop_packets(None, Some(&to_servers), DURATION).await?,
+            Sickness::LowMtu => self.drop_packets(Some(LARGE), Some(LARGE), DURATION).await?,
+            Sickness::LowMtuIn => self.drop_packets(Some(LARGE), None, DURATION).await?,
+            Sickness::LowMtuOut => self.drop_packets(None, Some(LARGE), DURATION).await?,
             Sickness::Lossy => {
                 self.drop_packets(Some("numgen random mod 10 0"), None, DURATION).await?
             }

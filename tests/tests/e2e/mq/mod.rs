@@ -42,5 +42,6 @@ mod registry;
 mod restored_sets;
 mod rooms;
 mod servers;
+mod sick;
 mod standby;
 mod whole_backup;

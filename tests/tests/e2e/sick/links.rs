@@ -5,8 +5,9 @@ use crate::unnoticed::{connect, puts_go_on, start};
 use flotilla_client::Rpc;
 use flotilla_client::watch::{Keys, WatchError};
 use flotilla_harness::cluster::{Cluster, Deployment, Options};
-use flotilla_harness::playground::http_get;
+use flotilla_harness::playground::{http_get, kv};
 use flotilla_harness::wait::until_async;
+use tokio::task::block_in_place;
 use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,6 +47,24 @@ async fn status_and_metrics_name_a_broken_link() {
     until_async(WAIT_MAX, is_listed).await.unwrap();
     cluster.heal();
     cluster.wait_status(|status| !status.contains(&words)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_at_a_peer_goes_around_its_broken_link_to_placements_leader() {
+    let cluster = start(Deployment::Peers).await;
+    let members = cluster.client().await.admin().placement_members().await.unwrap();
+    let leads =
+        |at: &u16| members.iter().any(|it| it.leader && it.address == cluster.member_address(*at));
+    let leader = cluster.store_indexes().find(leads).unwrap();
+    let door = (leader + 1) % 3;
+    cluster.cut(door, leader);
+    cluster.cut(leader, door);
+    // Only placement knows of broken links. A store's cached view has no such warning.
+    let is_named = async || {
+        let run = block_in_place(|| kv(&cluster.store_address(door), &["status"]));
+        run.out.contains("has no connection to store")
+    };
+    until_async(WAIT_MAX, is_named).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
