@@ -69,6 +69,27 @@ class FaultsTest {
     }
 
     @Test
+    void aWatcherWithoutOtherCallsGoesAroundAStore() throws Exception {
+        Relay path = cluster.relays.get(cluster.leader("alone"));
+        try (Client watcher = cluster.builder().connect(); Client writer = cluster.builder().connect()) {
+            watcher.blocking().watch(KeyRange.prefix("alone"))
+                .listen(events -> events.forEach(event -> watched.put(event.revision(), event.toString())));
+            for (boolean cut : new boolean[] {false, true}) {
+                path.losesRequests = cut;
+                path.losesAnswers = cut;
+                long start = Loop.now();
+                long revision = writer.blocking().put("alone", "");
+                Processes.until(() -> watched.containsKey(revision));
+                longestMs.set(Loop.now() - start);
+            }
+            System.out.println("unreachable store: a watcher without other calls waited " + longestMs + " ms");
+        } finally {
+            path.losesRequests = false;
+            path.losesAnswers = false;
+        }
+    }
+
+    @Test
     void aPathThatDropsLargePacketsFailsTheProbes() throws Exception {
         Relay path = cluster.relays.get(cluster.leader("large"));
         try (Client client = cluster.builder().connect()) {

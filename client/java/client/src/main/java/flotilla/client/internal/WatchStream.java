@@ -17,10 +17,10 @@ import java.util.Map;
 
 /** All subscriptions of a client at one store. It closes when it has none. */
 final class WatchStream extends ClientCall.Listener<WatchResponse> {
-    private static final long TICK_MS = 100;
+    private static final long TICK_MS = 50;
     /** A store sends a message every second, and from feature level 5 on every 400 ms. */
     private static final int QUICK_LEVEL = 5;
-    private static final long QUICK_PROBE_AFTER_MS = 550;
+    private static final long QUICK_PROBE_AFTER_MS = 500;
     private static final long PROBE_AFTER_MS = 1_250;
     private static final int HEALTHY_MESSAGES = 5;
     private static final int DOUBLINGS_MAX = 6;
@@ -28,6 +28,7 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
 
     boolean closed;
     final Store store;
+    private final long openedAt = Loop.now();
     private final Core core;
     private final Store.Way way;
     private final ClientCall<WatchRequest, WatchResponse> wire;
@@ -80,12 +81,12 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
         }
         Throwable failure = status.asRuntimeException(trailers);
         if (Rpc.isDenial(failure)) {
-            close(Rpc.notApplied(store.toString(), failure));
+            close(Rpc.notApplied(store.toString(), failure), false);
         } else if (status.getCode() == Status.Code.UNIMPLEMENTED) {
-            close(new RefusedException(store + " is too old for watches: upgrade it"));
+            close(new RefusedException(store + " is too old for watches: upgrade it"), false);
         } else {
             store.markSuspect();
-            close(null);
+            close(null, false);
         }
     }
 
@@ -98,7 +99,8 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
         if (silentMs > probeAfterMs) {
             store.probe();
         }
-        long deadMs = Math.min(silentMs, Loop.now() - store.probeAnsweredAt);
+        // A store that receives nothing still sends heartbeats for a while, so the failures of other calls count too.
+        long deadMs = Loop.now() - Math.max(store.isUsable() ? heardAt : openedAt, store.probeAnsweredAt);
         int doublings = messages == 0 ? 0 : store.silentWatches;
         boolean silent = silentMs > SILENCE_MS << doublings || deadMs > 2 * probeAfterMs << doublings;
         if (silent) {
@@ -108,15 +110,16 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
             store.silentWatches = Math.min(doublings + 1, DOUBLINGS_MAX);
         }
         if (silent || subscriptions.isEmpty() || !way.isCurrent()) {
-            close(null);
+            close(null, true);
         } else {
             core.loop.after(TICK_MS, this::tick);
         }
     }
 
-    private void close(NotAppliedException refusal) {
+    /** {@code atOnce}: the watchers need no pause, because the stream has waited already. */
+    private void close(NotAppliedException refusal, boolean atOnce) {
         closed = true;
         wire.cancel("the stream is no longer used", null);
-        new ArrayList<>(subscriptions.values()).forEach(subscription -> subscription.onBreak(refusal));
+        new ArrayList<>(subscriptions.values()).forEach(subscription -> subscription.onBreak(refusal, atOnce));
     }
 }

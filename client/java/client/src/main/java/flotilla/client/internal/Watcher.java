@@ -21,6 +21,7 @@ import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BiConsumer;
+import java.util.function.Supplier;
 
 /** Keeps a subscription for each region of a range, through failovers, splits and merges (see watch.proto). */
 public final class Watcher implements Core.Resource {
@@ -100,9 +101,13 @@ public final class Watcher implements Core.Resource {
     }
 
     private void subscribeSoon() {
+        subscribeAfter(core.loop::pause);
+    }
+
+    private void subscribeAfter(Supplier<CompletableFuture<Void>> pause) {
         if (!scheduled) {
             scheduled = true;
-            core.loop.pause().thenRun(() -> {
+            pause.get().thenRun(() -> {
                 scheduled = false;
                 subscribeAll();
             });
@@ -201,13 +206,20 @@ public final class Watcher implements Core.Resource {
         }
 
         /** Without a refusal the store is unreachable, and may still have the changes. */
-        void onBreak(NotAppliedException refusal) {
+        void onBreak(NotAppliedException refusal, boolean atOnce) {
             if (refusal != null) {
                 refuse(refusal);
             } else if (gaps.containsKey(keys.start) && System.nanoTime() - gaps.get(keys.start) > RESTART_NANOS) {
                 refuse(new CompactedException("no reachable replica has the next changes: read the keys again"));
             }
-            restart(KvOuterClass.Error.getDefaultInstance());
+            if (atOnce) {
+                // If the store has a new way, the route stays. Otherwise it is suspect, and another one is picked.
+                cancel();
+                core.router.refresh(keys.start);
+                subscribeAfter(() -> core.loop.sleep(0));
+            } else {
+                restart(KvOuterClass.Error.getDefaultInstance());
+            }
         }
 
         private void refuse(NotAppliedException refusal) {
