@@ -291,13 +291,14 @@ mod tests {
     #[test]
     fn votes_and_heartbeats_without_reads_are_control_messages() {
         use MessageType::*;
-        let is_control = |kind: MessageType, context: &'static [u8]| {
+        let envelope = |kind: MessageType, context: &'static [u8]| {
             let message =
                 Message { msg_type: kind, context: Bytes::from_static(context), ..sample() };
             let bytes = encode(&message, Some(Stamp::default()));
             let (id, payload) = (crate::ReplicaId(1), crate::Payload::Raft { bytes, bulk: false });
-            crate::Envelope { group: crate::GroupId(1), from: id, to: id, payload }.is_control()
+            crate::Envelope { group: crate::GroupId(1), from: id, to: id, payload }
         };
+        let is_control = |kind, context| envelope(kind, context).is_control();
         for kind in
             [MsgRequestVote, MsgRequestVoteResponse, MsgRequestPreVote, MsgRequestPreVoteResponse]
         {
@@ -308,6 +309,7 @@ mod tests {
         }
         for kind in [MsgAppend, MsgAppendResponse, MsgSnapshot, MsgTimeoutNow] {
             assert!(!is_control(kind, b""), "{kind:?}");
+            assert_eq!(envelope(kind, b"").is_confirmation(), kind == MsgAppendResponse);
         }
     }
 

@@ -41,12 +41,21 @@ pub(super) struct Suspicion {
     is_due: bool,
     /// The election was counted for the metrics.
     is_counted: bool,
+    /// The leader has stepped down. Its last appends may still arrive, and do not end the suspicion.
+    is_certain: bool,
 }
 
 impl Suspicion {
     fn new(core: &Core, is_due: bool) -> Self {
         let ticks_left = u16::try_from(core.config.election_ticks).unwrap_or(u16::MAX);
-        Suspicion { term: core.raw.raft.term, ticks_left, requests: 0, is_due, is_counted: false }
+        Suspicion {
+            term: core.raw.raft.term,
+            ticks_left,
+            requests: 0,
+            is_due,
+            is_counted: false,
+            is_certain: false,
+        }
     }
 }
 
@@ -164,7 +173,10 @@ impl Replica {
     /// Whether this replica suspects its leader and may succeed it now. Ends a suspicion that a
     /// leader or a new term has made obsolete.
     fn is_early_candidate(&mut self, time: Time) -> bool {
-        let raft = &self.core.raw.raft;
+        let raft = &mut self.core.raw.raft;
+        if self.suspicion.as_ref().is_some_and(|it| it.is_certain && it.term == raft.term) {
+            raft.leader_id = INVALID_ID;
+        }
         self.suspicion.take_if(|it| it.term != raft.term || raft.leader_id != INVALID_ID);
         self.suspicion.is_some()
             && !self.lease.vote_withheld(&self.core, time)
@@ -184,6 +196,7 @@ impl Replica {
         crate::planted!("suspicion_by_hearsay", self.suspect_leader());
         if request.from == self.core.raw.raft.leader_id && self.core.has_control_lane() {
             self.suspect_leader();
+            self.suspicion.iter_mut().for_each(|suspicion| suspicion.is_certain = true);
         }
         self.suspect_silent_leader();
         crate::planted!("no_agreed_successor", return false);

@@ -32,6 +32,7 @@
 //! | nothing may step between `ready` and its advance; messages wait for the disk | `ready.rs` |
 //! | it aborts on messages that an honest peer never sends | `step.rs` |
 //! | a delayed rejection sets a follower's next index behind what it has | `step.rs` |
+//! | it repeats a probe, with all its entries, after each heartbeat response | `probe.rs` |
 //! | reads without a leader, or before its first commit, are dropped silently | `read.rs`, `follower_read.rs` |
 //! | its own lease rules do not survive a restart | `lease.rs`, `vote.rs` |
 //! | a refused membership change leaves an empty entry in its place | `propose.rs` |
@@ -51,6 +52,7 @@ mod lease;
 mod membership;
 mod outbox;
 mod prefetch;
+mod probe;
 mod propose;
 mod read;
 mod ready;

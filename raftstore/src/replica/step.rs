@@ -15,7 +15,7 @@
 //!   has another entry here: the same, seen by the leader.
 
 use super::core::Core;
-use super::{Replica, codec, vote};
+use super::{Replica, codec, probe, vote};
 use crate::clock::Time;
 use crate::effects::Event;
 use crate::members::{self, GroupRecord, Quarantine};
@@ -128,13 +128,19 @@ impl Replica {
             MessageType::MsgSnapshot => {
                 return self.installs.on_offer(core, store, message).map_err(StepError::Dropped);
             }
-            MessageType::MsgAppendResponse => clear_snapshot_request(core, &message),
+            MessageType::MsgAppendResponse => {
+                clear_snapshot_request(core, &message);
+                probe::end_if_accepted(core, &message);
+            }
             _ => {}
         }
         vote::commit_by_vote(core, &message);
         let (kind, from, term) = (message.get_msg_type(), message.from, message.term);
-        // The remaining errors mean "no such peer" or "proposal dropped": nothing to do.
-        let _ = core.raw.step(message);
+        match kind {
+            MessageType::MsgHeartbeatResponse => probe::step_heartbeat_response(core, message),
+            // The remaining errors mean "no such peer" or "proposal dropped": nothing to do.
+            _ => _ = core.raw.step(message),
+        }
         if kind == MessageType::MsgTimeoutNow && core.raw.raft.state != StateRole::Follower {
             core.events.push(Event::ElectionBegun);
         }

@@ -62,6 +62,8 @@ fn a_leader_that_asks_for_pre_votes_has_stepped_down() {
     assert!(!asks(&voter.hear(message(MsgRequestPreVote, 2, 5))));
     assert!(!grants(&voter.hear(better_candidate())));
     voter.hear(message(MsgRequestPreVote, 2, 6));
+    // The request has overtaken this append.
+    voter.hear(message(MessageType::MsgAppend, 2, 5));
     assert!(grants(&voter.hear(better_candidate())));
 }
 

@@ -5,7 +5,7 @@
 //! 3. The receiving end hands whole frames to [`Inbound::deliver`].
 //!
 //! Raft tolerates messages that are lost, duplicated or reordered. But an append that overtakes
-//! another one is sent again, so only heartbeats and votes should overtake the messages of their group.
+//! another one is sent again, so only heartbeats, votes and responses should overtake the messages of their group.
 
 use crate::disk::Shortage;
 use crate::members::{GroupDesc, codec};
@@ -131,14 +131,10 @@ impl Envelope {
     }
 
     /// Whether it keeps a leader in office or elects one. A heartbeat that confirms reads does not
-    /// count: such heartbeats are frequent, and cost less in the frames of the writes.
+    /// count.
     #[cfg(any(feature = "grpc", test))]
     pub(crate) fn is_control(&self) -> bool {
-        // The first byte of an encoded message, for requests and responses. The layout is in
-        // `replica/codec.rs`, with a test of this function.
-        const VOTES: [u8; 4] = [5, 6, 17, 18];
-        const HEARTBEATS: [u8; 2] = [8, 9];
-        const NUMBERS_BEFORE_CONTEXT: usize = 10;
+        use raft_layout::{HEARTBEATS, NUMBERS_BEFORE_CONTEXT, VOTES};
         match &self.payload {
             Payload::Raft { bytes, .. } => match &bytes[..] {
                 [kind, _, numbers @ ..] if HEARTBEATS.contains(kind) => {
@@ -153,6 +149,24 @@ impl Envelope {
             _ => false,
         }
     }
+
+    /// Whether it confirms a write or a read, or asks for the confirmation of a read.
+    #[cfg(any(feature = "grpc", test))]
+    pub(crate) fn is_confirmation(&self) -> bool {
+        use raft_layout::{APPEND_RESPONSE, HEARTBEATS};
+        let confirms = |kind: &u8| *kind == APPEND_RESPONSE || HEARTBEATS.contains(kind);
+        matches!(&self.payload, Payload::Raft { bytes, .. } if bytes.first().is_some_and(confirms))
+    }
+}
+
+/// The first byte of an encoded Raft message is its type. `replica/codec.rs` has the layout, and tests
+/// these numbers.
+#[cfg(any(feature = "grpc", test))]
+mod raft_layout {
+    pub const APPEND_RESPONSE: u8 = 4;
+    pub const VOTES: [u8; 4] = [5, 6, 17, 18];
+    pub const HEARTBEATS: [u8; 2] = [8, 9];
+    pub const NUMBERS_BEFORE_CONTEXT: usize = 10;
 }
 
 /// Sends messages to other stores.

@@ -431,7 +431,7 @@ impl Transport for GrpcTransport {
         }
         let lanes = self.lanes(to);
         if self.shared.features.allows(CONTROL_LANE_LEVEL) {
-            self.push(&lanes.control, envelopes.extract_if(.., |it| it.is_control()).collect());
+            self.push(&lanes.control, lanes.take_control(&mut envelopes));
         }
         self.push(&lanes.data, envelopes);
     }

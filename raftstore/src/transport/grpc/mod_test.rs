@@ -402,10 +402,16 @@ impl Inbound for Congested {
 }
 
 #[test]
-fn votes_pass_the_log_entries_of_their_group_once_all_stores_accept_two_streams() {
+fn votes_pass_log_entries_and_acknowledgements_pass_large_ones() {
     const VOTE: u64 = 5;
-    let (entries, vote) = (raft(1, 0, 4_000), raft(1, VOTE, 8));
-    for level in [CONTROL_LANE_LEVEL - 1, CONTROL_LANE_LEVEL] {
+    const ACKNOWLEDGEMENT: u64 = 4;
+    for (level, entry_bytes, kind, passes) in [
+        (CONTROL_LANE_LEVEL - 1, 40_000, VOTE, false),
+        (CONTROL_LANE_LEVEL, 4_000, VOTE, true),
+        (CONTROL_LANE_LEVEL, 4_000, ACKNOWLEDGEMENT, false),
+        (CONTROL_LANE_LEVEL, 40_000, ACKNOWLEDGEMENT, true),
+    ] {
+        let mut expected = vec![raft(1, 0, entry_bytes), raft(1, kind, 8)];
         let runtime = runtime();
         let a = Node::start(&runtime, CLUSTER, 1, GrpcConfig::default());
         let mut b = Node::start(&runtime, CLUSTER, 2, GrpcConfig::default());
@@ -414,9 +420,8 @@ fn votes_pass_the_log_entries_of_their_group_once_all_stores_accept_two_streams(
         b.transport.set_inbound(Arc::new(Congested { recorder: Recorder(sender), released }));
         a.transport.features().raise(level);
         a.knows(&b, 2);
-        a.transport.send(StoreId(2), vec![entries.clone(), vote.clone()]);
-        let mut expected = vec![entries.clone(), vote.clone()];
-        if level == CONTROL_LANE_LEVEL {
+        a.transport.send(StoreId(2), expected.clone());
+        if passes {
             assert_eq!(b.receive(1), expected.split_off(1));
         }
         drop(release);
