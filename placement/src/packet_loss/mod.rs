@@ -30,6 +30,9 @@ const OUT_OF_ORDER_MAX: u32 = 3;
 /// A link is late if its round trips take so much longer than its shortest one. The queue of a
 /// narrow link usually adds less.
 const DELAY_MIN: Duration = Duration::from_millis(250);
+/// With such a delay, a full queue explains the losses. Fewer leaders would only overload the other
+/// machines. A delayed acknowledgement takes less.
+const QUEUE_DELAY_MIN: Duration = Duration::from_millis(50);
 const LINKS_MIN: usize = 2;
 
 /// Tells `store` whether its machine loses packets, until the future is dropped.
@@ -83,8 +86,9 @@ impl Link {
         Link { segments: 0, lost: 0, busiest: (0, Duration::ZERO), round_trip_min: Duration::MAX };
 
     fn is_lossy(&self) -> bool {
-        self.lost >= LOST_SEGMENTS_MIN.max(self.segments * LOST_PERCENT_MIN / 100)
-            || self.busiest.1.saturating_sub(self.round_trip_min) >= DELAY_MIN
+        let delay = self.busiest.1.saturating_sub(self.round_trip_min);
+        let loses = self.lost >= LOST_SEGMENTS_MIN.max(self.segments * LOST_PERCENT_MIN / 100);
+        delay >= DELAY_MIN || (loses && delay < QUEUE_DELAY_MIN)
     }
 }
 
@@ -135,13 +139,13 @@ mod tests {
     use super::*;
 
     /// `faults` has a letter for each link: it loses packets **o**utgoing or **i**ncoming, or it is
-    /// **b**usy and loses a few. It may also have become **s**low, or be **f**ar.
+    /// **b**usy and loses a few. It may also have become **s**low, or be **f**ar or **c**ongested.
     fn run(links: &mut Links, samples: usize, faults: &str) -> bool {
         let near_the_end = Counters { segments: !50, sent: !50, resent: !3, out_of_order: !3 };
         for _ in 0..samples {
             let socket = |(id, fault): (u64, char)| {
                 let (segments, resent, out_of_order) = match fault {
-                    'o' => (40, 3, 0),
+                    'o' | 'c' => (40, 3, 0),
                     'i' => (40, 0, 5),
                     'b' => (10_000, 20, 2_000),
                     _ => (40, 0, 0),
@@ -156,7 +160,7 @@ mod tests {
                 let [round_trip, round_trip_min] = match fault {
                     's' => [600, 1],
                     'f' => [320, 300],
-                    'b' => [150, 1],
+                    'b' | 'c' => [150, 1],
                     _ => [1, 1],
                 }
                 .map(Duration::from_millis);
@@ -174,7 +178,7 @@ mod tests {
         for faults in ["oo", "ii", "oio.", "ss", "so"] {
             assert!(run(&mut Links::default(), 3, faults), "{faults}");
         }
-        for faults in ["", "o", "o.", "oi..", "bb", "s.", "ff"] {
+        for faults in ["", "o", "o.", "oi..", "bb", "s.", "ff", "cc"] {
             assert!(!run(&mut Links::default(), 20, faults), "{faults}");
         }
     }
