@@ -30,7 +30,17 @@ async fn reads_stay_in_their_zone_while_its_store_answers() {
     let served_by = async || client.get("a").await.unwrap().revision;
     assert_eq!([served_by().await, served_by().await], [3, 3]);
     fake.always(3, Fault::Refuse(refusal(Kind::TooOld)));
-    assert_eq!(served_by().await, 2);
+    assert_eq!(served_by().await, 1, "the leader does not lag");
+}
+
+#[tokio::test]
+async fn a_follower_read_goes_to_the_leader_when_followers_lag() {
+    let fake = FakeCluster::start().await;
+    answer_gets(&fake, 1);
+    (2..=3).for_each(|store| fake.always(store, Fault::Refuse(refusal(Kind::TooOld))));
+    let client = Client::builder().timeout(PATIENCE).connect(&fake.addresses).await.unwrap();
+    let client = client.with_consistency(Consistency::Follower);
+    assert_eq!(client.get("a").await.unwrap().revision, 1);
 }
 
 #[tokio::test]

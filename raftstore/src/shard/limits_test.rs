@@ -260,17 +260,18 @@ fn nothing_is_read_for_a_store_that_takes_no_entries() {
         drop(voter.propose(1, 200));
         voter.work();
     }
-    let mut message =
-        Message { from: 12, to: 11, term: voter.status(1).term, ..Message::default() };
-    message.set_msg_type(MessageType::MsgHeartbeatResponse);
+    let message = Message { from: 12, to: 11, term: voter.status(1).term, ..Message::default() };
     let mut fetched_with = |free: u64| {
         let shortage = Some(Shortage { free, limit: 100 }).filter(|shortage| free < shortage.limit);
         let alive = StoreHeartbeat { shard: 0, shards: 1, life: 1, slow: false, shortage };
         voter.hear(NO_GROUP, Payload::Alive(alive));
         voter.round(vec![ShardMessage::Tick]);
         let before = voter.fetched;
-        let bytes = codec::encode(&message, None);
-        voter.hear(GroupId(1), Payload::Raft { bytes, bulk: false });
+        // The second response accepts the empty probe that follows the first.
+        for msg_type in [MessageType::MsgHeartbeatResponse, MessageType::MsgAppendResponse] {
+            let bytes = codec::encode(&Message { msg_type, ..message.clone() }, None);
+            voter.hear(GroupId(1), Payload::Raft { bytes, bulk: false });
+        }
         voter.fetched - before
     };
     assert_eq!((fetched_with(24), fetched_with(5)), (0, 0));
