@@ -21,7 +21,7 @@ pub(super) fn step_heartbeat_response(core: &mut Core, response: Message) {
 
 /// `None` unless a probe to the sender of `response` is unanswered, and the log can continue it.
 #[inline]
-fn empty_probe(core: &Core, response: &Message) -> Option<Box<Message>> {
+fn empty_probe(core: &Core, response: &Message) -> Option<Message> {
     let raft = &core.raw.raft;
     let progress = raft.prs().get(response.from).filter(|progress| progress.paused)?;
     let is_current = core.is_leader() && response.term == raft.term;
@@ -32,7 +32,7 @@ fn empty_probe(core: &Core, response: &Message) -> Option<Box<Message>> {
         return None;
     }
     let index = progress.next_idx - 1;
-    Some(Box::new(Message {
+    Some(Message {
         msg_type: MessageType::MsgAppend,
         from: raft.id,
         to: response.from,
@@ -41,11 +41,11 @@ fn empty_probe(core: &Core, response: &Message) -> Option<Box<Message>> {
         log_term: raft.raft_log.term(index).ok()?,
         commit: raft.raft_log.committed,
         ..Message::default()
-    }))
+    })
 }
 
 #[cold]
-fn step_while_probing(core: &mut Core, response: Message, probe: Box<Message>) {
+fn step_while_probing(core: &mut Core, response: Message, probe: Message) {
     let set_state = |core: &mut Core, state| {
         if let Some(progress) = core.raw.raft.mut_prs().get_mut(probe.to) {
             (progress.state, progress.paused) = (state, true);
@@ -55,7 +55,7 @@ fn step_while_probing(core: &mut Core, response: Message, probe: Box<Message>) {
     set_state(core, ProgressState::Snapshot);
     let _ = core.raw.step(response);
     set_state(core, ProgressState::Probe);
-    core.raw.raft.msgs.push(*probe);
+    core.raw.raft.msgs.push(probe);
 }
 
 /// Call it before raft-rs gets the append response `response`. raft-rs ignores a response that

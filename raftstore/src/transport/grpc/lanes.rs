@@ -16,7 +16,8 @@ use crate::types::StoreId;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Beside a message of this size, the cost of another frame does not matter.
 const LARGE_BYTES: usize = 32 << 10;

@@ -69,7 +69,7 @@ impl Callers<'_> {
         times.push(Instant::now());
         self.shard.session("KeepAlive", self.session).await.unwrap();
         times.push(Instant::now());
-        self.ask(self.broker.at("counter", number).registration([&topic])).await;
+        self.ask(self.broker.at("counter", number).registration([&topic, "other"])).await;
         times.push(Instant::now());
         self.ask(route_query(&topic)).await;
         times.push(Instant::now());
