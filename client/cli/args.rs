@@ -17,6 +17,7 @@ use crate::common::Common;
 use crate::connect::ClientArgs;
 use crate::credentials::CredentialArgs;
 use crate::data::DataCommand;
+use crate::doctor::can_stop::CanStop;
 use crate::doctor::{self, Doctor};
 use crate::key_groups::KeyGroupsCommand;
 use crate::lock::{self, LockArgs};
@@ -203,6 +204,12 @@ impl Mode {
             Mode::Shell(_) => true,
             Mode::Completions { .. } => false,
         }
+    }
+
+    pub fn as_stop_check(&self) -> Option<&CanStop> {
+        let Mode::Command(command) = self else { return None };
+        let Command::Store(StoreCommand::CanStop(check)) = &**command else { return None };
+        Some(check)
     }
 }
 

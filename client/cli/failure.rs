@@ -84,7 +84,7 @@ impl Failure {
     }
 
     /// The line for standard error; `None` if there is nothing to say.
-    fn line(&self, as_json: bool) -> Option<String> {
+    pub fn line(&self, as_json: bool) -> Option<String> {
         let (kind, message, applied) = match self {
             Failure::NotFound | Failure::Exit(_) | Failure::BrokenPipe => return None,
             Failure::Usage(message) => ("invalid", message.as_str(), Some(false)),

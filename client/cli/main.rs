@@ -98,7 +98,9 @@ fn usage(error: &clap::Error) -> ExitCode {
 }
 
 async fn run(cli: &Cli) -> Result<(), Failure> {
-    if cli.command.uses_credentials() {
+    if let Some(check) = cli.command.as_stop_check() {
+        check.wait_for_credentials(&cli.common, || cli.credentials.install()).await?;
+    } else if cli.command.uses_credentials() {
         cli.credentials.install()?;
     }
     let connector = Connector::new(&cli.client);

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
@@ -63,6 +64,9 @@ pub struct CanStop {
     /// quorum, for example because all other servers have stopped
     #[arg(long, requires = "wait")]
     hook: Option<Hook>,
+    /// The end of `--wait`, from the first attempt on.
+    #[arg(skip)]
+    deadline: OnceLock<Instant>,
 }
 
 fn parse_wait(text: &str) -> Result<Duration, String> {
@@ -102,6 +106,9 @@ pub(super) struct Verdict {
     /// Why a hook should not wait, and how long that must stay so.
     #[serde(skip)]
     pointless: Option<(&'static str, Duration)>,
+    /// The addresses of the servers that have given no status.
+    #[serde(skip)]
+    unseen: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -120,13 +127,67 @@ pub(super) struct Lag {
 }
 
 impl CanStop {
+    /// Repeats `install` for a hook while its server runs. Supervisors stop the server when the hook
+    /// ends, with any exit code, so a damaged key file must not end it.
+    pub async fn wait_for_credentials(
+        &self,
+        common: &Common,
+        install: impl Fn() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let (deadline, progress) = (self.deadline(), Progress::new(common.json));
+        let mut last_useful = Instant::now();
+        loop {
+            let failure = match install() {
+                Err(failure) if self.hook.is_some() => failure,
+                other => return other,
+            };
+            if planned_stop::is_any_ready(&self.given(common), common.timeout).await {
+                last_useful = Instant::now();
+            }
+            if Instant::now() >= deadline.min(last_useful + POINTLESS_MAX) {
+                return Err(failure);
+            }
+            progress.show(&format!("waiting: {}", failure.line(false).unwrap_or_default()));
+            sleep(RETRY_PAUSE_MIN).await;
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        *self.deadline.get_or_init(|| Instant::now() + self.wait.unwrap_or_default())
+    }
+
+    /// The address of the server that is to stop. For an id, the addresses of `--placement`.
+    fn given(&self, common: &Common) -> Vec<String> {
+        match &self.store {
+            Target::Address(address) => vec![address.to_string()],
+            Target::Id(_) => common.placement.iter().flatten().map(ToString::to_string).collect(),
+        }
+    }
+
+    /// Why a hook should not wait, and how long that must stay so. A server that passes its probe but
+    /// gives no status shows that the hook's credentials are wrong, and not that it has stopped.
+    async fn pointless(
+        &self,
+        common: &Common,
+        verdict: Option<&Verdict>,
+    ) -> Option<(&'static str, Duration)> {
+        self.hook?;
+        let ((reason, patience), unseen) = match verdict {
+            Some(verdict) => (verdict.pointless?, verdict.unseen.clone()),
+            None => (("the server cannot be checked", POINTLESS_MAX), self.given(common)),
+        };
+        let is_blind =
+            !patience.is_zero() && planned_stop::is_any_ready(&unseen, common.timeout).await;
+        (!is_blind).then_some((reason, patience))
+    }
+
     pub async fn run(
         &self,
         common: &Common,
         connector: &Connector<'_>,
         out: &mut Output,
     ) -> Result<(), Failure> {
-        let deadline = Instant::now() + self.wait.unwrap_or_default();
+        let deadline = self.deadline();
         let progress = Progress::new(out.json);
         let mut announcer = (self.reserve || self.hook.is_some())
             .then(|| Announcer::new(self.hook, common.timeout));
@@ -142,11 +203,8 @@ impl CanStop {
                 }
                 Err(_) => None,
             };
-            let unchecked = Some(("the server cannot be checked", POINTLESS_MAX));
-            match result.as_ref().map_or(unchecked, |(_, verdict)| verdict.pointless) {
-                Some((reason, patience))
-                    if self.hook.is_some() && last_useful.elapsed() >= patience =>
-                {
+            match self.pointless(common, result.as_ref().ok().map(|(_, verdict)| verdict)).await {
+                Some((reason, patience)) if last_useful.elapsed() >= patience => {
                     progress.show(&format!("not waiting: {reason}"));
                     break result?;
                 }
@@ -265,6 +323,8 @@ impl Verdict {
         }
         verdict.can_stop = verdict.blocked_groups == 0 && verdict.unknown.is_empty();
         verdict.lag = largest_lags(groups);
+        let unseen = survey.servers.values().filter(|server| server.status.is_err());
+        verdict.unseen = unseen.map(|server| server.address.clone()).collect();
         verdict.pointless = match planned_stop::is_too_small(survey, groups, name) {
             _ if verdict.can_stop => None,
             true => Some(("the cluster has fewer than 3 such servers", Duration::ZERO)),

@@ -51,6 +51,11 @@ impl Connection {
         Connection(Channel::lazy(address, &Credentials::process_default()))
     }
 
+    /// For the probes, which need no TLS.
+    pub fn plain(address: &str) -> Self {
+        Connection(Channel::lazy(address, &Credentials::plaintext()))
+    }
+
     pub async fn get(&self, path: &str, deadline: Instant) -> Result<Page, PageError> {
         let page = timeout_at(deadline, self.fetch(Method::GET, path)).await;
         page.unwrap_or_else(|_| Err(PageError::new(TOO_LATE)))

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use flotilla_client::Error;
+use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::http::Connection;
@@ -67,6 +68,13 @@ pub fn is_too_small(survey: &Survey, groups: &Groups<'_>, name: Name) -> bool {
     let servers = survey.servers.keys().filter(is_alike).filter(|it| !survey.lost.contains(it));
     let mut own = groups.led.iter().filter(|group| group.has_voter(name)).peekable();
     servers.count() < 3 && own.peek().is_some() && own.all(|group| !group.is_redundant())
+}
+
+/// Whether a server at one of `addresses` passes its readiness probe, which needs no credentials.
+pub async fn is_any_ready(addresses: &[String], limit: Duration) -> bool {
+    let deadline = Instant::now() + limit;
+    let probe = async |address: &String| Connection::plain(address).get("/readyz", deadline).await;
+    join_all(addresses.iter().map(probe)).await.iter().any(Result::is_ok)
 }
 
 /// Why a longer wait protects nothing, if that is so now.

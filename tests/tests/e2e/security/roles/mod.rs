@@ -8,6 +8,7 @@ mod incidents;
 mod monitoring;
 mod restores;
 mod revoked;
+mod stops;
 
 use super::doors::cluster::{Site, WAIT_MAX};
 use flotilla_client::Credentials;
