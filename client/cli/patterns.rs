@@ -36,6 +36,14 @@ pub fn note_grant(grant: &Grant, json: bool) {
         print_note(json, &format!("the grant {text:?} allows nothing: these keys are reserved"));
     } else if let Some(why) = mistake(scope).filter(|_| scope != ANY_CLUSTER) {
         print_note(json, &format!("the grant {text:?} is compared literally: {why}"));
+    } else if matches!(grant, Grant::MqRead(_) | Grant::MqClient(_) | Grant::MqBroker(_))
+        && scope != ANY_CLUSTER
+    {
+        let note = format!(
+            "the grant {text:?} also opens the logs, tenants and metering of other queue clusters; \
+             \"only:{text}\" does not"
+        );
+        print_note(json, &note);
     }
 }
 

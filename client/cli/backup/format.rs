@@ -29,13 +29,13 @@ pub enum Line {
     Empty,
     Header(Header),
     Range(Range),
-    /// `edited`: a text differs from its base64, which counts. `renamed`: that of a key that `kv` has printed does.
+    /// `edited`: a text differs from its base64, which counts. `edited_dump`: and `kv` has printed the line.
     Record {
         key: Bytes,
         value: Bytes,
         ephemeral: bool,
         edited: bool,
-        renamed: bool,
+        edited_dump: bool,
     },
 }
 
@@ -165,13 +165,8 @@ impl Line {
                          as etcd prints them, name them key_b64 and value_b64"
                     ));
                 }
-                Ok(Line::Record {
-                    key,
-                    value,
-                    ephemeral,
-                    edited: edited || key_edited,
-                    renamed: key_edited && is_dumped,
-                })
+                let edited = edited || key_edited;
+                Ok(Line::Record { key, value, ephemeral, edited, edited_dump: edited && is_dumped })
             }
         }
     }
@@ -269,7 +264,7 @@ mod tests {
                 value: value.into(),
                 ephemeral: false,
                 edited: false,
-                renamed: false,
+                edited_dump: false,
             })
         };
         let parse = Line::parse;

@@ -19,6 +19,7 @@ use super::bookmark::{Bookmark, Position};
 use super::format::{Line, Range};
 use super::reader::{Reader, wrong_line};
 use super::secrets::{CURRENT_KEY, Secrets};
+use super::whole::users;
 use super::{jobs, numbers};
 use crate::common::{Common, at_least_one};
 use crate::data::{Context, sequence_number};
@@ -365,11 +366,17 @@ impl Loader<'_> {
         match line {
             Line::Record { key, .. } if self.args.without_secrets_key && key == CURRENT_KEY => {}
             Line::Record { ephemeral: true, .. } => self.ephemeral += 1,
-            Line::Record { key, mut value, edited, renamed, .. } => {
-                if renamed {
-                    self.check_renamed(&key, &value).await?;
+            Line::Record { key, mut value, edited, edited_dump, .. } => {
+                if edited_dump {
+                    self.check_edited(&key, &value).await?;
                 }
                 let json = self.common.json;
+                if users::turns_roles_on(&key, &value) && !Credentials::process_default().has_tls()
+                {
+                    let note = "roles are on in the input, but they need TLS: everybody can read \
+                                and change the loaded records; see docs/guides/security.md";
+                    print_note(json, note);
+                }
                 if let Some(job) = outside_job(&key, &value).filter(|_| self.is_foreign) {
                     jobs::pause(self.client, &job, json).await.map_err(Error::from)?;
                 }
@@ -406,13 +413,13 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// Whoever has changed only the text of a key does not expect a write to the original key.
-    async fn check_renamed(&self, key: &Bytes, value: &Bytes) -> Result<(), Failure> {
+    /// Whoever has changed only the text of a line does not expect the original record to be written.
+    async fn check_edited(&self, key: &Bytes, value: &Bytes) -> Result<(), Failure> {
         match self.client.get(key.clone()).await {
             Ok(got) if got.value.as_ref().is_some_and(|live| live != value) => {
                 let why = format!(
-                    "key and key_b64 differ, and the line would overwrite '{}': remove one of them, \
-                     for example with `jq -c 'del(.key_b64)'`",
+                    "text and base64 differ, and the line would overwrite '{}' with the unedited \
+                     record: remove the base64 with `jq -c 'del(.key_b64, .value_b64)'`",
                     key.escape_ascii()
                 );
                 Err(wrong_line(&self.args.files[self.position.0], self.position.1, &why))

@@ -24,7 +24,7 @@ mod retention;
 mod settings;
 mod space;
 pub mod take;
-mod users;
+pub(super) mod users;
 mod verify;
 mod writer;
 

@@ -37,6 +37,11 @@ fn decode_head(value: &[u8]) -> Result<Head, Failure> {
     head.ok_or_else(|| Failure::refused(format!("{HEAD} has an unknown format: use a newer kv")))
 }
 
+/// Whether this is the record of the mode, with roles on.
+pub fn turns_roles_on(key: &[u8], value: &[u8]) -> bool {
+    key == HEAD.as_bytes() && decode_head(value).is_ok_and(|head| head.mode() == AuthMode::On)
+}
+
 /// Fails if roles are on in the backup, and this caller would open the cluster without them.
 pub async fn check_caller(client: &Client, records: &[Record]) -> Result<(), Failure> {
     let Some(saved) = records.iter().find(|record| record.key == HEAD) else { return Ok(()) };

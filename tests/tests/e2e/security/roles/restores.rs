@@ -12,6 +12,8 @@ fn a_restore_without_tls_needs_a_flag_to_leave_roles_off() {
         Playground::start(&dir.path().join("old"), &["--secure", "--stores=1", "--regions=1"]);
     wait::until(WAIT_MAX, || old.kv(&["put", "app/a", "secret"]).code == 0).unwrap();
     wait::until(WAIT_MAX, || old.kv(&["backup", &backup]).code == 0).unwrap();
+    let dump = dir.path().join("dump").display().to_string();
+    wait::until(WAIT_MAX, || old.kv(&["dump", "--file", &dump]).code == 0).unwrap();
     drop(old);
 
     let new = Playground::start(&dir.path().join("new"), &["--stores=1", "--regions=1"]);
@@ -20,4 +22,5 @@ fn a_restore_without_tls_needs_a_flag_to_leave_roles_off() {
     anybody.gets("get app/a", 1, "");
     anybody.gets(&format!("restore {backup} --without-roles"), 0, "");
     anybody.gets("get app/a", 0, "secret");
+    anybody.gets(&format!("load {dump}"), 0, "roles are on in the input, but they need TLS");
 }
