@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use flotilla_client::backup::restore::is_reserved;
+pub use flotilla_client::backup::restore::sequence_margin;
 use flotilla_client::pb::SEQUENTIAL_DIGITS;
 use flotilla_client::{Client, Error, KeyRange, Refusal};
 
@@ -15,7 +16,6 @@ use crate::failure::print_note;
 
 /// For a clock that is behind the time of the backup.
 const REVISION_MARGIN: u64 = 1_000_000_000;
-const SEQUENCE_MARGIN: i64 = 1_000_000;
 
 pub fn now_us() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
@@ -31,12 +31,6 @@ pub fn age(unix_ms: u64) -> Duration {
 pub fn first_revision(highest: u64, age: Duration, now_us: u64) -> u64 {
     let margin = if age.is_zero() { REVISION_MARGIN } else { age.as_micros() as u64 };
     highest.saturating_add(margin).max(now_us)
-}
-
-/// How far sequences move by default. It grows by 1,000 per second, so that a second restore of a backup
-/// also passes the numbers that followed the first.
-pub fn sequence_margin(age: Duration) -> i64 {
-    SEQUENCE_MARGIN.saturating_add(age.as_millis() as i64)
 }
 
 /// The next number, if the record is an application's sequence.

@@ -10,6 +10,8 @@ pub const STANDBY_JOBS: &str = "/mq-standby/role/";
 pub const IMPORT_JOB: &str = "/mq-import/settings";
 /// The record that asks gates to follow the brokers.
 pub const FOLLOW_JOB: &str = "/mq-follow/setting";
+/// The prefix of the name server's settings. One of them makes it contact brokers.
+pub const REGISTRY_SETTINGS: &str = "/mq-registry/config/";
 
 /// Describes the job that this record asks for, if that job contacts another system.
 #[must_use]

@@ -1,5 +1,5 @@
 //! Moves the sequences of a region past the numbers that a recovery or a restore has lost.
-//! After a restore, the same search removes the outdated masters of broker sets.
+//! After a restore, the same search removes the outdated masters of broker sets, and pauses the jobs.
 
 use super::record::Record;
 use super::region::RegionMeta;
@@ -7,6 +7,7 @@ use super::state_machine::KvStateMachine;
 use super::txn::TxnCommand;
 use crate::engine::Order;
 use bytes::Bytes;
+use flotilla_client::backup::restore::{JOBS_PAUSED, JOBS_UNCHECKED};
 use flotilla_client::mq::restored::{BROKER_SETS, outdate_broker_set};
 use flotilla_client::pb::{self, op};
 use flotilla_client::{Condition, Op, Txn};
@@ -14,7 +15,7 @@ use flotilla_raftstore::Fatal;
 
 /// The feature level from which a forced recovery moves sequences, and takes revisions from the clock.
 pub const LEVEL: u32 = 5;
-/// How many numbers each sequence leaves out.
+/// How many numbers each sequence leaves out in a forced recovery.
 pub const MARGIN: i64 = 1_000_000;
 const SUFFIX: &[u8] = b"#seq";
 const SEQUENCES_PER_PAGE: usize = 64;
@@ -29,8 +30,13 @@ pub struct Page {
     pub next: Option<Bytes>,
 }
 
-/// Searches `region` from `start` on. Blocks on the disk.
-pub fn page(machine: &KvStateMachine, region: &RegionMeta, start: &[u8]) -> Result<Page, Fatal> {
+/// Searches `region` from `start` on, for sequences to move by `margin`. Blocks on the disk.
+pub fn page(
+    machine: &KvStateMachine,
+    region: &RegionMeta,
+    start: &[u8],
+    margin: i64,
+) -> Result<Page, Fatal> {
     let (mut txns, mut bytes, mut next) = (Vec::new(), 0, None);
     let is_restored = machine.awaits_raise(region.group);
     let view = machine.engine().view(region.group);
@@ -42,7 +48,7 @@ pub fn page(machine: &KvStateMachine, region: &RegionMeta, start: &[u8]) -> Resu
         bytes += key.len() + record.len();
         if key.ends_with(SUFFIX) && number(record).is_some() {
             let (kind, key) = (op::Kind::Add.into(), Bytes::copy_from_slice(key));
-            let add = pb::Op { kind, key, number: MARGIN, ..pb::Op::default() };
+            let add = pb::Op { kind, key, number: margin, ..pb::Op::default() };
             txns.push(pb::Txn { then: vec![add], ..pb::Txn::default() });
         } else if is_restored && key.starts_with(BROKER_SETS.as_bytes()) {
             txns.extend(without_master(key, record));
@@ -50,6 +56,11 @@ pub fn page(machine: &KvStateMachine, region: &RegionMeta, start: &[u8]) -> Resu
         true
     })?;
     drop(view);
+    // The jobs may be in other regions, which serve already. They read this record before they start.
+    if is_restored && next.is_none() && region.contains(JOBS_PAUSED.as_bytes()) {
+        let pause = Txn::from(Op::put(JOBS_PAUSED, JOBS_UNCHECKED));
+        txns.push(pause.when(Condition::absent(JOBS_PAUSED)).into());
+    }
     let command = (!txns.is_empty()).then(|| {
         let command = machine.txn_command(region.group, region.epoch.version, txns);
         TxnCommand { level: LEVEL, while_fenced: region.is_fenced(), ..command }.to_bytes()

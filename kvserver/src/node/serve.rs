@@ -86,7 +86,8 @@ impl RunningStore {
         let read_locally = Arc::new(move |keys| first_record(&machine, keys));
         let mut replicas = CaughtUp::new(&self);
         let level = folder.starts().level();
-        let raises = raise_restored(&self.store, &self.machine, &self.directory, level);
+        let age = server.witness.backup_age();
+        let raises = raise_restored(&self.store, &self.machine, &self.directory, level, age);
         let result = tokio::select! {
             error = witness.run(observe) => Err(error.into()),
             never = evict_while_rejecting(&self.store, &server.connections) => match never {},

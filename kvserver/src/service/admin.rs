@@ -186,7 +186,7 @@ impl AdminService {
         let mut next = Some(meta.start.clone());
         while let Some(start) = next {
             let (machine, region) = (Arc::clone(&self.core.machine), Arc::clone(meta));
-            let search = move || sequences::page(&machine, &region, &start);
+            let search = move || sequences::page(&machine, &region, &start, sequences::MARGIN);
             let page = tokio::task::spawn_blocking(search).await.expect("a search does not panic");
             let page = page.map_err(|cause| error(Kind::Refused, cause.to_string()))?;
             if let Some(command) = page.command {

@@ -7,6 +7,7 @@ use crate::directory::Directory;
 use crate::kv::answer::ApplyResult;
 use crate::kv::{KvStateMachine, RegionMeta, sequences, txn};
 use bytes::Bytes;
+use flotilla_client::backup::restore::sequence_margin;
 use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;
 use flotilla_placement::reply::oneshot_reply;
@@ -57,14 +58,18 @@ pub async fn raise_restored(
     machine: &Arc<KvStateMachine>,
     directory: &Directory,
     level: u32,
+    backup_age: Duration,
 ) -> Infallible {
+    let margin = sequence_margin(backup_age);
     loop {
         let mut due = machine.due_raises(directory.features().level());
         let interval = if due.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
         due.retain(|(group, _)| store.group(*group).is_some_and(|view| view.leading));
         // The next search finds the regions whose raise has failed.
         let raise = |(group, command)| async move {
-            if level < sequences::LEVEL || skip_sequences(store, machine, group).await.is_some() {
+            if level < sequences::LEVEL
+                || skip_sequences(store, machine, group, margin).await.is_some()
+            {
                 apply(store, group, command).await;
             }
         };
@@ -78,6 +83,7 @@ async fn skip_sequences(
     store: &Store,
     machine: &Arc<KvStateMachine>,
     group: GroupId,
+    margin: i64,
 ) -> Option<()> {
     let (reply, outcome) = oneshot_reply();
     store.read_barrier(group, ReadMode::Linearizable, reply);
@@ -87,7 +93,7 @@ async fn skip_sequences(
     let mut next = Some(meta.start.clone());
     while let Some(start) = next {
         let (machine, region) = (Arc::clone(machine), Arc::clone(&meta));
-        let search = move || sequences::page(&machine, &region, &start);
+        let search = move || sequences::page(&machine, &region, &start, margin);
         let page = match tokio::task::spawn_blocking(search).await.ok()? {
             Ok(page) => page,
             Err(error) => {

@@ -27,6 +27,9 @@ pub(super) struct Record {
     pub(super) copied_ms: u64,
     /// When the member last stored the record of an admitted directory.
     pub(super) active_ms: u64,
+    /// The value of `active_ms` in the backup from which the directory was last restored; 0 = unknown.
+    #[serde(default)]
+    pub(super) backup_ms: u64,
 }
 
 impl Record {

@@ -91,6 +91,7 @@ impl Witness {
         record.progress.vouch();
         if restored {
             record.progress.restore = Some(Restore { at_ms: now_ms(), ..Restore::default() });
+            record.backup_ms = record.active_ms;
         }
         file::write(files, record)
     }
@@ -157,6 +158,14 @@ impl Witness {
     #[must_use]
     pub fn restored_ms(&self) -> u64 {
         self.with_progress(|progress| progress.restored_ms())
+    }
+
+    /// How old the backup was at the last whole restore. Zero if this member does not know that.
+    #[must_use]
+    pub fn backup_age(&self) -> Duration {
+        let stored = self.0.stored.lock();
+        let age_ms = stored.progress.restored_ms().saturating_sub(stored.backup_ms);
+        Duration::from_millis(if stored.backup_ms == 0 { 0 } else { age_ms })
     }
 
     /// When the member last ran before its directory was copied, in milliseconds since 1970.
@@ -327,7 +336,11 @@ impl Witness {
 impl Shared {
     fn store_changes(&self) -> Result<(), FolderError> {
         let mut stored = self.stored.lock();
-        let mut record = Record { active_ms: stored.active_ms, ..self.state.lock().record.clone() };
+        let Record { active_ms, backup_ms, .. } = *stored;
+        let mut record = Record { active_ms, backup_ms, ..self.state.lock().record.clone() };
+        if record.progress.restore != stored.progress.restore {
+            record.backup_ms = active_ms;
+        }
         // The log itself has its end, so a change of that alone needs no write.
         if let (Some(old), Some(new)) =
             (stored.progress.runs.last_mut(), record.progress.runs.last())

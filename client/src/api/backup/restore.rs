@@ -1,5 +1,7 @@
 //! The records and calls that `kv restore` and the servers share. Not part of the API.
 
+use std::time::Duration;
+
 use futures::future::join_all;
 
 use super::link::{Failure, Link};
@@ -13,9 +15,18 @@ pub const PREFIX: &str = "/mq-restore/";
 pub const UNFINISHED: &str = "/mq-restore/unfinished";
 /// While this record exists, no job contacts another system.
 pub const JOBS_PAUSED: &str = "/mq-restore/jobs-paused";
+/// The value of [`JOBS_PAUSED`] after a restore of data directories, until a store has looked for jobs.
+pub const JOBS_UNCHECKED: &str = "unchecked";
 
 /// A store's first answer can fail because of an election.
 const CHECK_ATTEMPTS_MAX: usize = 3;
+
+/// How far a restore moves sequences by default. The margin grows by 1,000 for each second of the
+/// backup's age, so that a later restore also passes the numbers that followed an earlier one.
+#[must_use]
+pub fn sequence_margin(age: Duration) -> i64 {
+    1_000_000_i64.saturating_add(age.as_millis().try_into().unwrap_or(i64::MAX))
+}
 
 /// Whether the servers own `key`.
 #[must_use]

@@ -4,6 +4,9 @@
 //! for that. It also reads it periodically while it rejects clients or its own replica has the record,
 //! because it may have missed a call. The stores with that replica repeat the call to those that still
 //! serve. A file keeps the result through a restart.
+//!
+//! A restore of data directories pauses the jobs before anybody knows whether there are any. The stores
+//! with that record look for them, and end the pause if there are none.
 
 use super::coordinate;
 use crate::directory::Directory;
@@ -11,9 +14,14 @@ use crate::kv::KvStateMachine;
 use crate::kv::local::first_record;
 use crate::service::access::audited;
 use crate::service::core::Core;
-use flotilla_client::backup::restore::{JOBS_PAUSED, UNFINISHED, notify_stores, states};
+use flotilla_client::backup::restore::{
+    JOBS_PAUSED, JOBS_UNCHECKED, UNFINISHED, notify_stores, states,
+};
+use flotilla_client::mq::jobs::{
+    FOLLOW_JOB, IMPORT_JOB, REGISTRY_SETTINGS, STANDBY_JOBS, outside_job,
+};
 use flotilla_client::pb::backup_control_server::{BackupControl, BackupControlServer};
-use flotilla_client::{Client, KeyRange, pb};
+use flotilla_client::{Client, Condition, KeyRange, KvResult, Op, Txn, pb};
 use flotilla_raftstore::Store;
 use flotilla_server::access::Caller;
 use flotilla_server::folder::DataFolder;
@@ -87,10 +95,16 @@ impl BackupControlService {
     pub async fn run(&self) -> Infallible {
         loop {
             let machine = Arc::clone(&self.core.machine);
-            let has = move |key| first_record(&machine, KeyRange::key(key)).is_some();
-            let found = spawn_blocking(move || [UNFINISHED, JOBS_PAUSED].map(has)).await;
-            let [seems_unfinished, are_jobs_paused] = found.unwrap_or_default();
-            self.jobs_paused.set(are_jobs_paused.into());
+            let read = move |key| Some(first_record(&machine, KeyRange::key(key))?.1);
+            let found = spawn_blocking(move || [UNFINISHED, JOBS_PAUSED].map(read)).await;
+            let [unfinished, pause] = found.unwrap_or_default();
+            let seems_unfinished = unfinished.is_some();
+            self.jobs_paused.set(pause.is_some().into());
+            if pause.is_some_and(|value| value == JOBS_UNCHECKED)
+                && let Err(error) = self.check_paused_jobs().await
+            {
+                tracing::debug!(%error, "the restored jobs cannot be read");
+            }
             if (seems_unfinished || self.core.directory.is_restore_unfinished())
                 && let Err(error) = self.refresh().await
             {
@@ -108,6 +122,23 @@ impl BackupControlService {
         let cluster = self.core.directory.cluster().to_string();
         let builder = Client::builder().internal().cluster(&cluster).timeout(READ_TIMEOUT);
         builder.connect(&self.seeds[..]).await
+    }
+
+    async fn check_paused_jobs(&self) -> KvResult<()> {
+        let (client, mut jobs) = (self.client().await?, Vec::new());
+        for prefix in [STANDBY_JOBS, IMPORT_JOB, FOLLOW_JOB, REGISTRY_SETTINGS] {
+            let mut scanner = client.prefix_scanner(prefix);
+            while let Some(page) = scanner.page().await? {
+                jobs.extend(page.records.iter().filter_map(|it| outside_job(&it.key, &it.value)));
+            }
+        }
+        let change =
+            if jobs.is_empty() { Op::delete(JOBS_PAUSED) } else { Op::put(JOBS_PAUSED, "") };
+        client.txn(Txn::from(change).when(Condition::value(JOBS_PAUSED, JOBS_UNCHECKED))).await?;
+        if !jobs.is_empty() {
+            tracing::warn!(?jobs, "restored jobs wait for `kv restore --resume-jobs`");
+        }
+        Ok(())
     }
 
     async fn close_other_stores(&self) -> flotilla_client::Result<()> {

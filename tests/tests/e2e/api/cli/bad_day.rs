@@ -5,6 +5,7 @@ use flotilla_client::pb;
 use flotilla_client::pb::backup_client::BackupClient;
 use flotilla_client::pb::backup_control_client::BackupControlClient;
 use flotilla_harness::cluster::{Cluster, Options};
+use flotilla_harness::process::copy_folder;
 use flotilla_harness::wait;
 
 fn one_prefix_comes_back(user: &User) {
@@ -41,6 +42,7 @@ fn one_prefix_comes_back(user: &User) {
 fn a_dump_harms_nothing(user: &User) {
     user.ok("kv put prod/db old && kv dump --prefix prod/ > plain && kv put prod/db new");
     user.fails("sed s,prod/,copy/, plain | kv load -", 2, "would overwrite 'prod/db'");
+    user.fails("sed s,old,edited, plain | kv load -", 2, "would overwrite 'prod/db'");
     assert_eq!(user.ok("kv get prod/db"), "new");
     user.write("labelled", r#"{"key":"a label","key_b64":"YQ==","value":"2"}"#);
     user.ok("kv put a 1 && kv load labelled && kv get a --if-value 2");
@@ -163,4 +165,17 @@ async fn jobs_wait_after_a_restore_and_resume_after_a_restart() {
     cluster.start_store(0);
     until(|| has(&new, "third-topic") && term() > before);
     until(|| !has(&new, "offset/idle-group/orders"));
+
+    // A restore of the data directory pauses the standby too.
+    let (dir, copy) = (cluster.store_dir(0), cluster.dir().join("copy"));
+    assert!(cluster.store(0).terminate().success());
+    copy_folder(&dir, &copy);
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::rename(copy, dir).unwrap();
+    primary.ok("kv mq topic put fourth-topic --queues 1 --cluster prod");
+    cluster.start_store(0);
+    until(|| cluster.process(0).log().contains("restored jobs wait"));
+    assert!(new.ok("kv status").contains("--resume-jobs") && !has(&new, "fourth-topic"));
+    assert_eq!(new.ok("kv restore --resume-jobs"), "the jobs are resumed");
+    until(|| has(&new, "fourth-topic"));
 }

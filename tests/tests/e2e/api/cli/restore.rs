@@ -46,7 +46,8 @@ fn restore_twice(user: &User, mut servers: Vec<(Process, PathBuf)>) {
     assert!(lock() < Some(1_000), "a restart raises nothing");
 
     for _ in 0..2 {
-        user.ok("kv txn 'put route lost' && kv seq next orders && rm -f token");
+        user.ok("kv txn 'put route lost' && rm -f token");
+        let taken = user.json("kv seq next orders").as_u64();
         let before = lock();
         let watcher = user.spawn("kv watch route --snapshot --token-file token > watched");
         user.wait_for("token", "w1.");
@@ -68,7 +69,9 @@ fn restore_twice(user: &User, mut servers: Vec<(Process, PathBuf)>) {
         assert!(before < after && after < Some(1 << 53), "{before:?}, {after:?}");
         user.fails("kv watch route --token-file token", 3, "restored from a backup");
         assert_eq!(user.json("kv get route --json")["mod_revision"], written);
-        assert!(user.json("kv seq latest orders").as_u64() >= Some(1_000_010));
+        assert!(user.json("kv seq next orders").as_u64() > taken.max(Some(1_000_009)));
+        // A cluster without jobs has nothing to resume.
+        until(|| user.run("kv get /mq-restore/jobs-paused").code == 1);
     }
 }
 
