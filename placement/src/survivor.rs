@@ -19,7 +19,10 @@ use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::Arc;
+use std::time::Duration;
 
+/// A leader that has just lost its majority still calls itself the leader, but not after this time.
+const RESIGNS_WITHIN: Duration = Duration::from_secs(3);
 const NO_STATE: &str = "the placement member of this peer has no state: use another surviving \
     peer, or rebuild placement as docs/guides/runbooks/majority-lost.md describes";
 
@@ -41,9 +44,17 @@ impl Survivor {
         let listed = settings.members.iter().map(ToString::to_string);
         let addresses: BTreeSet<String> = known.into_values().chain(listed).collect();
         let ask = async |address: &String| greet(channel(address)?, Greeting::default()).await;
-        let answers = join_all(addresses.iter().map(ask)).await.into_iter().flatten();
-        let others: Vec<_> = answers.filter(|other| other.lineage == folder.lineage()).collect();
-        if others.iter().any(|other| other.member_max > 0) {
+        let ask_all = async || {
+            let answers = join_all(addresses.iter().map(ask)).await.into_iter().flatten();
+            Vec::from_iter(answers.filter(|other| other.lineage == folder.lineage()))
+        };
+        let has_leader = |others: &[Greeting]| others.iter().any(|other| other.member_max > 0);
+        let mut others = ask_all().await;
+        if has_leader(&others) {
+            tokio::time::sleep(RESIGNS_WITHIN).await;
+            others = ask_all().await;
+        }
+        if has_leader(&others) {
             return Ok(None);
         }
         let alive = others.iter().map(|other| other.member).chain([identity.member]);

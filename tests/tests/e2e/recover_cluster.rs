@@ -116,17 +116,42 @@ async fn one_of_three_peers_continues_and_repeats_no_number() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn one_of_three_stores_continues_beside_a_separate_placement_long() {
+    let mut cluster = Cluster::start(Options { regions: 2, ..Options::separate() }).await;
+    let client = cluster.client().await.with_timeout(WAIT_MAX);
+    client.put("kept", "1").await.unwrap();
+    // The answer is yes when the other two stores have all that is committed.
+    cluster.kv(&["store", "can-stop", "--wait=2m", &cluster.store_address(1)]);
+    cluster.kill_stores();
+    (1..3).for_each(|index| std::fs::remove_dir_all(cluster.store_dir(index)).unwrap());
+    let mut recover = command("kvserver");
+    recover.args(["recover-cluster", "--yes", "--addr", &cluster.store_address(0), "--placement"]);
+    recover.arg(cluster.placement_address()).arg("--dir").arg(cluster.store_dir(0));
+    let output = run_within(recover, 2 * WAIT_MAX);
+    assert!(output.status.success(), "{output:?}");
+    cluster.start_stores();
+    assert_eq!(client.get("kept").await.unwrap().value.unwrap(), "1");
+    (1..3).for_each(|index| wait_caught_up(&cluster, index));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn two_of_five_peers_continue_with_the_newest_replica_long() {
     let options = Options { stores: 5, peers_max: 5, regions: 2, ..Options::default() };
     let mut cluster = Cluster::start(options).await;
     wait_for_first_peer(&cluster);
     [0, 4].into_iter().for_each(|peer| cluster.kill_store(peer));
     eventually(&cluster, "put late 1");
-    (2..4).for_each(|peer| cluster.kill_store(peer));
+    // The other survivor leads placement, and has not noticed yet that its majority is gone.
+    let leads = |peer: &u16| {
+        let (_, page) = http::get(&cluster.member_address(*peer), "/status").unwrap();
+        serde_json::from_str::<serde_json::Value>(&page).unwrap()["raft"][0]["role"] == "leader"
+    };
+    let leader = wait::until(WAIT_MAX, || (1..4).find(leads).ok_or("no leader")).unwrap();
+    (1..4).filter(|peer| *peer != leader).for_each(|peer| cluster.kill_store(peer));
     recover(&cluster, &["--yes"], 0, "recovered");
     cluster.start_store(0);
     assert_eq!(eventually(&cluster, "get late"), "1\n");
-    for peer in 2..5 {
+    for peer in (1..5).filter(|peer| *peer != leader) {
         std::fs::remove_dir_all(cluster.store_dir(peer)).unwrap();
         cluster.start_store(peer);
     }
