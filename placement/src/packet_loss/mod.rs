@@ -30,6 +30,8 @@ const OUT_OF_ORDER_MAX: u32 = 3;
 /// A link is late if its round trips take so much longer than its shortest one. The queue of a
 /// narrow link usually adds less.
 const DELAY_MIN: Duration = Duration::from_millis(250);
+/// The delay must last for so many samples. The full queues of an overload can add as much for a moment.
+const LATE_SAMPLES: usize = 2;
 /// With such a delay, a full queue explains the losses. Fewer leaders would only overload the other
 /// machines. A delayed acknowledgement takes less.
 const QUEUE_DELAY_MIN: Duration = Duration::from_millis(50);
@@ -75,20 +77,24 @@ struct Traffic {
 struct Link {
     segments: i64,
     lost: i64,
-    /// The segments that the busiest sender has sent in the last sample, and its round-trip time. The
-    /// time of a connection that sends nothing is outdated.
-    busiest: (u32, Duration),
+    /// For each of the last samples: the segments that the busiest sender has sent, and its round-trip
+    /// time. The time of a connection that sends nothing is outdated.
+    busiest: [(u32, Duration); LATE_SAMPLES],
     round_trip_min: Duration,
 }
 
 impl Link {
-    const UNUSED: Link =
-        Link { segments: 0, lost: 0, busiest: (0, Duration::ZERO), round_trip_min: Duration::MAX };
+    const UNUSED: Link = Link {
+        segments: 0,
+        lost: 0,
+        busiest: [(0, Duration::ZERO); LATE_SAMPLES],
+        round_trip_min: Duration::MAX,
+    };
 
     fn is_lossy(&self) -> bool {
-        let delay = self.busiest.1.saturating_sub(self.round_trip_min);
+        let delays = self.busiest.map(|(_, time)| time.saturating_sub(self.round_trip_min));
         let loses = self.lost >= LOST_SEGMENTS_MIN.max(self.segments * LOST_PERCENT_MIN / 100);
-        delay >= DELAY_MIN || (loses && delay < QUEUE_DELAY_MIN)
+        delays.iter().all(|delay| *delay >= DELAY_MIN) || (loses && delays[0] < QUEUE_DELAY_MIN)
     }
 }
 
@@ -125,9 +131,11 @@ impl Links {
             link.lost += traffic.lost;
             link.round_trip_min = link.round_trip_min.min(traffic.round_trip_min);
         }
-        for traffic in self.samples.iter().take(1).flatten().filter(|it| it.sent > 0) {
-            let link = links.entry(traffic.host).or_insert(Link::UNUSED);
-            link.busiest = link.busiest.max((traffic.sent, traffic.round_trip));
+        for (age, sample) in self.samples.iter().take(LATE_SAMPLES).enumerate() {
+            for traffic in sample.iter().filter(|it| it.sent > 0) {
+                let busiest = &mut links.entry(traffic.host).or_insert(Link::UNUSED).busiest[age];
+                *busiest = (traffic.sent, traffic.round_trip).max(*busiest);
+            }
         }
         let lossy = links.values().filter(|link| link.is_lossy());
         lossy.count() >= LINKS_MIN.max(links.len() / 2 + 1)
@@ -181,6 +189,14 @@ mod tests {
         for faults in ["", "o", "o.", "oi..", "bb", "s.", "ff", "cc"] {
             assert!(!run(&mut Links::default(), 20, faults), "{faults}");
         }
+    }
+
+    #[test]
+    fn one_late_sample_of_an_overload_does_not_count() {
+        let links = &mut Links::default();
+        assert!(!run(links, 5, "cc"));
+        assert!(!run(links, 1, "ss"));
+        assert!(run(links, 1, "ss"));
     }
 
     #[test]
