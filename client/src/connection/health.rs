@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use super::channel::{CONNECT_TIMEOUT, ClientContext, FORWARD_LEVEL};
 use super::probe::find_way;
+use crate::pb;
 
 /// The time before the next probe: after a broken or refused connection, which costs little to try
 /// again, ...
@@ -78,9 +79,19 @@ impl Health {
         }
     }
 
-    /// A suspect store has shown a sign of life that proves little. A probe decides soon.
-    pub(super) fn shorten_suspicion(&self) {
-        self.probe_at_ms.fetch_min(self.ms_in(SUSPECT_AFTER_BREAK), Relaxed);
+    /// Answers end a suspicion. But a leader that hears nobody steps down, and then still refuses its
+    /// last requests. After such answers, a probe decides soon.
+    #[inline]
+    pub(super) fn note_answers(&self, responses: &[pb::Response]) {
+        use pb::error::Kind::{NotLeader, Unknown};
+        let proves_little = |response: &pb::Response| {
+            response.error.as_ref().is_some_and(|it| matches!(it.kind(), NotLeader | Unknown))
+        };
+        if responses.iter().all(proves_little) {
+            self.probe_at_ms.fetch_min(self.ms_in(SUSPECT_AFTER_BREAK), Relaxed);
+        } else {
+            self.clear_suspect();
+        }
     }
 
     /// Starts a probe if one is due.

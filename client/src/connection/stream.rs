@@ -335,10 +335,7 @@ impl ConnectionTask {
     ) -> Result<(), String> {
         match message {
             Ok(Some(frame)) => {
-                match frame.responses.iter().all(may_come_from_deaf_store) {
-                    true => self.health.shorten_suspicion(),
-                    false => self.health.clear_suspect(),
-                }
+                self.health.note_answers(&frame.responses);
                 frame.responses.into_iter().for_each(|response| self.inflight.answer(response));
                 self.inflight.requeue_denied(&mut self.queue);
                 Ok(())
@@ -408,12 +405,6 @@ impl ConnectionTask {
     fn name(&self) -> String {
         format!("store {} at {}", self.health.store, self.health.address)
     }
-}
-
-/// A leader that hears nobody steps down, and then gives these answers to its last requests.
-fn may_come_from_deaf_store(response: &pb::Response) -> bool {
-    use pb::error::Kind::{NotLeader, Unknown};
-    response.error.as_ref().is_some_and(|error| matches!(error.kind(), NotLeader | Unknown))
 }
 
 async fn open_stream(

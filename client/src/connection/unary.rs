@@ -73,7 +73,7 @@ impl UnaryClient {
         let may_leave = stamped.is_some() || operation.is_read();
         match checked(health, now, expires, may_leave, pin!(response)).await {
             Some(Ok(response)) => {
-                health.clear_suspect();
+                health.note_answers(std::slice::from_ref(&response));
                 basis.inspect(|basis| basis.learn(&response, Instant::now() + BASIS_FRESH_FOR));
                 let lost =
                     stamped.filter(|_| response.error.as_ref().is_some_and(settle::leaves_doubt));
