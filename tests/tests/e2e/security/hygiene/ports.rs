@@ -2,6 +2,7 @@
 
 use super::{Site, WAIT_MAX, local, wait_ready};
 use flotilla_harness::process::{Process, free_ports, write_file};
+use flotilla_harness::{http, wait};
 use prost::Message;
 use prost_types::{FileDescriptorProto, FileDescriptorSet};
 use std::collections::BTreeSet;
@@ -63,6 +64,13 @@ async fn every_port_follows_the_protocol_lists_its_services_and_checks_the_host(
     for page in ["/", "/overview", "/queues", "/oxia", "/v1/get"] {
         let (status, answer) = get(site.port, page, "unknown.test");
         assert!(status == 403 && answer.contains("allowed_hosts"), "{page}: {answer}");
+    }
+    // A program sends no Origin, and a browser does with every POST.
+    for (origin, status) in [(None, 200), (Some(("Origin", "http://unknown.test")), 403)] {
+        let headers = Vec::from_iter(origin.into_iter().chain([("Host", "unknown.test")]));
+        let post =
+            || http::post(&local(site.port), "/v1/get", &headers, r#"{"keys":["a"]}"#, WAIT_MAX);
+        wait::until(WAIT_MAX, || post().is_ok_and(|(found, _)| found == status)).unwrap();
     }
     // The store relays this page to its placement member.
     assert_eq!(get(site.port, "/overview", "kv.allowed.test").0, 200);
