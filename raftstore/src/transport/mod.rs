@@ -171,9 +171,9 @@ mod raft_layout {
 
 /// Sends messages to other stores.
 ///
-/// To be correct, `send` must never block and must keep the order of the messages that it does not
-/// drop, for each destination and queue (bulk or not). It may drop any message, and then reports
-/// the store through [`Inbound::unreachable`], so that leaders stop streaming to it.
+/// To be correct, `send` must never block. It should keep the order of each group's appends, because
+/// one that overtakes another is sent again. It may drop any message, and then reports the store
+/// through [`Inbound::unreachable`], so that leaders stop streaming to it.
 pub trait Transport: Send + Sync {
     /// Queues `envelopes` for `to`. Called by shard threads and by the log writer.
     fn send(&self, to: StoreId, envelopes: Vec<Envelope>);
