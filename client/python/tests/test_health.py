@@ -2,12 +2,18 @@
 
 import math
 import threading
-from unittest.mock import Mock
+from collections.abc import Callable
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from flotilla._deadline import Deadline
 from flotilla._health import AbandonedError, Connection, Health, Verdict, Waiter
 from flotilla._probe import find_way
+from flotilla._retry import Repeat, _send
+from flotilla.proto import kv_pb2 as pb
+
+DEAF_ANSWERS = [pb.Error(kind=pb.Error.NOT_LEADER), pb.Error(kind=pb.Error.UNKNOWN)]
 
 
 class Clock:
@@ -35,6 +41,19 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 def wait(health: Health, server: str = "store", address: str = "store") -> Waiter:
     health.add(waiter := Waiter(Connection(address, server, Mock()), is_request=True))
     return waiter
+
+
+def answer(
+    health: Health, connection: Connection, error: pb.Error | None, meanwhile: Callable[[], object]
+) -> None:
+    """Sends a request, which the store answers after `meanwhile`."""
+
+    def respond(*_: object, **__: object) -> pb.Response:
+        meanwhile()
+        return pb.Response(error=error)
+
+    connection.kv = Mock(Call=respond)
+    _send(MagicMock(health=health), connection, pb.Request(), Deadline(60), Repeat.FREELY)
 
 
 def test_silence_starts_a_probe_and_then_ends_the_connection(clock: Clock) -> None:
@@ -119,6 +138,46 @@ def test_a_stalled_store_that_still_leads_is_probed_sooner(clock: Clock) -> None
     health.named_as_leader("leading")
     clock.now += 0.2
     assert [health.start_probe(store) for store in ("replaced", "leading")] == [False, True]
+
+
+@pytest.mark.parametrize("error", [*DEAF_ANSWERS, pb.Error(kind=pb.Error.BUSY), None])
+def test_the_last_refusals_of_a_deaf_store_leave_it_suspect(error: pb.Error | None) -> None:
+    health = Health()
+    connection = wait(health).connection
+    answer(health, connection, error, lambda: health.failed(connection))
+    assert health.is_suspect("store") == (error in DEAF_ANSWERS)
+    health.end_probe("store", "store")
+    assert not health.is_suspect("store")
+
+
+@pytest.mark.parametrize("error", DEAF_ANSWERS)
+def test_a_late_refusal_does_not_prolong_the_wait_of_other_calls(
+    clock: Clock, error: pb.Error
+) -> None:
+    health = Health()
+    connection = wait(health).connection
+    answer(health, connection, error, lambda: [clock.check_after(0.3, health) for _ in range(2)])
+    assert clock.check_after(0.2, health).abandoned == {connection}
+
+
+def test_a_store_that_refuses_new_calls_gets_no_probe(clock: Clock) -> None:
+    health = Health()
+    connection = wait(health).connection
+    for _ in range(20):
+        answer(health, connection, DEAF_ANSWERS[0], lambda: None)
+        verdict = clock.check_after(0.2, health)
+        assert (verdict.probes, verdict.abandoned) == (set(), set())
+        assert not health.is_suspect("store")
+
+
+def test_a_stalled_store_that_refuses_a_call_is_probed_sooner(clock: Clock) -> None:
+    health = Health()
+    waiter = wait(health)
+    clock.now += 1
+    waiter.connection.heard = clock.now
+    answer(health, waiter.connection, DEAF_ANSWERS[0], lambda: health.timed_out(waiter))
+    clock.now += 0.2
+    assert health.start_probe("store")
 
 
 def test_the_monitor_ends_when_the_client_is_idle() -> None:

@@ -134,6 +134,18 @@ class Health:
                 server = self._server(connection.address)
                 server.is_suspect, server.stalled_until = False, -math.inf
 
+    def refused(self, waiter: Waiter) -> None:
+        """A request got an answer that a store which receives nothing may give too.
+
+        It shows only that the store has heard this request, so a probe decides about a suspicion.
+        """
+        connection, now = waiter.connection, time.monotonic()
+        with self._lock:
+            connection.heard, connection.served = max(connection.heard, waiter.heard), now
+            if self._is_current(connection):
+                server = self._server(connection.address)
+                server.stalled_until = min(server.stalled_until, now + _PROBE_AFTER_FAILURE)
+
     def failed(self, connection: Connection) -> None:
         """A failure on a way that was left says nothing about the present one."""
         with self._lock:

@@ -18,6 +18,8 @@ _REDIRECTS_MAX = 3
 _FAILURES_PER_LOOK_UP = 3
 _BYTE_SECONDS = 8e-6  # on a slow link, of 1 Mbit/s
 _LEADER_MISSING = (pb.Error.NOT_LEADER, pb.Error.CLOSED, pb.Error.UNKNOWN)
+# A leader that hears nobody steps down, and then gives these answers to its last requests.
+_DEAF_ANSWERS = (pb.Error.NOT_LEADER, pb.Error.UNKNOWN)
 _ANY_REPLICA = (pb.Request.FOLLOWER, pb.Request.STALE)
 
 
@@ -161,6 +163,8 @@ def _send(
         raise
     if response.error.kind == pb.Error.CLOSED:
         router.health.failed(connection)
+    elif response.error.kind in _DEAF_ANSWERS:
+        router.health.refused(waiter)
     else:
         router.health.answered(connection)
     return response
