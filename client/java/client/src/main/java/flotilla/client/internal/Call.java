@@ -37,6 +37,8 @@ public abstract class Call<T> extends CompletableFuture<T> {
     boolean alone;
     int losses;
     private Store store;
+    /** This attempt avoids a stalled leader. If it succeeds, its store is the successor. */
+    private boolean seeksLeader;
     private int failures;
     private int hints;
     private int epochRefusals;
@@ -108,7 +110,10 @@ public abstract class Call<T> extends CompletableFuture<T> {
         }
         // A follower may lag behind, so every second attempt goes to the leader.
         boolean anyReplica = consistency() == Request.Consistency.FOLLOWER || consistency() == Request.Consistency.STALE;
-        store = core.router.pick(route, anyReplica && failures % 2 == 0);
+        Store picked = core.router.pick(route, anyReplica && failures % 2 == 0);
+        // A leader that is slow to answer writes still lets sessions expire.
+        store = isRenewal() ? picked : core.router.avoidStalled(route, picked);
+        seeksLeader = store != picked && !anyReplica;
         if (store == null) {
             why = "the address of store " + route.leader + " is not known";
             retry(false);
@@ -135,6 +140,9 @@ public abstract class Call<T> extends CompletableFuture<T> {
     final void receive(Batch batch, int index, Response response) {
         inFlight = false;
         if (!response.hasError()) {
+            if (seeksLeader) {
+                route.leader = store.id;
+            }
             onResponse(batch, index, response);
         } else if (batch.calls.size() > 1 && Rpc.finalError(response.getError()) != null) {
             alone = true;

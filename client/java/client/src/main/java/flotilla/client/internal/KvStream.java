@@ -25,6 +25,7 @@ import java.util.concurrent.Future;
  * <li>Calls wait until the store has accepted the stream. Until then they are certainly not applied.
  * <li>All waiting calls go into one frame, with one request for each region and kind. A lone call does not wait.
  * <li>After 250 ms of silence the store gets a probe. After 700 ms without any answer, the calls try another store.
+ * <li>If a call is lost in such a silence, calls avoid the store until it answers, for at most 2 s.
  * <li>When the way to the store changes, or after 4 s of silence, a new stream takes the new calls.
  *     This one closes after its last response.
  * </ol>
@@ -33,6 +34,7 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
     private static final int FRAME_BYTES_MAX = 1 << 20;
     private static final long PROBE_AFTER_MS = 250;
     private static final long STALL_MS = 700;
+    private static final long AVOID_MS = 2_000;
     private static final long STUCK_MS = 4_000;
     /** While many calls are in flight, a small frame waits this long for more. Larger frames cost less CPU. */
     private static final long LINGER_MS = 5;
@@ -48,6 +50,7 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
     private int callsInFlight;
     private long lastId;
     private long silentSince = Loop.now();
+    private long stalledUntil;
     private boolean idle;
     private boolean accepted;
     private boolean stuck;
@@ -73,6 +76,10 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
     boolean takesCalls() {
         stuck |= !idle && Loop.now() - silentSince > STUCK_MS;
         return !closed && !stuck && way.isCurrent();
+    }
+
+    boolean isStalled() {
+        return Loop.now() < stalledUntil && takesCalls();
     }
 
     void submit(Call<?> call) {
@@ -154,6 +161,7 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
             return;
         }
         silentSince = Loop.now();
+        stalledUntil = 0;
         wire.request(1);
         for (Response response : frame.getResponsesList()) {
             Batch batch = inFlight.get(response.getId());
@@ -210,6 +218,9 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
         for (Batch batch : new ArrayList<>(inFlight.values())) {
             if (batch.isOverdue(now, deadMs, outdated ? PROBE_AFTER_MS : STALL_MS)) {
                 store.markSlow();
+                if (silentMs > STALL_MS) {
+                    stalledUntil = now + AVOID_MS;
+                }
                 remove(batch).lose(store + " does not answer");
             }
         }

@@ -129,6 +129,16 @@ public final class Router {
         return other;
     }
 
+    /** Another replica in the place of a stalled store. It leads by now, or names the leader. */
+    Store avoidStalled(Route route, Store picked) {
+        if (picked == null || !picked.isStalled()) {
+            return picked;
+        }
+        List<Store> others = Futures.map(route.stores, stores::get);
+        others.removeIf(store -> store == null || store.isStalled() || !store.isUsable());
+        return others.isEmpty() ? picked : others.get(ThreadLocalRandom.current().nextInt(others.size()));
+    }
+
     /** Corrects the routes after a store's error. Returns whether the error has said where to go. */
     boolean redirect(Route route, long store, KvOuterClass.Error error) {
         error.getRegionsList().forEach(this::learn);
@@ -136,7 +146,7 @@ public final class Router {
         if (hint != 0 && hint != store) {
             learnAddress(hint, error.getLeader().getAddress());
             route.leader = hint;
-            return stores.containsKey(hint) && stores.get(hint).isUsable();
+            return stores.containsKey(hint) && stores.get(hint).isUsable() && !stores.get(hint).isStalled();
         }
         if (error.getKind() != Kind.BUSY && error.getKind() != Kind.DISK_FULL && error.getKind() != Kind.TOO_OLD) {
             route.passOver(store);

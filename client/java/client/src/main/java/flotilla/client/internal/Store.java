@@ -108,6 +108,11 @@ final class Store {
         return Loop.now() < slowUntil;
     }
 
+    /** Whether it has stopped answering requests. It may still answer probes, and so not be suspect. */
+    boolean isStalled() {
+        return streams[0] != null && streams[0].isStalled();
+    }
+
     /** Looks for the best way, unless that was done just now. */
     void probe() {
         if (probing || Loop.now() - probedAt < (suspect ? SUSPECT_PROBE_INTERVAL_MS : PROBE_INTERVAL_MS)) {
