@@ -3,6 +3,7 @@ package flotilla.tests;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 
 import flotilla.client.Client;
+import flotilla.client.KeyRange;
 import flotilla.kv.v1.KvGrpc;
 import flotilla.kv.v1.KvOuterClass.Error.Kind;
 import flotilla.kv.v1.KvOuterClass.Region;
@@ -11,6 +12,9 @@ import flotilla.kv.v1.KvOuterClass.Response;
 import flotilla.kv.v1.KvOuterClass.ResponseFrame;
 import flotilla.kv.v1.KvOuterClass.RoutesRequest;
 import flotilla.kv.v1.KvOuterClass.RoutesResponse;
+import flotilla.kv.v1.WatchGrpc;
+import flotilla.kv.v1.WatchOuterClass.RangeSnapshotPage;
+import flotilla.kv.v1.WatchOuterClass.RangeSnapshotRequest;
 import flotilla.shaded.io.grpc.Server;
 import flotilla.shaded.io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
 import flotilla.shaded.io.grpc.stub.StreamObserver;
@@ -41,7 +45,7 @@ class SickStoreTest {
     void start() throws IOException {
         for (int store = 1; store <= 3; store++) {
             servers.add(NettyServerBuilder.forAddress(new InetSocketAddress("127.0.0.1", 0)).directExecutor()
-                .addService(new FakeKv(store)).build().start());
+                .addService(new FakeKv(store)).addService(new FakeWatch(store)).build().start());
         }
         client = Client.builder(address(2)).timeout(Processes.PATIENCE).connect();
         client.get("key").join();
@@ -79,6 +83,12 @@ class SickStoreTest {
         CompletableFuture<?> get = getFromSickStore();
         holdsRequests = false;
         get.join();
+    }
+
+    @Test
+    void aSnapshotLeavesAStoreThatAnswersNoProbe() {
+        client.snapshot(KeyRange.prefix("key")).join();
+        assertEquals(0, held.size(), "the second attempt has waited for the same store");
     }
 
     /** Returns when the get has left the sick store. */
@@ -156,6 +166,27 @@ class SickStoreTest {
                 hints.incrementAndGet();
             }
             send.run();
+        }
+    }
+
+    /** The sick store falls silent when it is asked for a snapshot. */
+    private final class FakeWatch extends WatchGrpc.WatchImplBase {
+        private final int store;
+
+        FakeWatch(int store) {
+            this.store = store;
+        }
+
+        @Override
+        public void snapshot(RangeSnapshotRequest request, StreamObserver<RangeSnapshotPage> pages) {
+            if (store == SICK) {
+                losesProbes = true;
+                holdsRequests = true;
+                leader = 2;
+            } else {
+                pages.onNext(RangeSnapshotPage.newBuilder().setRevision(1).build());
+                pages.onCompleted();
+            }
         }
     }
 }

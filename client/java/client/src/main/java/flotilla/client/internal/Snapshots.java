@@ -9,12 +9,18 @@ import flotilla.kv.v1.WatchOuterClass.RangeSnapshotPage;
 import flotilla.kv.v1.WatchOuterClass.RangeSnapshotRequest;
 import io.grpc.CallOptions;
 import java.util.ArrayList;
+import java.util.HashSet;
 import java.util.List;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Supplier;
 
 /** Reads what a watch starts from: the records of a range with their token, or only the token. */
 public final class Snapshots {
     private static final long PAGE_MS = 2_000;
+    private static final long PROBE_AFTER_MS = 250;
+    private static final long DEAD_MS = 700;
+    private static final long TICK_MS = 50;
 
     private Snapshots() {
     }
@@ -33,10 +39,11 @@ public final class Snapshots {
         Token token = new Token(keys, 0, false);
         return core.loop.iterate(keys, rest -> {
             long deadline = Loop.now() + timeoutMs;
+            Set<Store> tried = new HashSet<>();
             // The small read finds the current route, and a store that answers.
             return core.loop.retry(error -> Futures.isOutage(error) && Loop.now() < deadline,
                 () -> position(core, rest, deadline)
-                    .thenCompose(call -> readRegion(core, call.route, rest, records, token)));
+                    .thenCompose(call -> readRegion(core, call.route, rest, records, token, tried)));
         }).thenApply(done -> token);
     }
 
@@ -48,7 +55,7 @@ public final class Snapshots {
     }
 
     private static CompletableFuture<Span> readRegion(
-        Core core, Route route, Span keys, List<KvOuterClass.Record> records, Token token) {
+        Core core, Route route, Span keys, List<KvOuterClass.Record> records, Token token, Set<Store> tried) {
         Store store = core.router.pick(route, false);
         if (store == null) {
             throw new UnavailableException("the address of store " + route.leader + " is not known");
@@ -63,7 +70,11 @@ public final class Snapshots {
         List<KvOuterClass.Record> found = new ArrayList<>();
         // After one silent attempt, a slow link gets more time.
         long pageMs = store.isSlow() ? 16 * PAGE_MS : PAGE_MS;
-        return core.loop.repeat(() -> pages.next(pageMs).thenApply(page -> {
+        // On a slow link, a large page delays a probe too. So a probe ends only the first attempt at a store.
+        boolean first = tried.add(store);
+        Supplier<CompletableFuture<RangeSnapshotPage>> next =
+            () -> first ? whileAlive(core, store, way, pages.next(pageMs), Loop.now()) : pages.next(pageMs);
+        return core.loop.repeat(() -> next.get().thenApply(page -> {
             if (page == null) {
                 throw new UnavailableException(store + " has sent only a part of the snapshot");
             }
@@ -83,5 +94,25 @@ public final class Snapshots {
                 store.markSlow();
             }
         }).thenApply(done -> keys.after(route.keys.end));
+    }
+
+    /** Probes the store while a page is late. The page fails if the store answers no probe, or gets another way. */
+    private static <T> CompletableFuture<T> whileAlive(
+        Core core, Store store, Store.Way way, CompletableFuture<T> page, long askedAt) {
+        if (page.isDone()) {
+            return page;
+        }
+        if (Loop.now() - askedAt > PROBE_AFTER_MS) {
+            store.probe();
+            boolean dead = way.isCurrent() && Loop.now() - Math.max(askedAt, store.probeAnsweredAt) > DEAD_MS;
+            if (dead) {
+                store.markSuspect();
+            }
+            if (dead || !way.isCurrent()) {
+                page.completeExceptionally(new UnavailableException(store + " does not answer"));
+            }
+        }
+        core.loop.after(TICK_MS, () -> whileAlive(core, store, way, page, askedAt));
+        return page;
     }
 }
