@@ -1,5 +1,6 @@
 """Installs the Helm chart as docs/guides/deploy.md says, and runs its pods."""
 
+import hashlib
 import json
 import re
 import shutil
@@ -61,6 +62,13 @@ class Values(unittest.TestCase):
         values = "--set=image.repository=a,tls.secretName=t,tls.keys.revoked=r"
         assert '{key: "r", path: revoked.pem}' in run("helm", "template", CHART, values)
 
+    def test_a_dry_run_never_confirms_the_recovery(self) -> None:
+        values = "--set=image.repository=a,recovery.survivor=flotilla-0"
+        for more in ("dryRun=true", "dryRun=true,recovery.name=a", "flags={--dry-run}"):
+            text = run("helm", "template", CHART, f"{values},recovery.{more}")
+            assert text.count("--dry-run") == 1, text
+            assert "--yes" not in text
+
     def test_wrong_values_are_named(self) -> None:
         for name, values, message in [
             ("flotilla", "image.repository=", "set image.repository"),
@@ -68,6 +76,8 @@ class Values(unittest.TestCase):
             ("flotilla", "tls.enabled=true", "enabled"),
             ("flotilla", "tls.mode=off", "mode"),
             ("flotilla", "backup.enabled=true", "set backup.claimName"),
+            ("flotilla", "recovery.dryRun=true", "set recovery.survivor"),
+            ("flotilla", "recovery.dryRun=no", "dryRun"),
             ("flotilla", "backup.keep=0", "keep"),
             ("flotilla", "backup.schedule=daily", "schedule"),
             ("flotilla", "storage.size=100Mi", "size"),
@@ -174,6 +184,61 @@ class Pods(unittest.TestCase):
         assert release.delete(1) == 0
         eventually(lambda: pods[0].kv("append", "greeting", " again"))
         assert eventually(lambda: pods[0].kv("get", "greeting")).startswith("hello again")
+
+    def test_a_dry_run_prints_what_may_be_lost_and_changes_nothing(self) -> None:
+        release = self.release("dry-run")
+        release.apply()
+        release.roll_out()
+        pods = release.pods
+        eventually(lambda: pods[0].kv("put", "greeting", "hello"))
+        assert eventually(lambda: pods[0].kv("get", "greeting")) == "hello\n"
+        eventually(lambda: check_can_stop(pods[2]))
+
+        def apply(**recovery: object) -> str:
+            named = {"name": "first", "survivor": "flotilla-0"}
+            return release.apply(bootstrap="never", recovery=named | recovery)
+
+        def files() -> dict[Path, str]:
+            found = (release.claims / "data-flotilla-0").rglob("*")
+            return {it: hashlib.sha256(it.read_bytes()).hexdigest() for it in found if it.is_file()}
+
+        # Kubernetes has already started empty peers in place of the lost ones.
+        assert "changes no data" in apply(dryRun=True)
+        for number in (1, 2):
+            release.delete(number, signal.SIGKILL)
+            shutil.rmtree(release.claims / f"data-flotilla-{number}")
+        for number in (1, 2):
+            assert release.initialize(number) == ""
+            release.start(number)
+        release.publish(ready=[])
+        for number in (1, 2):
+            pods[number].wait_for("livenessProbe")
+        release.delete(0)
+        before = files()
+        report = release.initialize(0)
+        assert "What may be lost" in report, report
+        assert "dry run: nothing was changed" in report, report
+        after = files()
+        assert after == before, after.items() ^ before.items()
+
+        # `initialize` expects the exit code 0, without which the pod would restart forever.
+        apply(dryRun=True, flags=["--no-such-flag"])
+        assert "the dry run failed with exit code 2" in release.initialize(0)
+        apply(dryRun=True, survivor="flotilla-1")
+        release.delete(1)
+        assert "the dry run failed with exit code 1" in release.initialize(1)
+        for number in (0, 1):
+            release.start(number)
+        release.publish(ready=[])
+        for number in (0, 1):
+            pods[number].wait_for("livenessProbe")
+
+        # The dry runs have not used up the name.
+        assert "can lose acknowledged writes" in apply(dryRun=False)
+        release.delete(0)
+        assert "recovered: " in release.initialize(0)
+        release.roll_out()
+        assert eventually(lambda: pods[1].kv("get", "greeting")) == "hello\n"
 
     def test_a_survivor_is_recovered_and_its_backup_is_restored(self) -> None:
         release = self.release("recovery")

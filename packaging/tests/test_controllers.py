@@ -105,6 +105,29 @@ class Controllers(unittest.TestCase):
         release.apply(replicas=3)
         pods.wait_terminating(3)
 
+    def test_a_deleted_survivor_gets_the_dry_run_and_then_the_recovery(self) -> None:
+        release, pods = self.install("survivor")
+        for number in range(3):
+            pods.report(number, ready=False)
+        for values, flag in [
+            ("recovery.survivor=flotilla-0,recovery.dryRun=true", "--dry-run"),
+            ("recovery.dryRun=false,recovery.name=first", "--yes"),
+        ]:
+            flags = ["--namespace=survivor", "--reuse-values", f"--set={values}"]
+            self.api.helm("upgrade", "flotilla", CHART, *flags)
+
+            def check_observed() -> None:
+                found = release.get("statefulsets", group="apis/apps/v1")
+                assert found["status"]["observedGeneration"] == found["metadata"]["generation"]
+
+            # The rollout waits at another pod, so only the deletion replaces the survivor.
+            eventually(check_observed)
+            pods.wait_terminating(2)
+            assert "deletionTimestamp" not in pods.get(0)["metadata"]
+            pods.finish(0)
+            (container,) = pods.get(0)["spec"]["initContainers"]
+            assert f"recover-cluster {flag}" in container["command"][2]
+
     def test_an_upgrade_does_not_repeat_a_restore(self) -> None:
         release, jobs = Release(self.api, new_directory(), "restored"), set()
         for tag, bootstrap in (("1", "auto"), ("2", "never")):

@@ -77,9 +77,11 @@ stopWaitSeconds: 31536000
 
 # A forced recovery, after most peers have lost their volumes. It can lose acknowledged writes.
 recovery:
+  # Only print what may be lost, in the log of the survivor's container `recover`. It needs no name.
+  dryRun: false
   # Any new name, such as today's date. The recovery runs once for each name.
   name: ""
-  # A pod that still has its volume, such as flotilla-0.
+  # A pod that still has its volume, such as flotilla-0. Of several, the one with the highest number.
   survivor: ""
   # More flags of `kvserver recover-cluster`, such as --create-empty.
   flags: []

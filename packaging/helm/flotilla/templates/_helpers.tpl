@@ -102,3 +102,11 @@ securityContext:
 {{- $wait := int64 .Values.stopWaitSeconds }}
 {{- ternary 31536000 $wait (and (eq $wait 60) (not (hasKey .Values.tls "nodeName"))) }}
 {{- end }}
+
+{{/* What the init container does: dry-run, recover, or nothing. */}}
+{{- define "flotilla.recoveryMode" -}}
+{{- $recovery := .Values.recovery | default dict }}
+{{- if or $recovery.dryRun (has "--dry-run" ($recovery.flags | default list)) }}dry-run
+{{- else if $recovery.name }}recover
+{{- end }}
+{{- end }}

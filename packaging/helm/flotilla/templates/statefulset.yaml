@@ -46,22 +46,30 @@ spec:
       {{- include "flotilla.pod" . | nindent 6 }}
       # The hook's wait, the time for its last check, and 30 s for the stop itself.
       terminationGracePeriodSeconds: {{ add $wait 50 }}
-      {{- if (.Values.recovery).name }}
+      {{- with $mode := include "flotilla.recoveryMode" . }}
+      {{- $survivor := required "set recovery.survivor to the name of a surviving pod" $.Values.recovery.survivor }}
       initContainers:
         - name: recover
-          {{- include "flotilla.peer" . | nindent 10 }}
-          # The file keeps a value that nobody has removed from starting another recovery.
+          {{- include "flotilla.peer" $ | nindent 10 }}
           command:
             - sh
             - -ec
+            {{- if eq $mode "dry-run" }}
+            # It always succeeds, so the peer starts. It leaves recovery.name unused.
             - |
-              finished=/data/recovery-{{ .Values.recovery.name }}
-              if [ "$POD_NAME" = {{ required "set recovery.survivor to the name of a surviving pod" .Values.recovery.survivor | quote }} ] && [ -d /data/store ] && [ ! -e "$finished" ]; then
+              [ "$POD_NAME" = {{ quote $survivor }} ] || exit 0
+              kvserver recover-cluster --dry-run "$@" || echo "the dry run failed with exit code $?: the peer starts as usual"
+            {{- else }}
+            # The file keeps a value that nobody has removed from starting another recovery.
+            - |
+              finished=/data/recovery-{{ $.Values.recovery.name }}
+              if [ "$POD_NAME" = {{ quote $survivor }} ] && [ -d /data/store ] && [ ! -e "$finished" ]; then
                 kvserver recover-cluster --yes "$@"
               fi
               : >"$finished"
+            {{- end }}
             - recover
-            {{- range .Values.recovery.flags }}
+            {{- range without ($.Values.recovery.flags | default list) "--dry-run" }}
             - {{ quote . }}
             {{- end }}
       {{- end }}
