@@ -133,11 +133,14 @@ def test_the_largest_records_pass(kv: Client) -> None:
     assert kv.delete_range(prefix("large/")) == 5
 
 
-def test_an_attempt_waits_longer_behind_other_calls() -> None:
+def test_an_attempt_waits_longer_after_a_timeout() -> None:
     deadline = Deadline(30)
     assert deadline.attempt() == 1
-    assert deadline.attempt(open_calls=100) == 4
-    assert deadline.attempt(open_calls=10_000) <= 30
+    for seconds in (2, 4, 8, 16):
+        deadline.attempt_timed_out()
+        assert deadline.attempt() == seconds
+    deadline.attempt_timed_out()
+    assert deadline.attempt() <= 30
 
 
 def test_many_threads_get_large_results_of_transactions(kv: Client) -> None:

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 _ATTEMPT_FIRST = 1.0
-_SECONDS_PER_OPEN_CALL = 0.03
 _PAUSE_FIRST = 0.01
 _PAUSE_MAX = 0.3
 _ANSWER_SECONDS = 0.1
@@ -30,7 +29,7 @@ class Deadline:
 
     def __init__(self, seconds: float) -> None:
         self._end = time.monotonic() + seconds
-        # On a slow link, a large message delays a probe too. So a call leaves each way only once.
+        # On a slow link, a large message delays a probe too. So a call is patient on these ways.
         self.abandoned_ways: set[tuple[str, str]] = set()
         self._answer = min(_ANSWER_SECONDS, seconds / 8)
         self._attempt = _ATTEMPT_FIRST
@@ -47,12 +46,9 @@ class Deadline:
         """A retry without time for its answer would only turn "not applied" into "unknown"."""
         return self.left() > self._answer
 
-    def attempt(self, open_calls: int = 0) -> float:
-        """How long to wait for one server, so that a silent one leaves time for others.
-
-        The client's open calls to that server are served first, so each of them adds some time.
-        """
-        return min(self._attempt + open_calls * _SECONDS_PER_OPEN_CALL, self.left())
+    def attempt(self) -> float:
+        """How long to wait for one server, so that a silent one leaves time for others."""
+        return min(self._attempt, self.left())
 
     def attempt_timed_out(self) -> None:
         """The server may only be slow, so the next one gets longer."""

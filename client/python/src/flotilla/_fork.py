@@ -101,14 +101,17 @@ def set_in_child(event: threading.Event) -> None:
 
 
 @contextmanager
-def rpc() -> Iterator[None]:
-    """Surrounds each use of gRPC, so that no fork happens during it. It must not be nested."""
+def rpc(*, ends_calls: bool = False) -> Iterator[None]:
+    """Surrounds each use of gRPC, so that no fork happens during it. It must not be nested.
+
+    A use that `ends_calls` may begin while a fork waits for calls.
+    """
     detect()
     process = _process
     if process.unusable:
         raise ForkError(process.unusable)
     with process.changed:
-        process.changed.wait_for(lambda: not process.forks)
+        process.changed.wait_for(lambda: not process.forks or (ends_calls and process.calls))
         process.calls += 1
     try:
         yield

@@ -7,11 +7,15 @@ A way to a store is direct, or a detour through another store. Each way has its 
 3. If no way answers, the store is suspect. It gets requests only if no other replica is left.
 4. In both cases the connection is abandoned. That is how a blocking gRPC call can be ended: the
    calls and streams on it fail at once, and their callers try again on the better way.
+5. A request at a leader that is only slow keeps waiting, because a repetition would add to its
+   work. But a store whose apply hangs answers probes too. So a store with late requests is asked
+   for their routes. If another store leads now, the connection is abandoned as well.
 """
 
 import math
 import threading
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 import grpc
@@ -27,6 +31,8 @@ _PROBE_AFTER_STALL = 2.0  # longer, because a store whose disk hangs still answe
 _PROBE_ON_DETOUR = 0.4
 _RETURN_AFTER_PROBES = 10  # direct answers in a row, because a bad link may come and go
 _ELECTION_SECONDS = 0.5  # so long after its stall was noticed, a sick leader has a successor
+_LEADER_CHECK_SECONDS = 0.2  # between two look-ups of the routes of late requests
+_HANDOVER_SECONDS = 0.05  # for a thread to take an answer that has arrived with those routes
 
 
 class AbandonedError(grpc.RpcError):
@@ -55,6 +61,8 @@ class Connection:
         self.heard = -math.inf  # the last answer to a request or a probe
         self.requests = 0
         self.served = 0.0  # the last answer to a request, or the first request after an idle time
+        self.stalled = -math.inf  # when its last stall was noticed
+        self.leader_check_due = -math.inf  # infinite during a look-up
 
     @property
     def way(self) -> tuple[str, str]:
@@ -63,7 +71,7 @@ class Connection:
 
 @dataclass(eq=False)
 class Waiter:
-    """A call or a stream. Its connection is not abandoned before `patient_until`."""
+    """A call or a stream. No silence ends its connection before `patient_until`."""
 
     connection: Connection
     patient_until: float = -math.inf
@@ -73,6 +81,10 @@ class Waiter:
     # A stream's last message. It shows only one direction, so it counts for no other waiter.
     heard: float = field(default_factory=lambda: time.monotonic())
     doubted: float = -math.inf
+    # A request that waits as long as this store leads the region of this key. 0 for other waiters.
+    leader: int = 0
+    key: bytes = b""
+    deposed: float = math.inf  # when the routes first named another leader
 
 
 @dataclass
@@ -92,6 +104,8 @@ class Verdict:
     probes: set[str]
     abandoned: set[Connection]
     due: float
+    # The late requests of each connection. The router looks them up, then calls `end_leader_check`.
+    leader_checks: dict[Connection, list[Waiter]] = field(default_factory=dict)
 
 
 class Health:
@@ -211,6 +225,14 @@ class Health:
             elif now >= server.stalled_until:
                 server.is_suspect = False
 
+    def end_leader_check(self, connection: Connection, deposed: Iterable[Waiter]) -> None:
+        """The store has named other leaders for the requests `deposed`."""
+        now = time.monotonic()
+        with self._lock:
+            connection.leader_check_due = now + _LEADER_CHECK_SECONDS
+            for waiter in deposed:
+                waiter.deposed = min(waiter.deposed, now)
+
     def discard(self, connection: Connection) -> None:
         """It is abandoned when no patient waiter needs it any more."""
         with self._lock:
@@ -235,6 +257,7 @@ class Health:
                 if not waiter.connection.is_abandoned:
                     self._check(waiter, now, verdict)
             verdict.abandoned -= {w.connection for w in self._waiters if now < w.patient_until}
+            self._check_leaders(now, verdict)
             self._unwanted -= verdict.abandoned
             for connection in verdict.abandoned:
                 connection.is_abandoned = True
@@ -258,9 +281,30 @@ class Health:
         else:
             self.failed(connection)
             verdict.abandoned.add(connection)
-        if waiter.is_request and connection.served + _STALL_SECONDS < connection.heard:
+        # Once for each stall: a request that goes on waiting must not keep others from a leader.
+        is_new = connection.stalled < connection.served
+        if waiter.is_request and is_new and connection.served + _STALL_SECONDS < connection.heard:
+            connection.stalled = now
             self.failed(connection)
             self._stall(connection)
+
+    def _check_leaders(self, now: float, verdict: Verdict) -> None:
+        # The outcome of a write without a stamp would become unknown.
+        kept = {w.connection for w in self._waiters if w.is_request and w.patient_until == math.inf}
+        for waiter in self._waiters:
+            connection = waiter.connection
+            if not waiter.leader or connection.is_abandoned or connection in kept:
+                continue
+            end = waiter.deposed + _HANDOVER_SECONDS
+            check = max(waiter.heard + QUIET_SECONDS, connection.leader_check_due)
+            if now >= end:
+                verdict.abandoned.add(connection)
+            elif now >= check:
+                verdict.leader_checks.setdefault(connection, []).append(waiter)
+            else:
+                verdict.due = min(verdict.due, end, check)
+        for connection in verdict.leader_checks:
+            connection.leader_check_due = math.inf
 
     def _stall(self, connection: Connection) -> None:
         if self._is_current(connection):
@@ -269,7 +313,9 @@ class Health:
     def _let_calls_finish(self, address: str) -> None:
         for waiter in self._waiters:
             if waiter.connection.address == address and not waiter.is_endless:
-                waiter.patient_until = math.inf
+                # No probe takes the old way, so a request without a timer gets a limit.
+                end = time.monotonic() + _STALL_SECONDS if waiter.leader else math.inf
+                waiter.patient_until = max(waiter.patient_until, end)
 
     def _is_current(self, connection: Connection) -> bool:
         return not connection.is_abandoned and connection.server == self.way_to(connection.address)

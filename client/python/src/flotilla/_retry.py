@@ -1,6 +1,7 @@
 """One request, from its first attempt to one of the three outcomes."""
 
 import math
+import time
 from collections.abc import Callable
 from enum import Enum, auto
 
@@ -63,7 +64,7 @@ def call(
             store = route.store if insist else router.pick(route, follower=follower)
             message.region = route.region.region
             message.epoch.CopyFrom(route.region.epoch)
-            response = _attempt(router, store, message, deadline, repeat)
+            response = _attempt(router, store, message, deadline, repeat, None if follower else key)
             route.learn_basis(message, response)
             answer = response.results[0] if response.results else response
             if not answer.HasField("error"):
@@ -112,15 +113,24 @@ def redirect(router: Router, route: Route, store: int, error: pb.Error) -> bool:
 
 
 def _attempt(
-    router: Router, store: int, request: pb.Request, deadline: Deadline, repeat: Repeat
+    router: Router,
+    store: int,
+    request: pb.Request,
+    deadline: Deadline,
+    repeat: Repeat,
+    key: bytes | None,
 ) -> pb.Response:
-    """Sends once. A failed call comes back as the error that asks for the same treatment."""
+    """Sends once. A failed call comes back as the error that asks for the same treatment.
+
+    The request is meant for the leader of `key`, or for a follower if that is None.
+    """
     address = router.addresses.get(store)
     if address is None:
         return _failed(pb.Error.CLOSED, f"the address of store {store} is not known")
     try:
         with router.way_to(address) as connection:
-            response = _send(router, connection, request, deadline, repeat)
+            leads = None if key is None else (store, key)
+            response = _send(router, connection, request, deadline, repeat, leads)
     except grpc.RpcError as failure:
         if is_denial(failure):
             raise errors.DeniedError(failure.details()) from None
@@ -136,17 +146,29 @@ def _attempt(
 
 
 def _send(
-    router: Router, connection: Connection, request: pb.Request, deadline: Deadline, repeat: Repeat
+    router: Router,
+    connection: Connection,
+    request: pb.Request,
+    deadline: Deadline,
+    repeat: Repeat,
+    leads: tuple[int, bytes] | None = None,
 ) -> pb.Response:
-    """Makes the gRPC call, and records how it ends."""
+    """Makes the gRPC call, and records how it ends.
+
+    With `leads`, a store and a key, the call waits as long as that store answers probes and leads
+    the key's region. A timer ends the other calls that may be repeated.
+    """
     waiter = Waiter(connection, is_request=True)
-    timeout = deadline.attempt(connection.requests)
-    if request.stamp.writer:
-        timeout = min(deadline.left(), timeout + len(request.writes) * _BYTE_SECONDS)
-    elif repeat is Repeat.NEVER:
-        timeout, waiter.patient_until = deadline.left(), math.inf
+    timeout = deadline.left()
+    limit = deadline.attempt() + len(request.writes) * _BYTE_SECONDS
     if connection.way in deadline.abandoned_ways:
+        waiter.patient_until = waiter.heard + limit
+    if repeat is Repeat.NEVER and not request.stamp.writer:
         waiter.patient_until = math.inf
+    elif leads and router.can_end_calls():
+        waiter.leader, waiter.key = leads
+    else:
+        timeout = min(timeout, limit)
     metadata = router.metadata(connection)
     if request.HasField("renew"):
         metadata += (("flotilla-renewals", "1"),)  # the user's quotas do not refuse such a call
@@ -159,6 +181,8 @@ def _send(
             deadline.attempt_timed_out()
             router.health.timed_out(waiter)
         else:
+            if connection.is_abandoned and time.monotonic() >= waiter.patient_until > -math.inf:
+                deadline.attempt_timed_out()
             router.health.failed(connection)
         raise
     if response.error.kind == pb.Error.CLOSED:

@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 import grpc
 
-from . import _fork
+from . import _fork, _green
 from ._credentials import Credentials
 from ._deadline import Deadline
 from ._health import AbandonedError, Connection, Health, Waiter
@@ -24,11 +24,13 @@ from .errors import DeniedError, InvalidError, UnavailableError
 from .proto import kv_pb2 as pb
 from .records import Range
 
+STAMP_LEVEL = 5  # from this feature level on, plain writes can be settled
 _CLUSTER = "flotilla-cluster"
 _FORWARD = "flotilla-forward"
 _FORWARD_LEVEL = 4  # from this feature level on, every store forwards
 _RELAYS_MAX = 4  # for one probe. Two of five stores may be sick.
 _ROUTES_PAGE = 256
+_LEADER_CHECK_REGIONS = 1024
 _SECOND_OPINION_SECONDS = 0.3
 _HEDGE_SECONDS = 0.15  # the next server is asked for routes if this one has not answered by then
 _ROUTES_SECONDS = 2.0
@@ -209,6 +211,17 @@ class Router:
         finally:
             health.remove(waiter)
 
+    def can_end_calls(self) -> bool:
+        """Whether the monitor can run during a call, and close its connection.
+
+        A write without a stamp keeps its connection open. No thread starts after the main one ends.
+        """
+        return (
+            self.level >= STAMP_LEVEL
+            and threading.main_thread().is_alive()
+            and not _green.calls_block_threads()
+        )
+
     def is_suspect(self, address: str) -> bool:
         """Whether a server should be avoided. Starts a probe if one is due."""
         if self.health.start_probe(address):
@@ -342,12 +355,36 @@ class Router:
     def _monitor(self) -> None:
         while verdict := self.health.check():
             for connection in verdict.abandoned:
-                with _fork.rpc():
+                with _fork.rpc(ends_calls=True):
                     connection.channel.close()
+            for connection, waiters in verdict.leader_checks.items():
+                in_background(self._check_leaders, connection, waiters)
             for address in verdict.probes:
                 in_background(self._probe, address)
             self._check_now.wait(verdict.due - time.monotonic())
             self._check_now.clear()
+
+    def _check_leaders(self, connection: Connection, waiters: Sequence[Waiter]) -> None:
+        """Asks on the connection of the requests, so their refusals arrive before the routes."""
+        keys = [waiter.key for waiter in waiters]
+        request = pb.RoutesRequest(
+            start=min(keys), end=max(keys) + b"\0", limit=_LEADER_CHECK_REGIONS
+        )
+        regions: Sequence[pb.Region] = ()
+        # gRPC raises ValueError if the channel is closed.
+        with suppress(grpc.RpcError, ValueError), _fork.rpc():
+            metadata = self.metadata(connection)
+            regions = connection.kv.Routes(
+                request, timeout=_ROUTES_SECONDS, metadata=metadata
+            ).regions
+        deposed = []
+        for waiter in waiters:
+            at = bisect_right(regions, waiter.key, key=lambda region: region.start) - 1
+            is_named = at >= 0 and waiter.key in Range(regions[at].start, regions[at].end)
+            if is_named and regions[at].leader_store not in (0, waiter.leader):
+                deposed.append(waiter)
+        self.health.end_leader_check(connection, deposed)
+        self._check_now.set()
 
     def _probe(self, address: str) -> None:
         stores = self.addresses.copy().values()

@@ -6,10 +6,9 @@ import time
 from . import errors
 from ._deadline import Deadline
 from ._retry import Repeat, call
-from ._router import Route, Router
+from ._router import STAMP_LEVEL, Route, Router
 from .proto import kv_pb2 as pb
 
-_STAMP_LEVEL = 5
 # An older basis is safe too, but a store is more likely to have forgotten the writes since then.
 _BASIS_SECONDS = 5.0
 
@@ -31,7 +30,7 @@ class _Write:
         """Gives the request a new stamp, if the region takes stamps."""
         self.settle = pb.Settle(key=self._key)
         self.request.stamp.CopyFrom(pb.Stamp())  # an empty one only asks for the basis
-        if self._router.level >= _STAMP_LEVEL and time.monotonic() - route.heard > _BASIS_SECONDS:
+        if self._router.level >= STAMP_LEVEL and time.monotonic() - route.heard > _BASIS_SECONDS:
             raise _StaleBasisError
         if route.fences is not None:
             # Each attempt has a writer of its own, so its fence refuses no other thread's write.
