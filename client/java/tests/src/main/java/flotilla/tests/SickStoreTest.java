@@ -1,6 +1,7 @@
 package flotilla.tests;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 
 import flotilla.client.Client;
 import flotilla.client.KeyRange;
@@ -23,6 +24,7 @@ import java.net.InetSocketAddress;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -31,6 +33,7 @@ import org.junit.jupiter.api.Test;
 /** Which store gets a call while the first of three fake stores is sick, and the others still name it as the leader. */
 class SickStoreTest {
     private static final int SICK = 1;
+    private static final long WAIT_MS_MAX = 1_500;
 
     private final List<Server> servers = new CopyOnWriteArrayList<>();
     /** Each sends the refusal of a request that the sick store holds. */
@@ -39,6 +42,8 @@ class SickStoreTest {
     private volatile int leader = SICK;
     private volatile boolean holdsRequests;
     private volatile boolean losesProbes;
+    /** The routes of the sick store name another leader. */
+    private volatile boolean isDeposed;
     private Client client;
 
     @BeforeEach
@@ -71,6 +76,7 @@ class SickStoreTest {
 
     @Test
     void aCallDoesNotReturnToAStoreThatAnswersOnlyProbes() throws Exception {
+        isDeposed = true;
         CompletableFuture<?> get = getFromSickStore();
         awaitHints(2);
         assertEquals(1, held.size());
@@ -80,9 +86,24 @@ class SickStoreTest {
 
     @Test
     void aCallReturnsToASlowLeader() throws Exception {
+        isDeposed = true;
         CompletableFuture<?> get = getFromSickStore();
         holdsRequests = false;
         get.join();
+    }
+
+    @Test
+    void callsWaitAtASlowLeaderUntilItHasASuccessor() throws Exception {
+        client.put("key", "first").join();
+        holdsRequests = true;
+        CompletableFuture<?> calls = CompletableFuture.allOf(client.get("key"), client.put("key", "second"));
+        Processes.until(() -> held.size() >= 2);
+        Thread.sleep(WAIT_MS_MAX);
+        assertEquals(0, hints.get(), "a call has left the leader");
+        assertEquals(2, held.size());
+        assertFalse(calls.isDone());
+        leader = 2;
+        calls.get(WAIT_MS_MAX, TimeUnit.MILLISECONDS);
     }
 
     @Test
@@ -122,7 +143,8 @@ class SickStoreTest {
                 return;
             }
             RoutesResponse.Builder routes = RoutesResponse.newBuilder().setCluster("0123456789abcdef0123456789abcdef");
-            Region.Builder region = routes.addRegionsBuilder().setRegion(1).setLeaderStore(leader);
+            Region.Builder region = routes.addRegionsBuilder().setRegion(1);
+            region.setLeaderStore(store == SICK && isDeposed ? 2 : leader);
             for (int each = 1; each <= servers.size(); each++) {
                 region.addReplicasBuilder().setStore(each);
                 routes.addStoresBuilder().setStore(each).setAddress(address(each));
@@ -160,7 +182,7 @@ class SickStoreTest {
                 return;
             }
             if (store == leader) {
-                response.addRecordsBuilder();
+                response.setFences(0).setSettled(0).setRevision(1).addRecordsBuilder();
             } else {
                 response.getErrorBuilder().setKind(Kind.NOT_LEADER).getLeaderBuilder().setStore(leader);
                 hints.incrementAndGet();

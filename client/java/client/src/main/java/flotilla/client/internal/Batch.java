@@ -1,5 +1,6 @@
 package flotilla.client.internal;
 
+import com.google.protobuf.ByteString;
 import flotilla.kv.v1.KvOuterClass.Request;
 import flotilla.kv.v1.KvOuterClass.Response;
 import flotilla.kv.v1.KvOuterClass.Settle;
@@ -11,6 +12,7 @@ import java.util.concurrent.CompletableFuture;
 
 /** The calls of one request. They are of one kind and one region. */
 final class Batch {
+    /** For a read that any replica may serve. Other requests wait as long as their store answers probes and leads. */
     private static final long ATTEMPT_MS = 1_000;
     private static final int DOUBLINGS_MAX = 4;
     /** Of a slow link, with 4 Mbit/s. */
@@ -25,6 +27,7 @@ final class Batch {
     private int bytes;
     private int losses;
     private boolean tellsBasis;
+    private boolean needsLeader;
     private boolean repeatable = true;
     /** How to ask for the outcome of stamped writes. */
     private Settle.Builder question;
@@ -56,6 +59,7 @@ final class Batch {
             }
         }
         tellsBasis = request.hasStamp() || request.hasSettle();
+        needsLeader = !calls.get(0).allowsAnyReplica();
         sentAt = Loop.now();
         return request.setId(id).setRegion(route.region.getRegion()).setEpoch(route.region.getEpoch());
     }
@@ -63,8 +67,17 @@ final class Batch {
     /** The store has given no sign of life for {@code deadMs}. Each lost attempt doubles the limits. */
     boolean isOverdue(long now, long deadMs, long deadMsMax) {
         long age = now - sentAt;
-        boolean slow = age > (ATTEMPT_MS << losses) + bytes / BYTES_PER_MS;
+        boolean slow = !needsLeader && age > (ATTEMPT_MS << losses) + bytes / BYTES_PER_MS;
         return now >= deadline || repeatable && (slow || Math.min(age, deadMs) > deadMsMax << losses);
+    }
+
+    /** Whether it has waited for a leader since {@code time}, and another leader could take it over. */
+    boolean canMoveSince(long time) {
+        return needsLeader && repeatable && sentAt <= time;
+    }
+
+    ByteString key() {
+        return calls.get(0).key;
     }
 
     void answer(Response response) {
@@ -90,7 +103,7 @@ final class Batch {
     /** Asks once for the outcome of all writes. Null if they had no stamp. */
     CompletableFuture<Response> settle() {
         if (settlement == null && question != null) {
-            question.setKey(calls.get(0).key).setRegion(route.region.getRegion());
+            question.setKey(key()).setRegion(route.region.getRegion());
             settlement = RegionCall.settle(core, question.setVersion(route.region.getEpoch().getVersion()), deadline);
         }
         return settlement;

@@ -74,6 +74,10 @@ public abstract class Call<T> extends CompletableFuture<T> {
         return Request.Consistency.LINEARIZABLE;
     }
 
+    final boolean allowsAnyReplica() {
+        return consistency() == Request.Consistency.FOLLOWER || consistency() == Request.Consistency.STALE;
+    }
+
     /** What must end before the next attempt, or null. */
     CompletableFuture<?> prepare() {
         return null;
@@ -109,7 +113,7 @@ public abstract class Call<T> extends CompletableFuture<T> {
             return;
         }
         // A follower may lag behind, so every second attempt goes to the leader.
-        boolean anyReplica = consistency() == Request.Consistency.FOLLOWER || consistency() == Request.Consistency.STALE;
+        boolean anyReplica = allowsAnyReplica();
         Store picked = core.router.pick(route, anyReplica && failures % 2 == 0);
         // A leader that is slow to answer writes still lets sessions expire.
         store = isRenewal() ? picked : core.router.avoidStalled(route, picked);

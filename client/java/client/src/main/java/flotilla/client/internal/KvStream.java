@@ -1,16 +1,20 @@
 package flotilla.client.internal;
 
+import com.google.protobuf.ByteString;
 import flotilla.client.DeniedException;
 import flotilla.kv.v1.KvGrpc;
+import flotilla.kv.v1.KvOuterClass.Region;
 import flotilla.kv.v1.KvOuterClass.RequestFrame;
 import flotilla.kv.v1.KvOuterClass.Response;
 import flotilla.kv.v1.KvOuterClass.ResponseFrame;
+import flotilla.kv.v1.KvOuterClass.RoutesRequest;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.Metadata;
 import io.grpc.Status;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.Deque;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
@@ -25,7 +29,9 @@ import java.util.concurrent.Future;
  * <li>Calls wait until the store has accepted the stream. Until then they are certainly not applied.
  * <li>All waiting calls go into one frame, with one request for each region and kind. A lone call does not wait.
  * <li>After 250 ms of silence the store gets a probe. After 700 ms without any answer, the calls try another store.
- * <li>If a call is lost in such a silence, calls avoid the store until it answers, for at most 2 s.
+ * <li>A request at a leader that is only slow keeps waiting. But a store whose apply hangs answers probes too. So the
+ *     store is asked for the routes of late requests. Those whose region has another leader try another store.
+ * <li>If a call is lost while the stream is silent, calls avoid the store until it answers, for at most 2 s.
  * <li>When the way to the store changes, or after 4 s of silence, a new stream takes the new calls.
  *     This one closes after its last response.
  * </ol>
@@ -34,6 +40,8 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
     private static final int FRAME_BYTES_MAX = 1 << 20;
     private static final long PROBE_AFTER_MS = 250;
     private static final long STALL_MS = 700;
+    private static final long LEADER_CHECK_MS = 200;
+    private static final int LEADER_CHECK_REGIONS = 1_024;
     private static final long AVOID_MS = 2_000;
     private static final long STUCK_MS = 4_000;
     /** While many calls are in flight, a small frame waits this long for more. Larger frames cost less CPU. */
@@ -51,6 +59,7 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
     private long lastId;
     private long silentSince = Loop.now();
     private long stalledUntil;
+    private long leaderCheckAt;
     private boolean idle;
     private boolean accepted;
     private boolean stuck;
@@ -224,12 +233,53 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
                 remove(batch).lose(store + " does not answer");
             }
         }
+        if (now >= leaderCheckAt) {
+            checkLeaders(now);
+        }
         boolean replaced = !takesCalls();
         if (replaced || silentMs > STALL_MS && !(accepted && wire.isReady())) {
             returnQueue(store + " takes no requests");
         }
         if (replaced && inFlight.isEmpty()) {
             close();
+        }
+    }
+
+    /** One look-up runs at a time. */
+    private void checkLeaders(long now) {
+        List<Batch> late = new ArrayList<>(inFlight.values());
+        late.removeIf(batch -> !batch.canMoveSince(now - PROBE_AFTER_MS));
+        if (late.isEmpty()) {
+            return;
+        }
+        List<ByteString> keys = Futures.map(late, Batch::key);
+        RoutesRequest request = RoutesRequest.newBuilder().setStart(Collections.min(keys, Span.ORDER))
+            .setEnd(Collections.max(keys, Span.ORDER).concat(ByteString.copyFrom(new byte[1])))
+            .setLimit(LEADER_CHECK_REGIONS).build();
+        leaderCheckAt = Long.MAX_VALUE;
+        Futures.start(() ->
+            Rpc.unary(way.channel, KvGrpc.getRoutesMethod(), request, way.headers(), Rpc.within(Router.ROUTES_MS))
+        ).whenComplete((page, error) -> {
+            leaderCheckAt = Loop.now() + LEADER_CHECK_MS;
+            if (error == null) {
+                page.getRegionsList().forEach(region -> leaveIfDeposed(region, late));
+            }
+        });
+    }
+
+    private void leaveIfDeposed(Region region, List<Batch> late) {
+        if (region.getLeaderStore() == 0 || region.getLeaderStore() == store.id) {
+            return;
+        }
+        Span keys = new Span(region.getStart(), region.getEnd());
+        for (Batch batch : late) {
+            if (inFlight.containsKey(batch.id) && keys.contains(batch.key())) {
+                store.markSlow();
+                if (Loop.now() - silentSince >= PROBE_AFTER_MS) {
+                    stalledUntil = Loop.now() + AVOID_MS;
+                }
+                remove(batch).lose(store + " has lost the leadership without an answer");
+            }
         }
     }
 
