@@ -213,7 +213,10 @@ class Pods(unittest.TestCase):
         release.publish(ready=[])
         for number in (1, 2):
             pods[number].wait_for("livenessProbe")
-        release.delete(0)
+        # The upgrade deletes the last pod, and the operator the survivor. Both hooks must end.
+        for hook in [pods[number].start_hook() for number in (2, 0)]:
+            hook.child.wait(PATIENCE)
+        assert release.delete(0) == 0
         before = files()
         report = release.initialize(0)
         assert "What may be lost" in report, report
