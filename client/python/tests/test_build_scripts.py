@@ -299,6 +299,7 @@ def unpack_for_tests(machine: Machine) -> Path:
 @pytest.mark.parametrize("target", ["test", "check", "doc-tests", "fuzz", "examples"])
 def test_the_users_settings_do_not_reach_the_tests(machine: Machine, target: str) -> None:
     settings = ["FLOTILLA_PLACEMENT=127.0.0.1:1", "FLOTILLA_STORAGE=memory", "CLICOLOR_FORCE=1"]
+    settings.append("COLUMNS=40")
     kept = ["FLOTILLA_RELEASED=old", "FLOTILLA_SKIPS=fail"]
     machine.run(unpack_for_tests(machine), "env", *settings, *kept, "make", target, "P=base")
     environment = (machine.target / "environment").read_text().splitlines()
@@ -306,12 +307,17 @@ def test_the_users_settings_do_not_reach_the_tests(machine: Machine, target: str
     assert any(line.startswith("FLOTILLA_BIN=") for line in environment)
 
 
-@pytest.mark.parametrize(
-    ("given", "used"), [("/my files", "/tmp"), ("/josé", "/tmp"), ("/disk-2/t", "/disk-2/t")]
-)
-def test_tests_get_a_tmpdir_that_needs_no_quotes(machine: Machine, given: str, used: str) -> None:
+@pytest.mark.parametrize("given", ["/my files", "/josé", "/dev/shm"])
+def test_tests_get_a_tmpdir_on_a_disk_that_needs_no_quotes(machine: Machine, given: str) -> None:
     output = machine.run(ROOT, "scripts/test-env", "printenv", "TMPDIR", TMPDIR=given)
-    assert output.splitlines()[-1] == used
+    assert output.splitlines()[-1] in ("/tmp", "/var/tmp")
+
+
+@pytest.mark.parametrize("given", ["/disk-2/t", "disk-2/t"])
+def test_tests_get_the_users_tmpdir_as_an_absolute_path(machine: Machine, given: str) -> None:
+    command = ["printenv", "TMPDIR"]
+    output = machine.run(Path("/"), str(ROOT / "scripts/test-env"), *command, TMPDIR=given)
+    assert output == "/disk-2/t\n"
 
 
 def test_cdpath_does_not_lead_the_scripts_into_another_project(machine: Machine) -> None:
