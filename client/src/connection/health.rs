@@ -111,7 +111,7 @@ impl Health {
     }
 
     /// A caller has waited for [`CHECK_AFTER`]: starts a probe, which may find a better way.
-    pub(super) fn check(self: &Arc<Self>) {
+    pub(crate) fn check(self: &Arc<Self>) {
         if self.ms_in(Duration::ZERO) >= self.check_at_ms.load(Relaxed)
             && self.context.has_level(FORWARD_LEVEL)
         {
@@ -121,7 +121,7 @@ impl Health {
     }
 
     /// Whether a probe was answered within the last `time`.
-    pub(super) fn has_answered_probe(&self, time: Duration) -> bool {
+    pub(crate) fn has_answered_probe(&self, time: Duration) -> bool {
         self.probe_answered.lock().is_some_and(|at| at.elapsed() < time)
     }
 

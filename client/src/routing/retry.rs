@@ -126,6 +126,11 @@ async fn retry(router: &Router, state: &mut RetryState, mut last: Attempt) -> Re
                 Attempt::Finished(target, outcome)
             }
             None => {
+                // An attempt that starts at the deadline would turn a refusal into a lost answer.
+                let leaves_time = |wait: &Duration| Instant::now() + 2 * *wait < state.deadline;
+                if let Some(wait) = router.probe_replicas(operation.key()).filter(leaves_time) {
+                    tokio::time::sleep(wait).await;
+                }
                 attempt(router, operation, (state.attempts, state.losses), state.deadline).await?
             }
         };

@@ -30,6 +30,11 @@ use crate::operation::Operation;
 use crate::stamp::{self, Basis};
 use crate::{Error, KeyRange, Result, pb};
 
+/// A region with more replicas can serve while two of its stores are sick.
+const REPLICAS_FOR_ONE_FAULT: usize = 3;
+/// For so long, a store that has answered a probe is preferred.
+const PROBE_COUNTS_FOR: Duration = Duration::from_secs(1);
+const PROBE_WAIT: Duration = Duration::from_millis(40);
 /// Regions that a refresh asks for: that of its key, and those after it.
 const REFRESH_REGIONS: u32 = 1024;
 
@@ -137,12 +142,37 @@ impl Router {
             return Some(Target { region: region.clone(), connection: connection.clone() });
         }
         let count = region.stores.len();
-        let others = (0..count)
+        let mut others = (0..count)
             .filter_map(|step| connections.get(&region.stores[(attempt + step) % count]))
-            .find(|connection| !connection.health.is_suspect());
+            .filter(|connection| !connection.health.is_suspect());
+        let proven = (count > REPLICAS_FOR_ONE_FAULT)
+            .then(|| others.clone().find(|to| to.health.has_answered_probe(PROBE_COUNTS_FOR)));
+        let other = proven.flatten().or_else(|| others.next());
         let fallback = || connections.get(region.stores.get(attempt % count.max(1))?);
-        let connection = others.or_else(fallback).or(leader)?.clone();
+        let connection = other.or_else(fallback).or(leader)?.clone();
         Some(Target { region: region.clone(), connection })
+    }
+
+    /// Call it before a repeated [`Self::pick`]. If a store of a large region has failed, another one may
+    /// be silent too, and an attempt there would cost a second. So this probes them. It returns the
+    /// time to wait for the first answer.
+    pub(crate) fn probe_replicas(&self, key: &[u8]) -> Option<Duration> {
+        let candidates = self.replicas_to_probe(key)?;
+        candidates.iter().for_each(Health::check);
+        let is_unproven = |health: &Arc<Health>| !health.has_answered_probe(PROBE_COUNTS_FOR);
+        candidates.iter().all(is_unproven).then_some(PROBE_WAIT)
+    }
+
+    fn replicas_to_probe(&self, key: &[u8]) -> Option<Vec<Arc<Health>>> {
+        let (region_cache, connections) = (self.region_cache.load(), self.connections.load());
+        let region =
+            region_cache.find(key).filter(|it| it.stores.len() > REPLICAS_FOR_ONE_FAULT)?;
+        let stores = region.stores.iter().filter_map(|store| connections.get(store));
+        let (suspect, others): (Vec<_>, Vec<_>) =
+            stores.map(|to| Arc::clone(&to.health)).partition(Health::is_suspect);
+        let has_leader = others.iter().any(|health| health.store == region.leader());
+        (!has_leader && !suspect.is_empty() && self.context.has_level(stamp::LEVEL))
+            .then_some(others)
     }
 
     /// Whether `operation` can be sent to `region` at once. Gives a transaction its sequence.

@@ -125,7 +125,8 @@ impl Snapshot {
                     // Any replica gives the same snapshot.
                     client = client.with_consistency(Consistency::Follower);
                 }
-                sleep(retry.pause).await;
+                let probing = client.router().probe_replicas(start).unwrap_or_default();
+                sleep(retry.pause.max(probing)).await;
                 if retry.refresh {
                     // If it fails, the cached route may still be right; the next attempt will show.
                     let _ = client.router().refresh(start, deadline).await;

@@ -263,7 +263,8 @@ impl Watcher {
     /// Lets the part at `key` subscribe again later, also after an error.
     fn wait(&mut self, key: &Bytes, retry: Result<Retry, WatchError>) -> Result<(), WatchError> {
         let Retry { pause, refresh } = *retry.as_ref().unwrap_or(&Retry::AFTER_ERROR);
-        let due = Instant::now() + pause;
+        let probing = self.client.router().probe_replicas(key).unwrap_or_default();
+        let due = Instant::now() + pause.max(probing);
         self.parts.get_mut(key).expect("a part begins there").state = State::Waiting(due);
         self.due = Some(self.due.map_or(due, |other| other.min(due)));
         self.refresh.try_join_next();
