@@ -14,6 +14,7 @@ from cluster import PATIENCE, until
 from flotilla import _fork
 from flotilla._credentials import Credentials
 from flotilla._deadline import Deadline
+from flotilla._health import Waiter
 from flotilla._retry import Repeat, call
 from flotilla._router import Router
 from flotilla._write import write_once
@@ -27,16 +28,17 @@ WAIT_MAX = 1.5
 
 
 class Stores:
-    """Two fake stores with one region. The sick one holds requests until they are released."""
+    """Fake stores with one region. The sick ones hold requests until they are released."""
 
-    def __init__(self) -> None:
+    def __init__(self, count: int = 2) -> None:
+        self.sick = {SICK}
         self.leader = SICK
         self.level = 5
         self.is_silent = False
         self.held: list[pb.Request] = []
         self.released = threading.Event()
         self.addresses: dict[int, str] = {}
-        self._servers = [grpc.server(ThreadPoolExecutor(2 * CALLS)) for _ in (SICK, OTHER)]
+        self._servers = [grpc.server(ThreadPoolExecutor(2 * CALLS)) for _ in range(count)]
         for store, server in enumerate(self._servers, SICK):
             add_KvServicer_to_server(Store(self, store), server)  # type: ignore[abstract]
             self.addresses[store] = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
@@ -58,7 +60,7 @@ class Store(KvServicer):
         stores = self._stores
         if "flotilla-forward" in dict(context.invocation_metadata()):
             context.abort(grpc.StatusCode.UNAVAILABLE, "no way")
-        if self._store == SICK and stores.is_silent:
+        if self._store in stores.sick and stores.is_silent:
             stores.released.wait()
         replicas = [pb.Replica(store=store) for store in stores.addresses]
         return pb.RoutesResponse(
@@ -71,7 +73,7 @@ class Store(KvServicer):
     def Call(self, request: pb.Request, _: Any) -> pb.Response:  # noqa: N802
         stores = self._stores
         asks_for_basis = request.HasField("settle") and not request.settle.HasField("stamp")
-        if self._store == SICK and not asks_for_basis and request.gets.keys != [b"quick"]:
+        if self._store in stores.sick and not asks_for_basis and request.gets.keys != [b"quick"]:
             stores.held.append(request)
             stores.released.wait()
         elif self._store != stores.leader:
@@ -154,6 +156,27 @@ def test_many_calls_leave_a_store_that_has_a_successor(
                 router.health.answered(connection)
         time.sleep(0.02)
     assert [result.result() for result in results] == [OTHER] * CALLS
+
+
+@pytest.mark.parametrize("fault", ["silent", "hung", "silent under a watch"])
+def test_the_second_sick_store_of_five_is_passed_over(fault: str) -> None:
+    with (
+        closing(Stores(5)) as stores,
+        closing(Router([stores.addresses[OTHER]], CLUSTER, Credentials())) as router,
+    ):
+        route = router.route(b"key", Deadline(PATIENCE))
+        stores.sick.add(5)  # the replica that is next in turn
+        stores.is_silent, stores.leader = fault != "hung", OTHER
+        if fault == "silent under a watch":
+            with router.way_to(stores.addresses[SICK]) as connection:
+                pass
+            with router.monitored(Waiter(connection, is_endless=True)):
+                until(lambda: connection.is_abandoned)
+            route.pass_over(SICK)
+            assert stores.sick.isdisjoint(router.pick(route) for _ in range(50))
+        else:
+            assert get(router) == OTHER
+            assert len(stores.held) == 1
 
 
 def test_a_call_leaves_a_silent_way_a_second_time(stores: Stores, router: Router) -> None:

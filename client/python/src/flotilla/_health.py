@@ -10,6 +10,8 @@ A way to a store is direct, or a detour through another store. Each way has its 
 5. A request at a leader that is only slow keeps waiting, because a repetition would add to its
    work. But a store whose apply hangs answers probes too. So a store with late requests is asked
    for their routes. If another store leads now, the connection is abandoned as well.
+6. A region with more than three replicas survives two sick stores. So if its leader is late or
+   suspect, its other stores get a probe too, and those that answer are preferred.
 """
 
 import math
@@ -94,6 +96,7 @@ class _Server:
     stalled_until: float = -math.inf
     probe_ended: float = -math.inf
     is_probed: bool = False
+    asked: float = math.inf  # the start of the running probe, until the store answers anything
     direct_answers: int = 0
 
 
@@ -106,6 +109,7 @@ class Verdict:
     due: float
     # The late requests of each connection. The router looks them up, then calls `end_leader_check`.
     leader_checks: dict[Connection, list[Waiter]] = field(default_factory=dict)
+    late: set[str] = field(default_factory=set)  # the stores that a waiter has begun to doubt
 
 
 class Health:
@@ -147,6 +151,14 @@ class Health:
             if self._is_current(connection):
                 server = self._server(connection.address)
                 server.is_suspect, server.stalled_until = False, -math.inf
+                server.asked = math.inf
+
+    def probe_answered(self, connection: Connection) -> None:
+        """A probe got an answer on this way. It may still wait for a better one."""
+        with self._lock:
+            connection.heard = time.monotonic()
+            if self._is_current(connection):
+                self._server(connection.address).asked = math.inf
 
     def refused(self, waiter: Waiter) -> None:
         """A request got an answer that a store which receives nothing may give too.
@@ -186,6 +198,11 @@ class Health:
         with self._lock:
             return self._server(address).is_suspect
 
+    def is_mute(self, address: str) -> bool:
+        """Whether the answer to a probe is late. The store need not be suspect yet."""
+        with self._lock:
+            return time.monotonic() >= self._server(address).asked + QUIET_SECONDS
+
     def is_reached(self, address: str) -> bool:
         """Whether a store answers, if only probes."""
         with self._lock:
@@ -204,7 +221,7 @@ class Health:
                 due = server.probe_ended + _PROBE_ON_DETOUR if server.way != address else math.inf
             if server.is_probed or time.monotonic() < due:
                 return False
-            server.is_probed = True
+            server.is_probed, server.asked = True, time.monotonic()
             return True
 
     def end_probe(self, address: str, way: str | None) -> None:
@@ -212,7 +229,7 @@ class Health:
         now = time.monotonic()
         with self._lock:
             server = self._server(address)
-            server.is_probed, server.probe_ended = False, now
+            server.is_probed, server.probe_ended, server.asked = False, now, math.inf
             server.direct_answers = server.direct_answers + 1 if way == address else 0
             # A detour that fails is left at once.
             stays = 0 < server.direct_answers < _RETURN_AFTER_PROBES and not server.is_suspect
@@ -275,6 +292,7 @@ class Health:
         # Counted from the probe, since this process may have been the one that was paused.
         if is_doubted and waiter.doubted <= heard:
             waiter.doubted = now
+            verdict.late.add(connection.address)
         due = waiter.doubted + _DOUBT_SECONDS if is_doubted else heard + waiter.quiet
         if now < due:
             verdict.due = min(verdict.due, due)

@@ -106,7 +106,8 @@ def redirect(router: Router, route: Route, store: int, error: pb.Error) -> bool:
             router.addresses[error.leader.store] = error.leader.address
             router.health.named_as_leader(error.leader.address)
         route.store = error.leader.store
-        return router.is_usable(error.leader.store)
+        is_mute = router.is_mute(route, error.leader.store)
+        return router.is_usable(error.leader.store) and not is_mute
     if error.kind not in (pb.Error.BUSY, pb.Error.DISK_FULL):
         route.pass_over(store)
     return router.cached(route.keys.start) is not route

@@ -64,6 +64,11 @@ class Route:
     fences: int | None = None
     heard: float = float("-inf")
 
+    @property
+    def is_wide(self) -> bool:
+        """Whether the region has so many replicas that a second one may be sick."""
+        return len(self.region.replicas) > 3
+
     def learn_basis(self, request: pb.Request, response: pb.Response) -> None:
         if response.HasField("fences"):
             self.fences = response.fences
@@ -238,14 +243,23 @@ class Router:
         address = self.addresses.get(store)
         return address is not None and self.health.is_reached(address)
 
+    def is_mute(self, route: Route, store: int) -> bool:
+        """Whether a store of a wide region is late with its answer to a probe."""
+        address = self.addresses.get(store)
+        return route.is_wide and address is not None and self.health.is_mute(address)
+
     def pick(self, route: Route, *, follower: bool = False) -> int:
         """The store for an attempt: the presumed leader, or a follower. Suspect ones come last."""
         leader = route.store
-        if not follower and self.is_usable(leader):
+        leads = not follower and self.is_usable(leader)
+        if leads and not self.is_mute(route, leader):
             return leader
+        if not follower:
+            self._probe_followers([route])
         stores = [replica.store for replica in route.region.replicas]
         others = [store for store in stores if store != leader and self.is_usable(store)]
-        return random.choice(others or [leader])
+        answering = [store for store in others if not self.is_mute(route, store)]
+        return random.choice(answering or ([] if leads else others) or [leader])
 
     def cached(self, key: bytes) -> Route | None:
         with self._lock:
@@ -361,8 +375,20 @@ class Router:
                 in_background(self._check_leaders, connection, waiters)
             for address in verdict.probes:
                 in_background(self._probe, address)
+            if verdict.late:
+                with self._lock:
+                    led = [r for r in self._routes if self.addresses.get(r.store) in verdict.late]
+                self._probe_followers(led)
             self._check_now.wait(verdict.due - time.monotonic())
             self._check_now.clear()
+
+    def _probe_followers(self, routes: Iterable[Route]) -> None:
+        """Finds a second sick store of a wide region before a call turns to it."""
+        wide = [route for route in routes if route.is_wide]
+        for store in {r.store for w in wide for r in w.region.replicas if r.store != w.store}:
+            address = self.addresses.get(store)
+            if address and self.health.start_probe(address, doubted=True):
+                in_background(self._probe, address)
 
     def _check_leaders(self, connection: Connection, waiters: Sequence[Waiter]) -> None:
         """Asks on the connection of the requests, so their refusals arrive before the routes."""
@@ -383,6 +409,10 @@ class Router:
             is_named = at >= 0 and waiter.key in Range(regions[at].start, regions[at].end)
             if is_named and regions[at].leader_store not in (0, waiter.leader):
                 deposed.append(waiter)
+                # The next replica may hang too, and no probe shows that.
+                route = self.cached(waiter.key)
+                if route and route.is_wide and route.store == waiter.leader:
+                    route.store = regions[at].leader_store
         self.health.end_leader_check(connection, deposed)
         self._check_now.set()
 
@@ -431,7 +461,7 @@ class Router:
         except InvalidError:  # the client was closed
             return False
         if answered:
-            connection.heard = time.monotonic()
+            self.health.probe_answered(connection)
         return answered
 
     def _ask(self, address: str, request: pb.RoutesRequest) -> pb.RoutesResponse | str:
