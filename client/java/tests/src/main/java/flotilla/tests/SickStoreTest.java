@@ -44,11 +44,18 @@ class SickStoreTest {
     private volatile boolean losesProbes;
     /** The routes of the sick store name another leader. */
     private volatile boolean isDeposed;
+    /** The stores from the first to this one are sick. */
+    private volatile int lastSick = SICK;
     private Client client;
 
     @BeforeEach
     void start() throws IOException {
-        for (int store = 1; store <= 3; store++) {
+        growTo(3);
+    }
+
+    /** Adds stores, and connects a client that knows them all. */
+    private void growTo(int stores) throws IOException {
+        for (int store = servers.size() + 1; store <= stores; store++) {
             servers.add(NettyServerBuilder.forAddress(new InetSocketAddress("127.0.0.1", 0)).directExecutor()
                 .addService(new FakeKv(store)).addService(new FakeWatch(store)).build().start());
         }
@@ -112,6 +119,24 @@ class SickStoreTest {
         assertEquals(0, held.size(), "the second attempt has waited for the same store");
     }
 
+    /** The second store is next in turn. It is first hung, and then silent. */
+    @Test
+    void theSecondSickStoreOfFiveIsPassedOver() throws Exception {
+        lastSick = 2;
+        for (boolean silent : new boolean[] {false, true}) {
+            client.close();
+            held.clear();
+            holdsRequests = false;
+            leader = SICK;
+            growTo(5);
+            holdsRequests = true;
+            losesProbes = silent;
+            leader = 3;
+            client.get("key").join();
+            assertEquals(1, held.size(), silent ? "silent" : "hung");
+        }
+    }
+
     /** Returns when the get has left the sick store. */
     private CompletableFuture<?> getFromSickStore() throws Exception {
         holdsRequests = true;
@@ -139,7 +164,7 @@ class SickStoreTest {
 
         @Override
         public void routes(RoutesRequest request, StreamObserver<RoutesResponse> answers) {
-            if (store == SICK && losesProbes) {
+            if (store <= lastSick && losesProbes) {
                 return;
             }
             RoutesResponse.Builder routes = RoutesResponse.newBuilder().setCluster("0123456789abcdef0123456789abcdef");
@@ -176,7 +201,7 @@ class SickStoreTest {
         private void serve(long id, StreamObserver<ResponseFrame> answers) {
             Response.Builder response = Response.newBuilder().setId(id);
             Runnable send = () -> answers.onNext(ResponseFrame.newBuilder().addResponses(response).build());
-            if (store == SICK && holdsRequests) {
+            if (store <= lastSick && holdsRequests) {
                 response.getErrorBuilder().setKind(Kind.NOT_LEADER);
                 held.add(send);
                 return;

@@ -171,6 +171,7 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
         }
         silentSince = Loop.now();
         stalledUntil = 0;
+        store.markHeard();
         wire.request(1);
         for (Response response : frame.getResponsesList()) {
             Batch batch = inFlight.get(response.getId());
@@ -219,7 +220,7 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
         // A store that answers probes is only slow. Repeating the requests would add to its work.
         long deadMs = outdated ? silentMs : Math.min(silentMs, now - store.probeAnsweredAt);
         if (!outdated && silentMs > PROBE_AFTER_MS) {
-            store.probe();
+            store.onLate();
         }
         if (takesCalls() && deadMs > STALL_MS) {
             store.markSuspect();
@@ -277,6 +278,11 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
                 store.markSlow();
                 if (Loop.now() - silentSince >= PROBE_AFTER_MS) {
                     stalledUntil = Loop.now() + AVOID_MS;
+                }
+                // The next replica may hang too, and no probe shows that.
+                Route route = core.router.cached(batch.key());
+                if (route != null && route.isWide() && route.leader == store.id) {
+                    route.leader = region.getLeaderStore();
                 }
                 remove(batch).lose(store + " has lost the leadership without an answer");
             }

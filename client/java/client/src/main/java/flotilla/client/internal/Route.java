@@ -40,6 +40,16 @@ public final class Route {
         return older || epochRefusals >= EPOCH_REFUSALS_MAX;
     }
 
+    /** Whether the region has so many replicas that a second one may be sick. */
+    boolean isWide() {
+        return stores.size() > 3;
+    }
+
+    /** Whether a store of a wide region is late with its answer to a probe. */
+    boolean isMute(Store store) {
+        return isWide() && store.isMute();
+    }
+
     void learnBasis(Response response) {
         if (response.hasFences()) {
             fences = response.getFences();

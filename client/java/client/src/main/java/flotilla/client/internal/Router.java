@@ -114,11 +114,17 @@ public final class Router {
     Store pick(Route route, boolean follower) {
         Store leader = stores.get(route.leader);
         boolean leaderUsable = leader != null && leader.isUsable();
-        if (leaderUsable && !follower) {
+        if (leaderUsable && !follower && !route.isMute(leader)) {
             return leader;
+        }
+        if (!leaderUsable) {
+            probeFollowers(route);
         }
         List<Store> others = Futures.map(route.stores, stores::get);
         others.removeIf(store -> store == null || store == leader || !store.isUsable() || leaderUsable && store.isSlow());
+        if (leaderUsable || !others.stream().allMatch(route::isMute)) {
+            others.removeIf(route::isMute);
+        }
         if (others.isEmpty()) {
             return leader;
         }
@@ -129,13 +135,25 @@ public final class Router {
         return other;
     }
 
+    void probeFollowersOf(Store leader) {
+        routes.values().stream().filter(route -> route.leader == leader.id).forEach(this::probeFollowers);
+    }
+
+    /** Finds a second sick store of a wide region before a call turns to it. */
+    private void probeFollowers(Route route) {
+        if (route.isWide()) {
+            route.stores.stream().filter(id -> id != route.leader && stores.containsKey(id))
+                .map(stores::get).forEach(Store::probe);
+        }
+    }
+
     /** Another replica in the place of a stalled store. It leads by now, or names the leader. */
     Store avoidStalled(Route route, Store picked) {
         if (picked == null || !picked.isStalled()) {
             return picked;
         }
         List<Store> others = Futures.map(route.stores, stores::get);
-        others.removeIf(store -> store == null || store.isStalled() || !store.isUsable());
+        others.removeIf(store -> store == null || store.isStalled() || !store.isUsable() || route.isMute(store));
         return others.isEmpty() ? picked : others.get(ThreadLocalRandom.current().nextInt(others.size()));
     }
 
@@ -146,7 +164,8 @@ public final class Router {
         if (hint != 0 && hint != store) {
             learnAddress(hint, error.getLeader().getAddress());
             route.leader = hint;
-            return stores.containsKey(hint) && stores.get(hint).isUsable() && !stores.get(hint).isStalled();
+            Store named = stores.get(hint);
+            return named != null && named.isUsable() && !named.isStalled() && !route.isMute(named);
         }
         if (error.getKind() != Kind.BUSY && error.getKind() != Kind.DISK_FULL && error.getKind() != Kind.TOO_OLD) {
             route.passOver(store);

@@ -18,6 +18,7 @@ final class Store {
     private static final int FORWARD_LEVEL = 4;
     private static final long PROBE_INTERVAL_MS = 400;
     private static final long SUSPECT_PROBE_INTERVAL_MS = 100;
+    private static final long MUTE_MS = 250;
     private static final long SLOW_MS = 2_000;
     private static final int WAYS_MAX = 5;
     /** A detour ends after so many direct answers in a row, because a bad link may come and go. */
@@ -33,7 +34,9 @@ final class Store {
     private final Core core;
     private boolean suspect;
     private boolean probing;
+    private boolean owesAnswer;
     private long probedAt;
+    private long followersProbedAt;
     private long slowUntil;
     private int directAnswers;
     /** Renewals have the second stream, so that they never wait behind writes. */
@@ -65,6 +68,7 @@ final class Store {
             address = newAddress;
             server = newAddress;
             suspect = false;
+            owesAnswer = false;
         }
     }
 
@@ -113,12 +117,31 @@ final class Store {
         return streams[0] != null && streams[0].isStalled();
     }
 
+    /** Whether the answer to a probe is late. The store need not be suspect yet. */
+    boolean isMute() {
+        return owesAnswer && Loop.now() - probedAt >= MUTE_MS;
+    }
+
+    void markHeard() {
+        owesAnswer = false;
+    }
+
+    /** A stream has heard nothing for too long. The followers in the wide regions that this store leads get a probe too. */
+    void onLate() {
+        probe();
+        if (Loop.now() - followersProbedAt >= MUTE_MS) {
+            followersProbedAt = Loop.now();
+            core.router.probeFollowersOf(this);
+        }
+    }
+
     /** Looks for the best way, unless that was done just now. */
     void probe() {
         if (probing || Loop.now() - probedAt < (suspect ? SUSPECT_PROBE_INTERVAL_MS : PROBE_INTERVAL_MS)) {
             return;
         }
         probing = true;
+        owesAnswer = true;
         probedAt = Loop.now();
         String target = address;
         CompletableFuture<String> direct = reach(target, target);
@@ -127,6 +150,7 @@ final class Store {
             .thenCompose(relay -> core.loop.sleep(Hedge.HEAD_START_MS).thenApply(slept -> relay))
         ).whenComplete((way, error) -> {
             probing = false;
+            owesAnswer = false;
             if (target.equals(address)) {
                 take(way);
             }
@@ -145,6 +169,7 @@ final class Store {
         return core.router.probe(way, target).handle((page, error) -> {
             // A denial is an answer too. A relay of version 0.3 drops the feature level, and would drop stamps.
             if (error == null ? way.equals(target) || page.getFeatureLevel() != 0 : Rpc.isDenial(error)) {
+                owesAnswer &= !way.equals(server);
                 return way;
             }
             throw new UnavailableException(way + " does not lead to " + target);

@@ -97,7 +97,7 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
         long silentMs = Loop.now() - heardAt;
         long probeAfterMs = core.router.level >= QUICK_LEVEL ? QUICK_PROBE_AFTER_MS : PROBE_AFTER_MS;
         if (silentMs > probeAfterMs) {
-            store.probe();
+            store.onLate();
         }
         // A store that receives nothing still sends heartbeats for a while, so the failures of other calls count too.
         long deadMs = Loop.now() - Math.max(store.isUsable() ? heardAt : openedAt, store.probeAnsweredAt);
