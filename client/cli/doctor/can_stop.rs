@@ -325,6 +325,8 @@ impl Verdict {
         verdict.lag = largest_lags(groups);
         let unseen = survey.servers.values().filter(|server| server.status.is_err());
         verdict.unseen = unseen.map(|server| server.address.clone()).collect();
+        // A store with a new disk passes the probe at the address of the store that it has replaced.
+        verdict.unseen.retain(|address| !survey.answered_at.contains_key(address));
         verdict.pointless = match planned_stop::is_too_small(survey, groups, name) {
             _ if verdict.can_stop => None,
             true => Some(("the cluster has fewer than 3 such servers", Duration::ZERO)),
