@@ -70,6 +70,16 @@ fn nodes_are_servers_and_clients_and_users_are_only_clients() {
 }
 
 #[test]
+fn keys_are_of_the_type_with_the_cheapest_handshake() {
+    let (ca, (_dir, authority)) = (issue::Ca::generate().unwrap(), init());
+    let node = fs::read_to_string(authority.node_dir("a.example").join(KEY_FILE)).unwrap();
+    for key in [ca.key, node] {
+        let key = rcgen::KeyPair::from_pem(&key).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
+}
+
+#[test]
 fn keys_are_private_and_no_holder_has_the_key_of_the_ca() {
     let (dir, authority) = init();
     authority.add_ca().unwrap();

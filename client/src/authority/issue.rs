@@ -1,4 +1,5 @@
 //! Creates keys and certificates. All keys are ECDSA P-256, which Java and browsers accept too.
+//! With P-384, the default of `rcgen`, a handshake costs many times as much CPU.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -9,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
 };
 use rustls::pki_types::{DnsName, ServerName};
 use time::OffsetDateTime;
@@ -38,7 +39,7 @@ pub struct Ca {
 
 impl Ca {
     pub fn generate() -> Result<Issued> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let name = format!("{CA_NAME}{:016x}", rand::random::<u64>());
         let certificate = ca_params(&name).self_signed(&key)?;
         Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
@@ -97,7 +98,7 @@ impl Ca {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = params.signed_by(&key, &self.issuer)?;
         Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
     }
