@@ -12,9 +12,10 @@
 //! 5. When the stream breaks, jobs that were sent are *lost* and queued ones are *unsent*. A store
 //!    that shuts down closes the stream and confirms that it answered everything that it accepted;
 //!    then all others are *unsent*, too.
-//! 6. When the credentials change, the task sends no more frames, waits for the responses in
-//!    flight, and opens another stream. No job fails because of that.
-//! 7. The same happens when the way to the store changes, but a silent stream is not waited for.
+//! 6. When the credentials change, the old stream serves until another one is open. Then the task
+//!    waits for the responses in flight, and goes on there. No job fails because of that.
+//! 7. When the way to the store changes, the task sends no more frames, waits for the responses
+//!    unless the stream is silent, and opens another stream.
 //! 8. A connection that carries nothing while the store answers probes counts as broken.
 
 use std::collections::VecDeque;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
@@ -135,6 +137,8 @@ struct OpenStream {
     settled: bool,
     /// It leads to another store, which forwards the requests.
     relayed: bool,
+    /// Resolves when the credentials with which it was opened have changed.
+    outdated: Shared<BoxFuture<'static, ()>>,
 }
 
 /// Why a stream was not opened.
@@ -152,7 +156,6 @@ impl ConnectionTask {
                 continue;
             }
             let mut settled = false;
-            let changed = self.context.credentials.changed();
             let mut rerouted = pin!(self.health.rerouted());
             let opened = tokio::select! {
                 biased;
@@ -163,7 +166,7 @@ impl ConnectionTask {
                 Ok(mut stream) => {
                     self.health.clear_suspect();
                     tracing::debug!(store = self.health.store, "stream open");
-                    let Some(reason) = self.serve(&mut stream, changed, rerouted).await else {
+                    let Some(reason) = self.serve(&mut stream, rerouted).await else {
                         continue;
                     };
                     settled = stream.settled;
@@ -193,20 +196,11 @@ impl ConnectionTask {
 
     /// Connects while jobs continue to arrive and expire.
     async fn open(&mut self) -> Result<OpenStream, OpenError> {
-        let has_tls = self.context.credentials.has_tls();
-        let opening = tokio::time::timeout(
-            if has_tls { CONNECT_TIMEOUT + TLS_EXTRA_TIME } else { CONNECT_TIMEOUT },
-            open_stream(self.health.address.clone(), self.context.clone(), self.only_renews),
-        );
-        tokio::pin!(opening);
+        let mut opening = pin!(self.opening());
         let started = Instant::now();
         loop {
             tokio::select! {
-                opened = &mut opening => {
-                    return opened.unwrap_or_else(|_| {
-                        Err(OpenError::Failed(format!("{} does not answer", self.name())))
-                    });
-                }
+                opened = &mut opening => return opened,
                 closed = self.incoming.take(&mut self.queue), if !self.closed =>
                     self.closed = closed,
                 _ = self.tick.tick() => {
@@ -219,16 +213,37 @@ impl ConnectionTask {
         }
     }
 
+    /// Opens a stream. Its time limit starts when it is first polled.
+    fn opening(&self) -> impl Future<Output = Result<OpenStream, OpenError>> + use<> {
+        let (address, name) = (self.health.address.clone(), self.name());
+        let (context, only_renews) = (self.context.clone(), self.only_renews);
+        async move {
+            let has_tls = context.credentials.has_tls();
+            let limit = if has_tls { CONNECT_TIMEOUT + TLS_EXTRA_TIME } else { CONNECT_TIMEOUT };
+            let opened = tokio::time::timeout(limit, open_stream(address, context, only_renews));
+            let late = |_| Err(OpenError::Failed(format!("{name} does not answer")));
+            opened.await.unwrap_or_else(late)
+        }
+    }
+
+    /// Opens another stream when the credentials of `stream` have changed.
+    fn replacement(&self, stream: &OpenStream) -> BoxFuture<'static, Option<OpenStream>> {
+        let (outdated, opening) = (stream.outdated.clone(), self.opening());
+        Box::pin(async move {
+            outdated.await;
+            opening.await.ok()
+        })
+    }
+
     /// Serves the stream until it breaks (and returns why), or until no caller is left. Returns
-    /// `None` if the credentials have `changed` or the store is `rerouted`, and no request
-    /// is in flight any more.
+    /// `None` if an outdated stream has got no replacement or the store is `rerouted`, and no
+    /// request is in flight any more.
     async fn serve(
         &mut self,
         stream: &mut OpenStream,
-        changed: impl Future<Output = ()>,
         mut rerouted: impl Future<Output = ()> + Unpin,
     ) -> Option<String> {
-        let mut changed = pin!(changed);
+        let (mut replacement, mut next_stream) = (self.replacement(stream), None);
         let (mut has_changed, mut is_rerouted) = (false, false);
         // Time of the last response, or of the first request after an idle time.
         let mut silent_since = Instant::now();
@@ -246,7 +261,9 @@ impl ConnectionTask {
             // After the last handle was dropped, this stream serves the remaining jobs.
             let outdated = (has_changed || is_rerouted) && !self.closed;
             if outdated && self.inflight.is_empty() {
-                return None;
+                *stream = next_stream.take().filter(|_| !is_rerouted)?;
+                (replacement, has_changed) = (self.replacement(stream), false);
+                continue;
             }
             if !defer && !outdated && !self.send_frames(stream, &mut silent_since) {
                 return Some(self.drain_answers(stream).await);
@@ -268,7 +285,7 @@ impl ConnectionTask {
                         self.yield_to_callers().await;
                     }
                 }
-                () = &mut changed, if !has_changed => has_changed = true,
+                opened = &mut replacement, if !has_changed => (next_stream, has_changed) = (opened, true),
                 // Only wakes the loop, which then sends frames.
                 _ = stream.frames.reserve(), if !self.queue.is_empty() && stream.frames.capacity() == 0 => {}
                 _ = self.tick.tick(), if waiting => {
@@ -412,6 +429,7 @@ async fn open_stream(
     context: Arc<ClientContext>,
     only_renews: bool,
 ) -> Result<OpenStream, OpenError> {
+    let outdated = context.credentials.changed().boxed().shared();
     let channel = context.channel(&address).await.map_err(OpenError::Failed)?;
     let mut client = kv_client(channel.clone());
     let queued = if context.ops_max > 1 { FRAMES_QUEUED_BATCHED } else { FRAMES_QUEUED_SINGLE };
@@ -436,6 +454,7 @@ async fn open_stream(
         answers,
         settled: false,
         relayed: context.is_relayed(&address),
+        outdated,
     })
 }
 

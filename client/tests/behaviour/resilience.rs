@@ -125,3 +125,24 @@ async fn reads_complete_if_every_answer_takes_longer_than_a_first_attempt() {
     let at_leader = fake.read(|state| state.requests.iter().filter(|it| it.0 == 1).count());
     assert_eq!(at_leader, 1, "the scan knows that its pages are slow");
 }
+
+#[tokio::test]
+async fn after_new_credentials_the_old_stream_serves_until_another_one_is_open() {
+    let fake = FakeCluster::start().await;
+    let credentials = flotilla_client::Credentials::replaceable();
+    let builder = Client::builder().credentials(credentials.clone());
+    let client = builder.connect(&fake.addresses).await.unwrap();
+    client.put("a", "before").await.unwrap();
+    for change in 1..=2 {
+        fake.set(|state| state.holds_new_streams = true);
+        credentials.replace(None, "").unwrap();
+        client.put("a", "at the change").await.unwrap();
+        until(async || fake.read(|state| state.streams_begun > change)).await;
+        client.put("a", "during the handshake").await.unwrap();
+
+        fake.set(|state| state.holds_new_streams = false);
+        until(async || fake.read(|state| state.streams_closed >= change)).await;
+        client.put("a", "after").await.unwrap();
+    }
+    assert_eq!(fake.writes_of("a"), 7);
+}

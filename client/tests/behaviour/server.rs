@@ -79,6 +79,11 @@ pub struct ClusterState {
     pub scan_page: usize,
     /// The time that an answer on a stream needs to reach the client.
     pub delay: Duration,
+    /// New streams get no answer, as during a slow handshake.
+    pub holds_new_streams: bool,
+    /// The streams that were asked for, and those that the client has closed.
+    pub streams_begun: usize,
+    pub streams_closed: usize,
     /// Regions in a page of routes; `None` = range and limit are ignored, as in the first release.
     pub routes_page: Option<usize>,
     /// The routes of stores that know less than `regions`, or older ones.
@@ -347,6 +352,8 @@ impl Kv for Service {
         let header = header.map(|value| value.to_str().unwrap().to_owned());
         self.state.lock().unwrap().cluster_header = header;
         let (store, state) = (self.store, self.state.clone());
+        state.lock().unwrap().streams_begun += 1;
+        until(async || !state.lock().unwrap().holds_new_streams).await;
         let mut frames = request.into_inner();
         let (answers, outgoing) = mpsc::channel(64);
         tokio::spawn(async move {
@@ -378,6 +385,7 @@ impl Kv for Service {
                     return;
                 }
             }
+            state.lock().unwrap().streams_closed += 1;
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
     }
