@@ -7,6 +7,10 @@ use futures::future::BoxFuture;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint, Error};
 
+/// After a reload, each connection is replaced at a random moment within this time. A replacement
+/// pauses its messages for two round trips, and all handshakes at once would make those long.
+const REPLACEMENT_SPREAD: Duration = Duration::from_secs(4);
+
 /// Call it before the transport gets an address. Without a TLS directory it has no effect.
 pub fn use_process_tls(transport: &GrpcTransport) {
     if flotilla_server::tls::server().is_some() {
@@ -24,6 +28,11 @@ impl Connector for ProcessTls {
     }
 
     fn outdated(&self) -> BoxFuture<'static, ()> {
-        Box::pin(Credentials::process_default().changed())
+        let changed = Credentials::process_default().changed();
+        let delay = REPLACEMENT_SPREAD.mul_f64(rand::random());
+        Box::pin(async move {
+            changed.await;
+            tokio::time::sleep(delay).await;
+        })
     }
 }
