@@ -22,6 +22,9 @@ use crate::stamp::{BASIS_FRESH_FOR, Stamped};
 /// A frame is closed at this many bytes of keys and values. That is far below every receiver's
 /// limit, and small enough not to delay the next frame for long.
 const FRAME_BYTES_MAX: usize = 1 << 20;
+/// A request is closed at this many bytes. A store admits a request as a whole, and the writes of
+/// other clients wait until it is replicated. On a narrow link that takes seconds for a full frame.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// A frame that is not full is sent when it holds at least this fraction (one half) of the
 /// operations in flight. Fewer frames are larger and cost less CPU an operation (8 clients with
@@ -88,6 +91,8 @@ enum RequestKind {
 struct RequestBuilder {
     epoch: pb::Epoch,
     consistency: Consistency,
+    /// Of the keys and values of all operations.
+    bytes: usize,
     writes: BytesMut,
     keys: Vec<Bytes>,
     scan: Option<pb::Scan>,
@@ -463,21 +468,24 @@ fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, known: bool, e
     };
     let consistency = job.operation.consistency();
     let candidates = if known { &builders[..] } else { &[] };
-    let position = candidates.iter().position(|request| {
+    let position = candidates.iter().rposition(|request| {
         request.batch.region == job.region
             && request.batch.kind == kind
             && request.batch.takes(&job.operation)
             && request.epoch == job.epoch
             && request.consistency == consistency
     });
+    // An earlier request may have room, but there the job would overtake others.
+    let position = position.filter(|last| builders[*last].bytes + size <= REQUEST_BYTES_MAX);
     let position = position.unwrap_or_else(|| {
         builders.push(RequestBuilder {
             epoch: job.epoch,
             consistency,
+            bytes: 0,
             writes: match kind {
                 RequestKind::Writes => {
                     let one = size + WRITE_OVERHEAD;
-                    BytesMut::with_capacity((one * expected).min(FRAME_BYTES_MAX.max(one)))
+                    BytesMut::with_capacity((one * expected).min(REQUEST_BYTES_MAX.max(one)))
                 }
                 _ => BytesMut::new(),
             },
@@ -501,6 +509,7 @@ fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, known: bool, e
         Operation::Get { key, .. } => request.keys.push(key.clone()),
         Operation::Scan(range) => request.scan = Some(scan_request(range)),
     }
+    request.bytes += size;
     request.batch.jobs.push(Some(job));
 }
 

@@ -128,6 +128,19 @@ fn a_frame_is_closed_at_one_mebibyte_but_takes_one_large_value() {
     assert_eq!(jobs.len(), 1);
 }
 
+#[test]
+fn large_values_go_in_several_requests_and_keep_their_order() {
+    let sized = |bytes| (Operation::Put { key: "k".into(), value: vec![7; bytes].into() }, 1);
+    let (mut jobs, _outcomes) = queue([30_000, 30_000, 60_000, 1, 200_000, 2].map(sized));
+    let frame = InflightRequests::new(100).pack(&mut jobs).unwrap();
+    let sizes = |request: &pb::Request| -> Vec<usize> {
+        let batch = pb::WriteBatch::decode(request.writes.clone()).unwrap();
+        batch.writes.iter().map(|write| write.value.as_ref().unwrap().len()).collect()
+    };
+    let requests: Vec<_> = frame.requests.iter().map(sizes).collect();
+    assert_eq!(requests, [vec![30_000, 30_000], vec![60_000, 1], vec![200_000], vec![2]]);
+}
+
 #[tokio::test]
 async fn each_write_of_a_batch_gets_its_own_revision() {
     let (mut jobs, outcomes) = queue([(put("a", "1"), 7), (put("b", "2"), 7), (put("c", "3"), 7)]);

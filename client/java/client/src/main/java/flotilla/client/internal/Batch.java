@@ -20,11 +20,12 @@ final class Batch {
 
     final long id;
     final List<Call<?>> calls = new ArrayList<>();
+    /** Of the keys and values of all calls. */
+    int bytes;
     private final Core core;
     private final Route route;
     private long sentAt;
     private long deadline;
-    private int bytes;
     private int losses;
     private boolean tellsBasis;
     private boolean needsLeader;
@@ -45,7 +46,6 @@ final class Batch {
         for (Call<?> call : calls) {
             call.addTo(request, writes);
             call.inFlight = true;
-            bytes += call.bytes();
             losses = Math.max(losses, Math.min(call.losses, DOUBLINGS_MAX));
             deadline = Math.max(deadline, call.deadline);
         }

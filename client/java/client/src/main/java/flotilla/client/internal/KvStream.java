@@ -38,6 +38,8 @@ import java.util.concurrent.Future;
  */
 final class KvStream extends ClientCall.Listener<ResponseFrame> {
     private static final int FRAME_BYTES_MAX = 1 << 20;
+    /** A store admits a request as a whole, and the writes of other clients wait until it is replicated. */
+    private static final int REQUEST_BYTES_MAX = 64 << 10;
     private static final long PROBE_AFTER_MS = 250;
     private static final long STALL_MS = 700;
     private static final long LEADER_CHECK_MS = 200;
@@ -153,12 +155,15 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
             Map<Object, Batch> ofRegion = open.computeIfAbsent(call.route, route -> new HashMap<>());
             Object kind = call.alone ? call : call.batchKind();
             Batch batch = ofRegion.get(kind);
-            if (batch == null || batch.calls.size() == core.batchOperationsMax) {
+            if (batch == null
+                    || batch.calls.size() == core.batchOperationsMax
+                    || batch.bytes + call.bytes() > REQUEST_BYTES_MAX) {
                 batch = new Batch(core, ++lastId, call.route);
                 ofRegion.put(kind, batch);
                 batches.add(batch);
             }
             batch.calls.add(call);
+            batch.bytes += call.bytes();
             bytes += call.bytes();
         }
         return batches;
