@@ -22,7 +22,8 @@ use tokio::sync::Notify;
 
 /// A sender with at most so many bytes in flight never waits.
 const TINY_BYTES: usize = 1 << 10;
-/// The same while the whole store has little in flight. Many such senders can overload it together.
+/// The same while the whole store has little in flight, and no write waits. Many such senders can
+/// overload it together.
 const LIGHT_BYTES: usize = 64 << 10;
 const LIGHT_STORE_BYTES: usize = 256 << 10;
 const SHED_INTERVAL: Duration = Duration::from_millis(50);
@@ -62,10 +63,12 @@ impl Admission {
     #[inline]
     pub(super) fn submit(self: &Arc<Self>, sender: u64, backlog: usize, requests: Vec<Request>) {
         // A backup's pause has limits of its own, and its delay is no sign of an overload.
+        let has_waiting = self.has_task.load(Ordering::Acquire);
+        let is_calm = || !has_waiting && self.store.proposal_bytes() <= LIGHT_STORE_BYTES;
         let may_pass = backlog <= TINY_BYTES
-            || (backlog <= LIGHT_BYTES && self.store.proposal_bytes() <= LIGHT_STORE_BYTES)
+            || (backlog <= LIGHT_BYTES && is_calm())
             || self.pause.is_running();
-        match may_pass && !self.has_task.load(Ordering::Acquire) {
+        match may_pass && !has_waiting {
             true => self.pause.submit(requests),
             false => self.submit_in_turn(sender, may_pass, requests),
         }
