@@ -8,7 +8,7 @@ use crate::faults::driver::{Driver, Reply, Request};
 use crate::faults::languages::{Drivers, Language};
 use crate::faults::network::output;
 use crate::faults::{PATIENCE, Result};
-use flotilla_client::{Client, Consistency, LockGuard, Op, Txn};
+use flotilla_client::{Client, ClientBuilder, Consistency, LockGuard, Op, Txn};
 use flotilla_harness::programs;
 use flotilla_harness::wait::require;
 use std::path::PathBuf;
@@ -63,16 +63,9 @@ pub(super) async fn observe(
             });
         }
     }
-    let mut heavy = Vec::new();
-    for _ in 0..sickness.heavy_clients() {
-        heavy.push(builder().connect(&addresses).await?);
-    }
+    let heavy: Vec<_> = (0..sickness.heavy_clients()).map(|_| builder()).collect();
     if !heavy.is_empty() {
-        callers.spawn(recorder.clone().flood(move |number| {
-            let (heavy, key) =
-                (heavy[number % heavy.len()].clone(), format!("{PREFIX}large/{}", number % 16));
-            async move { drop(heavy.put(key, vec![0; FLOOD_BYTES]).await) }
-        }));
+        start_flood(heavy, addresses, recorder.clone(), &mut callers).await?;
     }
     let pids = machines.iter().map(|machine| cluster.pids(*machine)).collect();
     let victims = Victims { network: cluster.network, machines, pids, healthy };
@@ -83,6 +76,36 @@ pub(super) async fn observe(
         cluster.start_all()?;
     }
     Ok(report)
+}
+
+/// The heavy clients stand for other applications. They get a runtime of their own, so that their
+/// tasks do not delay those of the measured client.
+async fn start_flood(
+    builders: Vec<ClientBuilder>,
+    addresses: Vec<String>,
+    recorder: Recorder,
+    callers: &mut JoinSet<()>,
+) -> Result<()> {
+    let (report, connected) = tokio::sync::oneshot::channel();
+    let flood = async move {
+        let mut heavy = Vec::new();
+        for builder in builders {
+            match builder.connect(&addresses).await {
+                Ok(client) => heavy.push(client),
+                Err(error) => return drop(report.send(Err(error))),
+            }
+        }
+        let _ = report.send(Ok(()));
+        let put = |number: usize| {
+            let (heavy, key) =
+                (heavy[number % heavy.len()].clone(), format!("{PREFIX}large/{}", number % 16));
+            async move { drop(heavy.put(key, vec![0; FLOOD_BYTES]).await) }
+        };
+        recorder.flood(put).await;
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    callers.spawn_blocking(move || runtime.block_on(flood));
+    Ok(connected.await??)
 }
 
 async fn start_callers(
