@@ -22,8 +22,8 @@ use crate::members::{self, GroupRecord, Quarantine};
 use crate::transport::{Envelope, Payload};
 use crate::types::{ReplicaId, StoreId};
 use bytes::Bytes;
-use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
+use raft::{INVALID_INDEX, StateRole};
 
 /// Why a message was not processed.
 #[derive(Debug, PartialEq, Eq)]
@@ -137,7 +137,10 @@ impl Replica {
         vote::commit_by_vote(core, &message);
         let (kind, from, term) = (message.get_msg_type(), message.from, message.term);
         match kind {
-            MessageType::MsgHeartbeatResponse => probe::step_heartbeat_response(core, message),
+            MessageType::MsgHeartbeatResponse => {
+                end_snapshot_request(core, &message);
+                probe::step_heartbeat_response(core, message);
+            }
             // The remaining errors mean "no such peer" or "proposal dropped": nothing to do.
             _ => _ = core.raw.step(message),
         }
@@ -287,6 +290,22 @@ fn clear_snapshot_request(core: &mut Core, message: &Message) {
         && !message.reject
         && message.index >= progress.pending_request_snapshot
     {
-        progress.pending_request_snapshot = raft::INVALID_INDEX;
+        progress.pending_request_snapshot = INVALID_INDEX;
+    }
+}
+
+/// The empty replica of a child requests a snapshot, and may then get its state from its own store's
+/// split. Its heartbeat response shows that. raft-rs would still send it nothing but a snapshot, and a
+/// child with two such followers would commit nothing until then.
+#[inline]
+fn end_snapshot_request(core: &mut Core, response: &Message) {
+    let raft = &mut core.raw.raft;
+    if response.term == raft.term
+        && let Some(progress) = raft.mut_prs().get_mut(response.from)
+        && (1..=response.commit).contains(&progress.pending_request_snapshot)
+    {
+        progress.pending_request_snapshot = INVALID_INDEX;
+        progress.become_probe();
+        progress.next_idx = progress.matched.max(response.commit) + 1;
     }
 }

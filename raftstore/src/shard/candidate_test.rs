@@ -113,3 +113,21 @@ fn the_child_of_a_split_keeps_commands_for_a_moment_until_it_is_elected() {
         assert_eq!(voter.shard.statuses()[0].last_index, if elected { 2 } else { 0 });
     }
 }
+
+#[test]
+fn a_follower_that_gets_its_state_from_a_late_split_gets_entries_without_a_snapshot() {
+    let mut voter = Voter::following();
+    voter.shard.touch(GROUP, |replica| replica.campaign_once_created());
+    voter.hear(message(MessageType::MsgRequestVoteResponse, 2, 6));
+    let mut request = message(MessageType::MsgAppendResponse, 2, 6);
+    (request.reject, request.request_snapshot) = (true, 1);
+    voter.hear(request);
+    let mut gets_append = |commit| {
+        let mut response = message(MessageType::MsgHeartbeatResponse, 2, 6);
+        response.commit = commit;
+        let mut appends = voter.hear(response).into_iter().filter(|sent| sent.to == 2);
+        appends.any(|sent| sent.get_msg_type() == MessageType::MsgAppend && sent.index == commit)
+    };
+    assert!(!gets_append(0), "it is still empty");
+    assert!(gets_append(1));
+}
