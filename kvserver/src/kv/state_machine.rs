@@ -8,6 +8,7 @@
 mod attempts;
 mod install;
 mod leading;
+mod long_steps;
 mod reclaim;
 mod restore;
 mod settle;
@@ -45,6 +46,7 @@ use std::time::Instant;
 pub struct KvStateMachine {
     engine: Arc<dyn Engine>,
     loader: Loader,
+    long_steps: long_steps::LongSteps,
     /// The number of requests whose keys are still read ahead.
     read_ahead_left: AtomicUsize,
     catalog: SharedCatalog,
@@ -97,6 +99,7 @@ impl KvStateMachine {
         let garbage = Mutex::new(GarbageTracker::new(Instant::now()));
         Ok(Arc::new(KvStateMachine {
             loader: Loader::new(Arc::clone(&engine)),
+            long_steps: long_steps::LongSteps::default(),
             read_ahead_left: AtomicUsize::new(0),
             engine,
             catalog,
@@ -531,6 +534,10 @@ impl StateMachine for KvStateMachine {
         self.loader.progress()
     }
 
+    fn is_computing(&self) -> bool {
+        self.long_steps.is_running(Instant::now())
+    }
+
     fn sync(&self) -> Result<(), Fatal> {
         let point = self.begin_sync();
         self.engine.sync_in_background().map(|()| self.end_sync(point))
@@ -558,7 +565,7 @@ impl StateMachine for KvStateMachine {
     }
 
     fn on_leader_start(&self, group: GroupId, term: u64) {
-        self.grant_leases(group, term);
+        self.long_steps.run(|| self.grant_leases(group, term));
     }
 
     fn before_handover(&self, group: GroupId) -> Option<bytes::Bytes> {

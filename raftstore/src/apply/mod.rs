@@ -170,6 +170,12 @@ pub trait StateMachine: Send + Sync {
         None
     }
 
+    /// Whether the running apply or notification does long work in memory. That is no stall. It must
+    /// become `false` after a bounded time. Called at each tick; it must not block. Default: `false`.
+    fn is_computing(&self) -> bool {
+        false
+    }
+
     /// What shards must know if groups split and merge. `recovered` then has to count entries that
     /// are applied and not synced yet. Default: they do neither.
     fn reshape(&self) -> Option<&dyn Reshape> {

@@ -172,11 +172,12 @@ impl Router {
 
     /// Checks that the log and apply make progress. Called by the ticker.
     /// `read` identifies reads of the state machine that have not advanced since the last tick.
-    pub(crate) fn watch_progress(&self, now: Nanos, read: Option<u64>) {
+    pub(crate) fn watch_progress(&self, now: Nanos, read: Option<u64>, is_computing: bool) {
         let write = self.disk.lock().writing_since().map(|began| began.0);
         // An apply is counted at its beginning and at its end anyway, so this costs it nothing.
         let begun = self.metrics.apply_tasks.get_sample_count();
-        let apply = (begun > self.metrics.apply_seconds.get_sample_count()).then_some(begun);
+        let is_applying = begun > self.metrics.apply_seconds.get_sample_count();
+        let apply = (is_applying && !is_computing).then_some(begun);
         let mut stalls = self.stalls.lock();
         let change = stalls.tick(now, write, read.or(apply));
         self.log_may_wait

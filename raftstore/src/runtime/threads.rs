@@ -321,7 +321,7 @@ pub(crate) fn run_ticker(
         shell.router.watch_disk(now);
         let read = state_machine.read_progress();
         let is_stuck = std::mem::replace(&mut last_read, read) == read;
-        shell.router.watch_progress(now, read.filter(|_| is_stuck));
+        shell.router.watch_progress(now, read.filter(|_| is_stuck), state_machine.is_computing());
         shell.router.broadcast(|| ShardMessage::Tick);
     }
 }

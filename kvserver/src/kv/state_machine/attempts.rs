@@ -22,12 +22,16 @@ pub(super) struct Unfinished {
     misses: Vec<(GroupId, Miss)>,
 }
 
+/// A split or merge rewrites all sessions of its region, however small its entry is.
+fn reshapes(tasks: &[GroupApply]) -> bool {
+    let mut commands = tasks.iter().flat_map(|task| &task.entries).flat_map(|e| &e.commands);
+    commands.any(|command| command.first() == Some(&reshape::TAG))
+}
+
 impl KvStateMachine {
     /// See [`flotilla_raftstore::StateMachine::try_apply`].
     pub(super) fn apply_from_memory(&self, tasks: &mut [GroupApply]) -> Result<bool, Fatal> {
-        // A split or merge rewrites all sessions of its region, however small its entry is.
-        let mut commands = tasks.iter().flat_map(|task| &task.entries).flat_map(|e| &e.commands);
-        if commands.any(|command| command.first() == Some(&reshape::TAG)) {
+        if reshapes(tasks) {
             return Ok(false);
         }
         let mut unfinished = self.apply_lock.lock();
@@ -37,6 +41,13 @@ impl KvStateMachine {
 
     /// Applies a new batch, or the rest of the last one. Blocks on the disk.
     pub(super) fn apply_with_loads(&self, tasks: &mut [GroupApply]) -> Result<(), Fatal> {
+        match reshapes(tasks) {
+            true => self.long_steps.run(|| self.attempt_until_done(tasks)),
+            false => self.attempt_until_done(tasks),
+        }
+    }
+
+    fn attempt_until_done(&self, tasks: &mut [GroupApply]) -> Result<(), Fatal> {
         let mut applying = self.apply_lock.lock();
         let mut left = match applying.tasks.is_empty() {
             true => self.first_attempt(tasks)?,
