@@ -182,7 +182,7 @@ impl Stores {
                 writes_per_second,
                 middle_key: middle.clone(),
                 // As a store does, if all its sessions have records.
-                session_key: if session_bytes >= 8 << 20 {
+                session_key: if session_bytes >= 2 << 20 {
                     middle.clone()
                 } else {
                     Default::default()

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 /// A region is split by load only above this share of a store's mean load. Smaller ones can be
 /// balanced as they are, and more regions would only make batches smaller.
 const BUSY_SHARE: f64 = 0.6;
-/// Small regions are merged up to this many bytes of sessions: half of what makes a store ask for a split.
-const MERGE_SESSION_BYTES: u64 = 4 << 20;
+/// Small regions are merged up to this many bytes of sessions: half of what can make a store ask for a split.
+const MERGE_SESSION_BYTES: u64 = 1 << 20;
 /// No merge, not even for a key group, goes beyond this. At 24 MiB a region takes no more TTL records.
 const MERGE_SESSION_BYTES_MAX: u64 = 20 << 20;
 

@@ -160,9 +160,9 @@ impl RegionView<'_> {
         self.stats.bytes.max(WEIGHT_MIN)
     }
 
-    /// A split of it occupies the apply thread of its stores for 100 ms or more.
+    /// A split of it occupies the apply thread of its stores for tens of milliseconds or more.
     pub fn has_many_sessions(&self) -> bool {
-        self.stats.session_bytes > (4 << 20)
+        self.stats.session_bytes > (1 << 20)
     }
 
     pub fn is_changing(&self) -> bool {

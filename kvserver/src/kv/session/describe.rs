@@ -54,12 +54,17 @@ pub(crate) fn page(
     Ok(page)
 }
 
+/// It differs between regions. Otherwise those that grow evenly would all be due at the same moment.
+fn split_bytes(group: GroupId) -> u64 {
+    REGION_SPLIT_BYTES + u64::from(crc32c::crc32c(&group.0.to_be_bytes())) % REGION_SPLIT_BYTES
+}
+
 /// The bytes of a region's sessions without remembered results. If their records need a split, also
 /// the key that halves those records; else an empty key.
 pub(crate) fn size(view: &dyn View, group: GroupId) -> Result<(u64, Bytes), Fatal> {
     let totals = table::totals(view, group)?;
     let mut sample = Vec::new();
-    if totals.record_bytes >= REGION_SPLIT_BYTES {
+    if totals.record_bytes >= split_bytes(group) {
         // Session ids are random, so the first sessions are a random sample.
         let (start, end) = (table::key(group, SHARES_ID + 1, b""), keys::sessions(group).1);
         for pair in overlay::range(view, Column::System, &start, &end).take(SAMPLE_RECORDS) {

@@ -47,5 +47,6 @@ pub const REGION_KEY_BYTES_MAX: u64 = 24 << 20;
 pub const REGION_LOCK_BYTES_MAX: u64 = 28 << 20;
 /// A renewable session with at most so many records in a region counts as a lock.
 pub const LOCK_KEYS_MAX: u64 = 4;
-/// If the TTL and ephemeral records of a region need this many bytes, its leader asks for a split.
-pub const REGION_SPLIT_BYTES: u64 = 8 << 20;
+/// If the TTL and ephemeral records of a region need between once and twice this many bytes, its leader
+/// asks for a split. A split rewrites them all in one step, and the store applies nothing else meanwhile.
+pub const REGION_SPLIT_BYTES: u64 = 2 << 20;

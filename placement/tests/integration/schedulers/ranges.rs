@@ -24,9 +24,9 @@ fn large_regions_are_split_and_merged_again_long_after_they_have_shrunk() {
 fn a_small_region_with_many_sessions_is_split_and_merged_only_when_they_have_ended() {
     let mut cluster = settled(&[""; 3], 1);
     cluster.set(Limit::MergeAfterMs, 0);
-    cluster.change_all(|group| group.stats.session_bytes = 20 << 20);
+    cluster.change_all(|group| group.stats.session_bytes = 5 << 20);
     assert_eq!((cluster.work().merges, cluster.regions().len()), (0, 4));
-    cluster.change_all(|group| group.stats.session_bytes = 1_500_000);
+    cluster.change_all(|group| group.stats.session_bytes = 375_000);
     cluster.work();
     assert!((2..=3).contains(&cluster.regions().len()));
     cluster.change_all(|group| group.stats.session_bytes = 0);
@@ -37,7 +37,7 @@ fn a_small_region_with_many_sessions_is_split_and_merged_only_when_they_have_end
 #[test]
 fn a_store_splits_one_region_with_many_sessions_at_a_time() {
     let mut cluster = settled(&[""; 3], 12);
-    cluster.change_all(|group| group.stats.session_bytes = 9 << 20);
+    cluster.change_all(|group| group.stats.session_bytes = 3 << 20);
     let mut count = cluster.regions().len();
     for _ in 0..120 {
         cluster.run(1);
