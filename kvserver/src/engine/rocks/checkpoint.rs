@@ -16,27 +16,23 @@
 //! `System` records of the last file, if any: an SST file for a few records would cost more syncs
 //! and leave many small files.
 //!
-//! ```text
-//! version u8 = 1, then: key length u32 | value length u32, all ones: deleted | key | value
-//! ```
-//!
 //! One thread at a time makes a checkpoint; any thread may read.
 
 use super::LOWEST_KEY;
 use super::options::{COMPRESSION, file_options};
 use super::packed::{PackedMap, Packer};
 use super::read::{FrozenRocks, RocksView};
+use super::system_changes::{SystemChanges, packed_bytes};
 use crate::engine::memtable::{Base, GroupCheckpoint, Merged, Throttle};
 use crate::engine::{
     CACHE_BYTES, Column, Frozen, Histogram, KeyRange, OpenError, Order, PageBuilder, Pair,
     RangeMove, RangeStats, RecordIter, RocksEngine, View, Visitor, group_of, remove_if_exists,
 };
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId};
 use parking_lot::Mutex;
 use rocksdb::{DBCompressionType, SstFileWriter, WriteBatch};
 use rustix::fs::{Advice, fadvise};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -47,12 +43,8 @@ const SYSTEM_KEY: &[u8] = b"";
 const FILES: [&str; 2] = ["next.checkpoint", "next.checkpoint-data"];
 /// Less data gets no file of its own: nothing would ever merge many small files in the last level.
 const DATA_FILE_BYTES_MIN: u64 = 4 << 20;
-/// RocksDB compresses its last level when that is larger than this.
-const UNCOMPRESSED_BYTES_MAX: u64 = 256 << 20;
-const VERSION: u8 = 1;
 /// Checkpoints up to this size go through RocksDB's WAL: about three thousand small records.
 const WAL_BYTES_MAX: usize = 256 << 10;
-const DELETED: u32 = u32::MAX;
 /// More files than this in level 0 slow down reads: a checkpoint waits for compactions.
 const LEVEL_0_FILES_MAX: u64 = 24;
 /// Packed `System` records beyond this go to their own column family, and not into every later file.
@@ -61,9 +53,6 @@ const PACKED_BYTES_MAX: usize = 1 << 20;
 const READ_BYTES: usize = 128 << 10;
 /// Records between two calls of the throttle.
 const STEP: usize = 64;
-
-/// `System` records: key → value, `None` = deleted.
-type SystemChanges = BTreeMap<Bytes, Option<Bytes>>;
 
 /// RocksDB as the storage below a memtable.
 pub struct RocksBase {
@@ -109,7 +98,8 @@ impl RocksBase {
         let (first, last) = (data.first()?.bounds()?.0, data.last()?.bounds()?.1);
         let below = self.engine.approximate_bytes(LOWEST_KEY, first);
         let within = self.engine.approximate_bytes(first, last);
-        let is_compressed = within == 0 && below > UNCOMPRESSED_BYTES_MAX;
+        // RocksDB compresses its last level when that is not the base level.
+        let is_compressed = within == 0 && below > self.engine.base_level_bytes;
         let compression = if is_compressed { COMPRESSION } else { DBCompressionType::None };
         (below >= within.max(self.data_file_bytes_min)).then_some(compression)
     }
@@ -172,7 +162,7 @@ impl RocksBase {
         let mut changed = self.changed.lock();
         let mut batch = WriteBatch::default();
         if !changed.is_empty() {
-            add_system_changes(&mut batch, &self.engine, std::mem::take(&mut changed));
+            add_system_changes(&mut batch, &self.engine, &std::mem::take(&mut changed));
         }
         let (data_family, system_family) = self.engine.families();
         let system = groups.iter().map(|group| group.system.sorted(&Throttle::off()));
@@ -193,36 +183,28 @@ impl RocksBase {
         data: Vec<Merged<'_>>,
         throttle: &Throttle<'_>,
     ) -> Result<&[PathBuf], Fatal> {
-        let packed: usize = self
-            .changed
-            .lock()
-            .iter()
-            .map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len))
-            .sum();
-        if packed > PACKED_BYTES_MAX {
+        if self.changed.lock().as_bytes().len() > PACKED_BYTES_MAX {
             self.write_to_wal(&[], Vec::new())?;
         }
         let mut changed = self.changed.lock();
-        for group in groups {
-            let copy = Bytes::copy_from_slice;
-            changed.extend(
-                group
-                    .system
-                    .sorted(&Throttle::off())
-                    .map(|(key, value)| (copy(key), value.map(copy))),
-            );
-        }
+        let newer = groups.iter().flat_map(|group| group.system.sorted(&Throttle::off()));
+        let mut all = changed.followed_by(newer);
         // Under steady load every checkpoint is a file: groups that came and went must not pile up.
-        let stored = self.engine.pinned();
-        changed.retain(|key, value| value.is_some() || stored.get(Column::System, key) != Ok(None));
-        drop(stored);
+        // A larger record is in one file only, and a lookup for each delete of a split takes seconds.
+        if packed_bytes(&all) <= PACKED_BYTES_MAX {
+            let stored = self.engine.pinned();
+            all.retain(|(key, value)| {
+                value.is_some() || stored.get(Column::System, key) != Ok(None)
+            });
+        }
+        *changed = SystemChanges::encode(&all);
         self.engine.wait_for_compactions(LEVEL_0_FILES_MAX)?;
-        let (system, [first, second]) = (encode(&changed), &self.files);
+        let (system, [first, second]) = (changed.as_bytes(), &self.files);
         let Some(compression) = self.data_file(&data) else {
-            Self::write_file(first, DBCompressionType::None, Some(&system), data, throttle)?;
+            Self::write_file(first, DBCompressionType::None, Some(system), data, throttle)?;
             return Ok(&self.files[..1]);
         };
-        Self::write_file(first, DBCompressionType::None, Some(&system), Vec::new(), throttle)?;
+        Self::write_file(first, DBCompressionType::None, Some(system), Vec::new(), throttle)?;
         Self::write_file(second, compression, None, data, throttle)?;
         Ok(&self.files)
     }
@@ -430,53 +412,23 @@ pub(super) fn merge_system_records(engine: &RocksEngine, dir: &Path) -> Result<(
     else {
         return Ok(());
     };
-    let Some(changes) = decode(record) else {
+    let Some(changes) = SystemChanges::decode(record) else {
         return Err(OpenError::damaged(dir, "the system records of its last checkpoint are cut"));
     };
     let mut batch = WriteBatch::default();
-    add_system_changes(&mut batch, engine, changes);
+    add_system_changes(&mut batch, engine, &changes);
     engine.write_synced(batch).map_err(|e| OpenError::io(dir, e))
 }
 
-fn add_system_changes(batch: &mut WriteBatch, engine: &RocksEngine, changes: SystemChanges) {
+fn add_system_changes(batch: &mut WriteBatch, engine: &RocksEngine, changes: &SystemChanges) {
     let (data, system) = engine.families();
-    for (key, value) in changes {
+    for (key, value) in changes.iter() {
         match value {
             Some(value) => batch.put_cf(system, key, value),
             None => batch.delete_cf(system, key),
         }
     }
     batch.delete_cf(data, SYSTEM_KEY);
-}
-
-fn encode(changes: &SystemChanges) -> Vec<u8> {
-    let mut out = vec![VERSION];
-    for (key, value) in changes {
-        let length = value.as_ref().map_or(DELETED, |value| value.len() as u32);
-        out.extend_from_slice(&(key.len() as u32).to_le_bytes());
-        out.extend_from_slice(&length.to_le_bytes());
-        out.extend_from_slice(key);
-        out.extend_from_slice(value.as_deref().unwrap_or_default());
-    }
-    out
-}
-
-/// `None` when the bytes are truncated or of another version.
-fn decode(mut bytes: Bytes) -> Option<SystemChanges> {
-    let mut changes = SystemChanges::new();
-    if bytes.try_get_u8().ok()? != VERSION {
-        return None;
-    }
-    while bytes.has_remaining() {
-        let key = bytes.try_get_u32_le().ok()?;
-        let value = bytes.try_get_u32_le().ok()?;
-        let mut cut =
-            |length: u32| (bytes.len() >= length as usize).then(|| bytes.split_to(length as usize));
-        let key = cut(key)?;
-        let value = if value == DELETED { None } else { Some(cut(value)?) };
-        changes.insert(key, value);
-    }
-    Some(changes)
 }
 
 #[cfg(test)]

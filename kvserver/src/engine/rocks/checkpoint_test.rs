@@ -143,24 +143,6 @@ fn a_fold_that_is_cut_anywhere_is_done_again() {
 }
 
 #[test]
-fn system_records_survive_encoding_and_a_cut_is_seen() {
-    let bytes = Bytes::from_static;
-    let changes: SystemChanges = [
-        (bytes(b"a"), Some(bytes(b"value"))),
-        (bytes(b"b"), None),
-        (bytes(b"c"), Some(bytes(b""))),
-    ]
-    .into();
-    let encoded = Bytes::from(encode(&changes));
-    assert_eq!(decode(encoded.clone()).as_ref(), Some(&changes));
-    let whole_records = [1, 1 + 8 + 6, 1 + 8 + 6 + 8 + 1];
-    for cut in (0..encoded.len()).filter(|cut| !whole_records.contains(cut)) {
-        assert_eq!(decode(encoded.slice(..cut)), None, "cut at {cut}");
-    }
-    assert_eq!(decode(bytes(&[2])), None);
-}
-
-#[test]
 fn many_system_records_are_not_packed_into_every_file() {
     let dir = tempfile::tempdir().unwrap();
     let (base, group, value) =
@@ -170,7 +152,7 @@ fn many_system_records_are_not_packed_into_every_file() {
         system.set(&key, Some(&value));
         let changes = GroupCheckpoint { group, data: &Layers::default(), system: &system.into() };
         base.checkpoint(&[changes], &[], &Throttle::off()).unwrap();
-        assert!(base.changed.lock().keys().eq([&key]));
+        assert!(base.changed.lock().iter().map(|(key, _)| key).eq([&key[..]]));
     }
     drop(base);
     let mut records = 0;
@@ -183,8 +165,10 @@ fn many_system_records_are_not_packed_into_every_file() {
 
 #[test]
 fn no_packed_record_panics() {
-    let changes = [("a".into(), Some("value".into())), ("b".into(), None)].into();
-    flotilla_raftstore::fuzz::check(&encode(&changes), |bytes| decode(bytes).is_some());
+    let changes = SystemChanges::encode(&[(b"a", Some(b"value")), (b"b", None)]);
+    flotilla_raftstore::fuzz::check(changes.as_bytes(), |bytes| {
+        SystemChanges::decode(bytes).is_some()
+    });
 }
 
 /// Gives the data of every checkpoint of `data_file_bytes_min` its own file, if its keys are new.

@@ -11,8 +11,6 @@ use std::time::Duration;
 const LEVEL_0_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// If compactions have failed and level 0 has not shrunk for so long, they will not go on.
 const LEVEL_0_TIMEOUT: Duration = Duration::from_secs(60);
-/// RocksDB keeps the level into which it compacts level 0 near 256 MiB. One above this size is another.
-const BASE_LEVEL_BYTES_MAX: usize = 512 << 20;
 
 impl RocksEngine {
     /// Compacts the records of `[start, end)` down to the last level, where tombstones are dropped;
@@ -66,7 +64,7 @@ impl RocksEngine {
         let mut files =
             self.db.live_files().map_err(|e| Fatal::new("list the KV database's files", e))?;
         files.retain(|file| file.column_family_name == self.data);
-        let base_level = base_level(&files);
+        let base_level = base_level(&files, self.base_level_bytes);
         let mut found = vec![FileStats::default(); ranges.len()];
         for file in &files {
             let (Some(first), Some(last)) = (&file.start_key, &file.end_key) else { continue };
@@ -121,11 +119,12 @@ impl RocksEngine {
     }
 }
 
-/// The level into which RocksDB compacts level 0; or 0 if that level has no files.
-fn base_level(files: &[LiveFile]) -> i32 {
+/// The level into which RocksDB compacts level 0; or 0 if that level has no files. RocksDB keeps it near
+/// `target_bytes`, so a level of twice that size is another one.
+fn base_level(files: &[LiveFile], target_bytes: u64) -> i32 {
     let level = files.iter().map(|file| file.level).filter(|level| *level > 0).min().unwrap_or(0);
     let bytes: usize = files.iter().filter(|file| file.level == level).map(|file| file.size).sum();
-    if bytes <= BASE_LEVEL_BYTES_MAX { level } else { 0 }
+    if bytes as u64 <= 2 * target_bytes { level } else { 0 }
 }
 
 /// What the SST files of a key range have together.

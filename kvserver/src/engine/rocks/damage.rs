@@ -68,7 +68,7 @@ impl RocksEngine {
         let fatal = |e: rocksdb::Error| Fatal::new(WHAT, e);
         let number: u64 = self.data[DATA.len()..].parse().unwrap_or(0);
         let next = format!("{DATA}{}", number + 1);
-        let family = family_options(&next, &self.cache).map_err(fatal)?;
+        let family = family_options(&next, &self.cache, self.base_level_bytes).map_err(fatal)?;
         self.db.create_cf(&next, &family).map_err(fatal)?;
         let to = self.db.cf_handle(&next).expect("it was just created");
         let mut options = WriteOptions::default();

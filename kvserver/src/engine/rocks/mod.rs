@@ -24,6 +24,7 @@ mod open;
 mod options;
 mod packed;
 mod read;
+mod system_changes;
 
 pub use checkpoint::RocksBase;
 pub(crate) use options::COMPACTION_BYTES_MAX;
@@ -71,6 +72,8 @@ pub struct RocksEngine {
     cache: Cache,
     /// For gets that must not read the disk.
     cached: ReadOptions,
+    /// See [`options::base_level_bytes`].
+    base_level_bytes: u64,
     /// The name of the data column family.
     data: String,
     /// Damage was found, and recorded, in this run.

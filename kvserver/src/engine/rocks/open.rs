@@ -2,7 +2,7 @@
 //! interrupted rewrite has left.
 
 use super::damage::is_damage;
-use super::options::{db_options, family_options};
+use super::options::{base_level_bytes, db_options, family_options};
 use super::{
     DATA, DATA_KEY, FORMAT, FORMAT_KEY, FORMAT_REWRITTEN, RocksEngine, SYSTEM, checkpoint, ingest,
     is_data_family, read,
@@ -43,8 +43,10 @@ impl RocksEngine {
         // A compaction that reads the damaged blocks would stop all writes before their groups are
         // dropped.
         let damaged = Self::damage(dir).is_some();
+        let disk = rustix::fs::statvfs(dir).map_err(|e| OpenError::io(dir, e))?;
+        let base_level_bytes = base_level_bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
         let families = names.iter().map(|name| {
-            let mut options = family_options(name, &cache)?;
+            let mut options = family_options(name, &cache, base_level_bytes)?;
             options.set_disable_auto_compactions(damaged);
             Ok(ColumnFamilyDescriptor::new(name, options))
         });
@@ -65,8 +67,18 @@ impl RocksEngine {
         let ingest = Mutex::new(ingest::IngestWriter::new(dir).map_err(|e| OpenError::io(dir, e))?);
         let dir = dir.to_owned();
         let cached = read::from_memory(ReadOptions::default());
-        let engine =
-            RocksEngine { db, dir, cache, cached, data, damage_noted, cancelled, paused, ingest };
+        let engine = RocksEngine {
+            db,
+            dir,
+            cache,
+            cached,
+            base_level_bytes,
+            data,
+            damage_noted,
+            cancelled,
+            paused,
+            ingest,
+        };
         checkpoint::merge_system_records(&engine, &engine.dir)?;
         Ok(engine)
     }

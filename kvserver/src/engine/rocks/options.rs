@@ -51,7 +51,20 @@ fn open_files_max() -> i32 {
     i32::try_from(files).unwrap_or(i32::MAX).clamp(32, 1_024)
 }
 
-pub(super) fn family_options(name: &str, cache: &Cache) -> Result<Options, rocksdb::Error> {
+/// The size of the *base level* on a disk of `disk_bytes`: the level into which level 0 is compacted.
+///
+/// Each compaction out of it rewrites much of the next level. A base level that holds several
+/// compactions of level 0 makes that rare. But a full disk can free space only if the base level fits
+/// into its reserve, so it takes a quarter of the default reserve.
+pub(super) fn base_level_bytes(disk_bytes: u64) -> u64 {
+    (disk_bytes / 80).clamp(256 << 20, 1 << 30)
+}
+
+pub(super) fn family_options(
+    name: &str,
+    cache: &Cache,
+    base_level_bytes: u64,
+) -> Result<Options, rocksdb::Error> {
     let mut table = table_options();
     table.set_block_cache(cache);
     // Filters and indexes are cached whole: cut into blocks they cost a quarter of the gets.
@@ -68,6 +81,7 @@ pub(super) fn family_options(name: &str, cache: &Cache) -> Result<Options, rocks
     options.set_max_write_buffer_number(4);
     if is_data_family(name) {
         options.set_level_zero_file_num_compaction_trigger(LEVEL_0_COMPACTION_FILES);
+        options.set_max_bytes_for_level_base(base_level_bytes);
     }
     Ok(options)
 }
@@ -142,6 +156,12 @@ mod tests {
         }
         let (live, cached) = ((RECORDS as usize - UNREAD) * VALUE.len(), engine.cache.get_usage());
         assert!((live..3 * live).contains(&cached), "{cached} bytes are cached");
+    }
+
+    #[test]
+    fn only_a_large_disk_gets_a_large_base_level() {
+        let mib = [1_u64, 20, 40, 4_000].map(|gib| base_level_bytes(gib << 30) >> 20);
+        assert_eq!(mib, [256, 256, 512, 1_024]);
     }
 
     #[test]
