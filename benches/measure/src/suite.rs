@@ -14,6 +14,8 @@ use std::time::Duration;
 pub const SPREAD_KEYS: u64 = 1_000_000;
 /// The keys of the rows whose data does not fit into the caches.
 const MANY_KEYS: KeyMode = KeyMode::Spread(10 * SPREAD_KEYS);
+/// The record cache takes a record at its first get. So many gets take this long on two cores.
+const MANY_GETS_WARMUP: Duration = Duration::from_secs(180);
 /// The rows with a fixed rate: name and operations a second.
 const RATES: [(&str, u32); 3] =
     [("rate-1000", 1_000), ("rate-10000", 10_000), ("rate-100000", 100_000)];
@@ -399,6 +401,13 @@ impl RowSpec {
     #[must_use]
     pub fn needs_records(&self) -> bool {
         self.write_percent == 0 || self.keys == MANY_KEYS
+    }
+
+    /// The warm-up that it needs at least in a table.
+    #[must_use]
+    pub fn warmup_min(&self) -> Duration {
+        let fills_cache = self.write_percent == 0 && self.keys == MANY_KEYS;
+        if fills_cache { MANY_GETS_WARMUP } else { Duration::ZERO }
     }
 
     /// The load of this row; `maximum` is the rate that open-loop rows take their share of.

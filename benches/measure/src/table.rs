@@ -127,7 +127,8 @@ impl Pass {
                 observer.failed(kind.name, &Error::Cluster(missing));
                 continue;
             }
-            let workload = kind.workload(self.times.seconds, self.times.warmup, self.maximum);
+            let warmup = self.times.warmup.max(kind.warmup_min());
+            let workload = kind.workload(self.times.seconds, warmup, self.maximum);
             if kind.needs_records() && filled != Some(workload.keys) {
                 let name = format!("{}: its records", kind.name);
                 let running = |row: &str, progress| observer.running(row, progress);
