@@ -17,11 +17,12 @@ use std::path::PathBuf;
 /// What one store's log cannot tell.
 const RESHAPE_NOTES: &str = "\
 note: if this store has missed a split or a merge, its regions will serve keys that others have: \
-only `kv admin group recover` prevents that, so prefer it where another store is left
+where another store is left, `kv admin group recover` prevents that
 note: a split at the end of a log makes groups that need a recovery too: start the store, and if \
 regions stay without a leader, stop it and run this again
-note: sequences can repeat numbers until you run `kv seq skip`; `kvserver recover-cluster` has none of \
-these limits";
+note: sequences can repeat numbers until you run `kv seq skip`, and a broker set can get an outdated \
+master
+note: `kvserver recover-cluster` has none of these limits, so use it if it can run";
 
 /// For a cluster whose programs may not know the command that raises revisions.
 const NOT_RAISED_NOTE: &str = "\

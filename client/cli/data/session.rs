@@ -169,7 +169,7 @@ async fn keep_alive(cx: &Context<'_>, session: &Session, every: Duration) -> Res
             // After a crash the new leader grants a full lease, so the session may well be alive.
             Err(KvError::Call(error)) if !matches!(error, Error::Invalid { .. }) => {
                 if !std::mem::replace(&mut failing, true) {
-                    print_note(cx.common.json, &format!("not renewed, trying on: {error}"));
+                    print_note(cx.common.json, &format!("not renewed, still trying: {error}"));
                 }
             }
             Err(error) => return Err(error.into()),

@@ -72,7 +72,10 @@ impl Watch {
                         && !matches!(error, Error::Invalid { .. })
                         && !error.is_denied() =>
                 {
-                    print_note(cx.common.json, &format!("changes are delayed, trying on: {error}"));
+                    print_note(
+                        cx.common.json,
+                        &format!("changes are delayed, still trying: {error}"),
+                    );
                     continue;
                 }
                 Err(error) => return Err(self.failure(error)),

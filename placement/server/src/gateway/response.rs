@@ -119,7 +119,7 @@ impl From<WatchError> for Answer {
     fn from(error: WatchError) -> Answer {
         match error {
             WatchError::Compacted { message, .. } => {
-                Answer::error("compacted", &format!("{message}; watch anew with `snapshot`"))
+                Answer::error("compacted", &format!("{message}; watch again with `snapshot`"))
             }
             other => Error::from(other).into(),
         }
