@@ -353,7 +353,10 @@ impl Kv for Service {
         self.state.lock().unwrap().cluster_header = header;
         let (store, state) = (self.store, self.state.clone());
         state.lock().unwrap().streams_begun += 1;
-        until(async || !state.lock().unwrap().holds_new_streams).await;
+        let end = tokio::time::Instant::now() + PATIENCE;
+        while state.lock().unwrap().holds_new_streams && tokio::time::Instant::now() < end {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
         let mut frames = request.into_inner();
         let (answers, outgoing) = mpsc::channel(64);
         tokio::spawn(async move {
