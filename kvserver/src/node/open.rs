@@ -5,6 +5,7 @@ use crate::config::{Settings, Storage, TABLE_BYTES_MIN};
 use crate::engine::{Engine, OpenError, open_memory, open_rocks_with_cache};
 use crate::folder::Folder;
 use crate::kv::{KvStateMachine, salvage};
+use flotilla_raftstore::disk::file_system_bytes;
 use flotilla_raftstore::log::{self, LogOptions};
 use flotilla_raftstore::{LogStore, SnapshotDir};
 use flotilla_server::budget::process_memory;
@@ -46,10 +47,12 @@ fn open_engine(
     }
 }
 
-/// Storage `memory` needs a memtable.
+/// Storage `memory` needs a memtable. On RocksDB, a checkpoint must fit into the default reserve of a
+/// small disk, which is a quarter of that disk.
 pub(super) fn table_bytes_max(storage: Storage, settings: &Settings) -> usize {
+    let disk_share = file_system_bytes(&settings.dir).map_or(usize::MAX, |it| it as usize / 16);
     match storage {
-        Storage::Rocksdb => settings.kv.table_bytes_max,
+        Storage::Rocksdb => settings.kv.table_bytes_max.min(disk_share.max(TABLE_BYTES_MIN)),
         Storage::Memory => settings.kv.table_bytes_max.max(TABLE_BYTES_MIN),
     }
 }

@@ -247,6 +247,17 @@ impl DiskGauge {
     }
 }
 
+/// The size of the file system that `path` is on, or will be on when it is created.
+///
+/// # Errors
+/// The file system cannot be read.
+pub fn file_system_bytes(path: &Path) -> io::Result<u64> {
+    let path = std::path::absolute(path)?;
+    let existing = path.ancestors().find(|it| it.exists()).unwrap_or(&path);
+    let found = rustix::fs::statvfs(existing)?;
+    Ok(found.f_blocks.saturating_mul(found.f_frsize))
+}
+
 /// The default reserve on a file system of `bytes`.
 fn reserve_of(bytes: u64) -> u64 {
     let share = (bytes / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);

@@ -3,6 +3,7 @@
 use super::{LogStore, RaftEngineLog, RaftEngineLogOptions, folder};
 #[cfg(feature = "rocksdb")]
 use super::{RocksLog, RocksLogOptions};
+use crate::disk::file_system_bytes;
 use crate::error::LogError;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -98,10 +99,18 @@ pub fn open(
             RocksLog::open(dir, RocksLogOptions { sync, ..RocksLogOptions::default() })?
         }
         LogEngine::RaftEngine => {
-            RaftEngineLog::open(dir, RaftEngineLogOptions { sync, ..Default::default() })?
+            let disk_bytes = file_system_bytes(dir).map_err(|e| folder::io("measure", dir, &e))?;
+            let file_bytes = file_bytes_on(disk_bytes);
+            RaftEngineLog::open(dir, RaftEngineLogOptions { sync, file_bytes })?
         }
     };
     Ok((log, engine))
+}
+
+/// The size of raft-engine's files. It keeps some files that hold nothing live. On a small disk they
+/// must be small, or they alone would keep the store short of space.
+fn file_bytes_on(disk_bytes: u64) -> u64 {
+    (disk_bytes / 128).clamp(1 << 20, RaftEngineLogOptions::default().file_bytes)
 }
 
 /// The engine of the log in the folder, if there is one.

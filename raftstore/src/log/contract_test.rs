@@ -64,7 +64,7 @@ pub(super) fn append(group: u64, first: u64, terms: &[u64]) -> GroupWrite {
     GroupWrite { group: GroupId(group), append: entries(first, terms, 20), ..GroupWrite::default() }
 }
 
-fn truncate(group: u64, index: u64, term: u64) -> GroupWrite {
+pub(super) fn truncate(group: u64, index: u64, term: u64) -> GroupWrite {
     GroupWrite {
         group: GroupId(group),
         truncate: Some(LogPosition { index, term }),

@@ -229,6 +229,30 @@ async fn full_disks_refuse_writes_and_can_be_cleaned() {
     }
 }
 
+/// With the default settings, neither old log files nor a checkpoint may use up a small disk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_disks_take_writes_again_after_each_cleaning() {
+    if !runs() {
+        return;
+    }
+    let mut cluster =
+        Cluster::start(Options { regions: 1, disk_mib: 128, ..Options::default() }).await;
+    let client = cluster.client().await;
+    for _ in 0..3 {
+        let (count, _) = fill(&client.with_timeout(Duration::from_secs(5))).await;
+        assert!(count > 50, "{count}");
+        client.with_timeout(WAIT_MAX).delete_range(key(0), "").await.expect("a delete");
+        let has_space = |store| {
+            let (_, page) = http_get(&cluster.store_address(store), "/metrics");
+            let free = page.lines().find_map(|it| it.strip_prefix("flotilla_disk_free_bytes "));
+            free.and_then(|it| it.parse::<u64>().ok()) > Some(96 * MIB)
+        };
+        wait_until("free space", || cluster.store_indexes().all(has_space)).await;
+    }
+    client.put(key(0), value(0)).await.expect("a put");
+    cluster.assert_running();
+}
+
 /// One disk fills up in two steps: first its store leads nothing, then it accepts no entries. The
 /// groups work without it, and it catches up once it has space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

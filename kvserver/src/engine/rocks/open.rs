@@ -43,8 +43,8 @@ impl RocksEngine {
         // A compaction that reads the damaged blocks would stop all writes before their groups are
         // dropped.
         let damaged = Self::damage(dir).is_some();
-        let disk = rustix::fs::statvfs(dir).map_err(|e| OpenError::io(dir, e))?;
-        let base_level_bytes = base_level_bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
+        let disk_bytes = flotilla_raftstore::disk::file_system_bytes(dir);
+        let base_level_bytes = base_level_bytes(disk_bytes.map_err(|e| OpenError::io(dir, e))?);
         let families = names.iter().map(|name| {
             let mut options = family_options(name, &cache, base_level_bytes)?;
             options.set_disable_auto_compactions(damaged);

@@ -96,8 +96,10 @@ pub struct RaftEngineLog {
 struct Writer {
     batch: LogBatch,
     entries: Vec<Entry>,
-    /// Bytes since the last purge.
-    unpurged: u64,
+    /// The bytes that were written since the last purge.
+    written: u64,
+    /// The bytes that were truncated since the last purge.
+    freed: u64,
 }
 
 impl RaftEngineLog {
@@ -140,6 +142,9 @@ impl RaftEngineLog {
             Purger::none()
         };
         locked.ready()?;
+        // The process may have ended before its last purge.
+        let mut writer = Fenced::<Writer>::default();
+        writer.inner.freed = options.file_bytes;
         Ok(Arc::new(RaftEngineLog {
             purger,
             engine,
@@ -149,7 +154,7 @@ impl RaftEngineLog {
             found: Mutex::new(Some(found)),
             groups,
             replay_cache,
-            writer: Mutex::default(),
+            writer: Mutex::new(writer),
             end,
             _locked: locked,
         }))
@@ -190,17 +195,21 @@ impl RaftEngineLog {
         if let Some(failure) = self.files.failure() {
             return Err(failure.to_owned());
         }
-        writer.unpurged += written.map_err(|e| e.to_string())? as u64;
+        writer.written += written.map_err(|e| e.to_string())? as u64;
         self.end.store(self.files.end(), Ordering::Release);
+        Ok(())
+    }
+
+    /// A truncation alone must cause a purge, because a full disk gets no further entries.
+    fn purge_if_due(&self, writer: &mut Writer, live_before: u64) {
+        let (live, file_bytes) = (self.groups.live_bytes(), self.options.file_bytes);
+        writer.freed += live_before.saturating_sub(live);
         // While the files hold only live entries, a purge frees nothing. After ten such purges,
         // raft-engine would copy entries that the next truncation removes anyway.
-        if writer.unpurged >= self.options.file_bytes
-            && self.full_files_bytes() > self.groups.live_bytes()
-        {
-            writer.unpurged = 0;
-            self.purger.wake();
+        if writer.written.max(writer.freed) >= file_bytes && self.full_files_bytes() > live {
+            (writer.written, writer.freed) = (0, 0);
+            self.purger.wake(2 * live + FILES_KEPT * file_bytes);
         }
-        Ok(())
     }
 
     fn read(
@@ -351,7 +360,9 @@ impl LogStore for RaftEngineLog {
             self.fill(writer, writes)?;
             self.commit(writer)?;
             self.replay_cache.invalidate(writes);
+            let live_before = self.groups.live_bytes();
             self.groups.publish(writes);
+            self.purge_if_due(writer, live_before);
             Ok(())
         })
     }

@@ -1,7 +1,7 @@
 //! Deletes files that are not needed any more, on a thread of its own.
 //!
-//! The log wakes it after about each file. raft-engine then copies the few entries that an old file
-//! still has, and deletes the file; only this deletion frees disk space after a truncation. It also
+//! The log wakes it when about one file has been written or truncated. raft-engine then copies the few
+//! entries that an old file still has, and deletes the file; only this deletion frees disk space after a truncation. It also
 //! reports groups whose many old entries keep files alive. They are not truncated here, because a
 //! lagging replica needs these entries; the store's limit on live bytes stops the writes before
 //! they fill the disk. raft-engine eventually copies these entries, too.
@@ -20,7 +20,7 @@ use std::thread::JoinHandle;
 
 /// The thread; dropping this ends it after the purge in progress.
 pub(super) struct Purger {
-    wake: Option<Sender<()>>,
+    wake: Option<Sender<u64>>,
     thread: Option<JoinHandle<()>>,
     /// Locked during each purge.
     purging: Arc<Mutex<()>>,
@@ -35,7 +35,7 @@ impl Purger {
         files: Arc<Files>,
         cache: Arc<ReplayCache>,
     ) -> io::Result<Purger> {
-        let (wake, woken) = bounded::<()>(1);
+        let (wake, woken) = bounded::<u64>(1);
         let purging = Arc::new(Mutex::new(()));
         let works = Arc::new(AtomicBool::new(true));
         let (own, done) = (Arc::clone(&purging), Arc::clone(&works));
@@ -45,9 +45,9 @@ impl Purger {
                 select! {
                     recv(expired) -> _ => cache.clear(),
                     recv(woken) -> wake => {
-                        let Ok(()) = wake else { return };
+                        let Ok(bytes_max) = wake else { return };
                         let _purging = own.lock();
-                        done.store(purge(&engine, &files), Ordering::Relaxed);
+                        done.store(purge_down_to(&engine, &files, bytes_max), Ordering::Relaxed);
                     }
                 }
             }
@@ -66,12 +66,12 @@ impl Purger {
         runs && self.works.load(Ordering::Relaxed)
     }
 
-    /// Asks for a purge; does not wait for it.
-    pub fn wake(&self) {
+    /// Asks for a purge, and for more while the files exceed `bytes_max`. Does not wait for them.
+    pub fn wake(&self, bytes_max: u64) {
         if let Some(wake) = &self.wake {
             // If the channel is full, the next purge has not started, and will include everything
             // written so far.
-            let _ = wake.try_send(());
+            let _ = wake.try_send(bytes_max);
         }
     }
 
@@ -80,6 +80,19 @@ impl Purger {
         let _paused = self.purging.lock();
         read()
     }
+}
+
+/// One purge deletes at most 70 % of the files. Returns whether all purges succeeded.
+fn purge_down_to(engine: &Engine, files: &Files, bytes_max: u64) -> bool {
+    let mut before = engine.get_used_size();
+    while purge(engine, files) {
+        let after = engine.get_used_size();
+        if after >= before || after as u64 <= bytes_max {
+            return true;
+        }
+        before = after;
+    }
+    false
 }
 
 /// Returns whether it succeeded.

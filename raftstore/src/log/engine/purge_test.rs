@@ -2,7 +2,8 @@
 
 use super::damage_test::{busy, folder, open_small};
 use super::*;
-use crate::log::contract_test::{append, create};
+use crate::log::contract_test::{append, create, entries, truncate};
+use std::time::Duration;
 
 #[test]
 fn files_count_as_live_while_nobody_deletes_them() {
@@ -23,4 +24,28 @@ fn files_count_as_live_while_nobody_deletes_them() {
     assert!(!log.purger.works());
     let grown = log.live_bytes() - before;
     assert!((150_000..300_000).contains(&grown), "{grown} after {before}");
+}
+
+/// A log in which all files hold live entries of one group, and whose first file has the record of another.
+fn long_log(dir: &Path) -> Arc<RaftEngineLog> {
+    let log = open_small(dir);
+    log.write(&[create(2)]).unwrap();
+    for index in 1..=100 {
+        log.write(&[GroupWrite { append: entries(index, &[1], 8 << 10), ..create(1) }]).unwrap();
+    }
+    assert!(log.engine.get_used_size() > 800 << 10);
+    log
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "waits for the thread that deletes files")]
+fn a_truncation_frees_the_disk_without_further_writes() {
+    let dir = folder();
+    let log = long_log(dir.path());
+    log.write(&[truncate(1, 100, 1)]).unwrap();
+    let has_shrunk = (0..6_000).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        log.engine.get_used_size() < 100 << 10
+    });
+    assert!(has_shrunk, "{} bytes", log.engine.get_used_size());
 }
