@@ -281,9 +281,7 @@ impl ConnectionTask {
                 }
                 closed = self.incoming.take(&mut self.queue), if !self.closed => {
                     self.closed = closed;
-                    if self.context.ops_max > 1 {
-                        self.yield_to_callers().await;
-                    }
+                    self.yield_to_callers().await;
                 }
                 opened = &mut replacement, if !has_changed => (next_stream, has_changed) = (opened, true),
                 // Only wakes the loop, which then sends frames.
@@ -338,7 +336,8 @@ impl ConnectionTask {
     }
 
     /// Lets other callers that are ready to run submit first: one pass of the scheduler, no timer.
-    /// Otherwise the first of many callers would be sent alone.
+    /// Otherwise the first of many callers would be sent alone. Without batching, each operation keeps
+    /// its own message, and the messages share an HTTP/2 frame and a write to the socket.
     async fn yield_to_callers(&mut self) {
         tokio::task::yield_now().await;
         self.incoming.take_now(&mut self.queue);
