@@ -20,6 +20,9 @@ use std::thread::{Builder, JoinHandle};
 const THREADS_MAX: usize = 32;
 /// With this niceness, all threads for gets together have half the CPU share of one other thread.
 const GETS_NICENESS: i32 = 19;
+/// With fewer pending misses, gets keep the normal priority. On a busy machine, a single thread with a
+/// low priority can wait so long for the CPU that the store counts as stalled.
+const FEW_MISSES: i64 = 4;
 /// The memory of the queued misses. Beyond it, the load of a client's read ends without reading.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The memory of a miss besides its keys.
@@ -41,10 +44,21 @@ pub(crate) enum Priority {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pool {
     Apply,
-    /// A scan needs one thread for long, so a low priority could starve it.
-    Scans,
+    /// Scans, and gets while few misses wait. A low priority could starve them.
+    Reads,
     /// Its threads leave the CPU to writes and Raft messages.
-    Gets,
+    ManyGets,
+}
+
+impl Pool {
+    fn of(misses: &[(GroupId, Miss)], priority: Priority, pending: i64) -> Pool {
+        let are_gets = || misses.iter().all(|(_, miss)| matches!(miss, Miss::Key(_)));
+        match priority {
+            Priority::Apply => Pool::Apply,
+            Priority::Read if pending >= FEW_MISSES && are_gets() => Pool::ManyGets,
+            Priority::Read => Pool::Reads,
+        }
+    }
 }
 
 /// One of each [`Pool`]. Dropping it waits for the running disk reads.
@@ -99,7 +113,7 @@ impl Loader {
         // Only the first loader of an engine is shown.
         let _ = engine.metrics().register(Box::new(loaded.clone()));
         let _ = engine.metrics().register(Box::new(pending.clone()));
-        Loader([Pool::Apply, Pool::Scans, Pool::Gets].map(|pool| {
+        Loader([Pool::Apply, Pool::Reads, Pool::ManyGets].map(|pool| {
             let (engine, loaded, pending) = (Arc::clone(&engine), loaded.clone(), pending.clone());
             let (state, wake, progress) = Default::default();
             Arc::new(Shared { engine, pool, state, wake, progress, loaded, pending })
@@ -115,11 +129,7 @@ impl Loader {
         done: impl FnOnce() + Send + Sync + 'static,
     ) {
         let (count, bytes) = (misses.len(), misses.iter().map(memory_of).sum::<usize>());
-        let pool = match priority {
-            Priority::Apply => Pool::Apply,
-            Priority::Read if misses.iter().all(|(_, it)| matches!(it, Miss::Key(_))) => Pool::Gets,
-            Priority::Read => Pool::Scans,
-        };
+        let pool = Pool::of(&misses, priority, self.0[0].pending.get());
         let (pool, read_bytes) = (&self.0[pool as usize], AtomicUsize::new(0));
         let load = Load { misses, attempt, read_bytes, done: Some(Box::new(done)) };
         let mut state = pool.state.lock();
@@ -189,7 +199,7 @@ impl Shared {
 
     fn run(self: &Arc<Self>) {
         // On Linux, `None` means the calling thread.
-        if self.pool == Pool::Gets
+        if self.pool == Pool::ManyGets
             && let Err(error) = rustix::process::setpriority_process(None, GETS_NICENESS)
         {
             tracing::debug!(%error, "cold gets compete with writes for the CPU");
