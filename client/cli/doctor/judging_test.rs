@@ -283,6 +283,19 @@ fn doctor_reports_lost_margins_and_quorums() {
 }
 
 #[test]
+fn doctor_does_not_take_full_disks_for_a_lost_quorum() {
+    let full = Some(serde::de::IgnoredAny);
+    finds(
+        |it, _| (1..=2).for_each(|id| store(it, id).queues.disk_shortage = full),
+        &[
+            (Critical, "too few voters can accept the writes of Raft group 7"),
+            (Critical, "store 1 is full"),
+            (Critical, "store 2 is full"),
+        ],
+    );
+}
+
+#[test]
 fn doctor_reports_versions_disks_backups_and_replicas() {
     finds(metric("0.3.0", "0.2.0"), &[(Warning, "0.2.0 on store 2;")]);
     finds(

@@ -15,6 +15,7 @@ use super::survey::Survey;
 pub const LAG_MAX: u64 = 1_000;
 /// A store that has just started does not vote yet, and clients have not connected to it again.
 const UPTIME_MIN_S: f64 = 3.0;
+const NO_SPACE: &str = "has too little free space";
 /// The roles that vote in each half of a joint configuration.
 const HALVES: [&[&str]; 2] = [&["voter", "incoming"], &["voter", "outgoing", "demoting"]];
 
@@ -176,6 +177,12 @@ impl<'a> Group<'a> {
         candidates.filter_map(|member| margin_with_leader(member.server)).max()
     }
 
+    /// Whether a full disk is the only problem of its members.
+    pub fn lacks_only_space(&self) -> bool {
+        let mut problems = self.members.iter().filter_map(|it| it.problem.as_deref()).peekable();
+        problems.peek().is_some() && problems.all(|problem| problem == NO_SPACE)
+    }
+
     /// Whether it would survive the failure of one voter if all its members worked.
     pub fn is_redundant(&self) -> bool {
         self.configurations(&[]).iter().all(|voters| voters.len() >= 3)
@@ -207,7 +214,7 @@ fn server_problem(status: Option<&Status>) -> Option<&'static str> {
     } else if status.uptime_s.is_some_and(|uptime| uptime < UPTIME_MIN_S) {
         Some("has only just started")
     } else if status.queues.disk_shortage.is_some() {
-        Some("has too little free space")
+        Some(NO_SPACE)
     } else {
         None
     }
