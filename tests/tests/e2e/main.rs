@@ -6,6 +6,7 @@ mod api;
 mod backup;
 mod bad_input;
 mod benches;
+mod cache_reports;
 mod check;
 mod cli;
 mod cold_reads;
