@@ -236,7 +236,7 @@ async fn small_disks_take_writes_again_after_each_cleaning() {
         return;
     }
     let mut cluster =
-        Cluster::start(Options { regions: 1, disk_mib: 128, ..Options::default() }).await;
+        Cluster::start(Options { regions: 4, disk_mib: 128, ..Options::default() }).await;
     let client = cluster.client().await;
     for _ in 0..3 {
         let (count, _) = fill(&client.with_timeout(Duration::from_secs(5))).await;

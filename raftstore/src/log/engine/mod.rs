@@ -357,10 +357,10 @@ impl LogStore for RaftEngineLog {
     fn write(&self, writes: &[GroupWrite]) -> Result<(), Fatal> {
         self.writer.lock().write(|writer| {
             self.found.lock().take();
+            let live_before = self.groups.live_bytes();
             self.fill(writer, writes)?;
             self.commit(writer)?;
             self.replay_cache.invalidate(writes);
-            let live_before = self.groups.live_bytes();
             self.groups.publish(writes);
             self.purge_if_due(writer, live_before);
             Ok(())

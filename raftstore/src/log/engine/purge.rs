@@ -15,12 +15,14 @@ use crossbeam::channel::{Sender, after, bounded, select};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 /// The thread; dropping this ends it after the purge in progress.
 pub(super) struct Purger {
-    wake: Option<Sender<u64>>,
+    wake: Option<Sender<()>>,
+    /// Purges are repeated while the files have more bytes.
+    bytes_max: Arc<AtomicU64>,
     thread: Option<JoinHandle<()>>,
     /// Locked during each purge.
     purging: Arc<Mutex<()>>,
@@ -35,29 +37,32 @@ impl Purger {
         files: Arc<Files>,
         cache: Arc<ReplayCache>,
     ) -> io::Result<Purger> {
-        let (wake, woken) = bounded::<u64>(1);
+        let (wake, woken) = bounded::<()>(1);
         let purging = Arc::new(Mutex::new(()));
         let works = Arc::new(AtomicBool::new(true));
         let (own, done) = (Arc::clone(&purging), Arc::clone(&works));
+        let bytes_max = Arc::<AtomicU64>::default();
+        let target = Arc::clone(&bytes_max);
         let thread = std::thread::Builder::new().name("log-purge".to_owned()).spawn(move || {
             let expired = after(LIFETIME);
             loop {
                 select! {
                     recv(expired) -> _ => cache.clear(),
                     recv(woken) -> wake => {
-                        let Ok(bytes_max) = wake else { return };
+                        let Ok(()) = wake else { return };
                         let _purging = own.lock();
-                        done.store(purge_down_to(&engine, &files, bytes_max), Ordering::Relaxed);
+                        done.store(purge_down_to(&engine, &files, &target), Ordering::Relaxed);
                     }
                 }
             }
         })?;
-        Ok(Purger { wake: Some(wake), thread: Some(thread), purging, works })
+        Ok(Purger { wake: Some(wake), bytes_max, thread: Some(thread), purging, works })
     }
 
     /// For a log with damage, whose files must be kept.
     pub fn none() -> Purger {
-        Purger { wake: None, thread: None, purging: Arc::default(), works: Arc::default() }
+        let (bytes_max, purging, works) = Default::default();
+        Purger { wake: None, bytes_max, thread: None, purging, works }
     }
 
     /// Whether files that are not needed any more are deleted.
@@ -68,10 +73,11 @@ impl Purger {
 
     /// Asks for a purge, and for more while the files exceed `bytes_max`. Does not wait for them.
     pub fn wake(&self, bytes_max: u64) {
+        self.bytes_max.store(bytes_max, Ordering::Relaxed);
         if let Some(wake) = &self.wake {
             // If the channel is full, the next purge has not started, and will include everything
             // written so far.
-            let _ = wake.try_send(bytes_max);
+            let _ = wake.try_send(());
         }
     }
 
@@ -83,11 +89,11 @@ impl Purger {
 }
 
 /// One purge deletes at most 70 % of the files. Returns whether all purges succeeded.
-fn purge_down_to(engine: &Engine, files: &Files, bytes_max: u64) -> bool {
+fn purge_down_to(engine: &Engine, files: &Files, bytes_max: &AtomicU64) -> bool {
     let mut before = engine.get_used_size();
     while purge(engine, files) {
         let after = engine.get_used_size();
-        if after >= before || after as u64 <= bytes_max {
+        if after >= before || after as u64 <= bytes_max.load(Ordering::Relaxed) {
             return true;
         }
         before = after;

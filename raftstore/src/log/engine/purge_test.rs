@@ -26,26 +26,29 @@ fn files_count_as_live_while_nobody_deletes_them() {
     assert!((150_000..300_000).contains(&grown), "{grown} after {before}");
 }
 
-/// A log in which all files hold live entries of one group, and whose first file has the record of another.
-fn long_log(dir: &Path) -> Arc<RaftEngineLog> {
-    let log = open_small(dir);
-    log.write(&[create(2)]).unwrap();
-    for index in 1..=100 {
-        log.write(&[GroupWrite { append: entries(index, &[1], 8 << 10), ..create(1) }]).unwrap();
-    }
-    assert!(log.engine.get_used_size() > 800 << 10);
-    log
+#[allow(clippy::disallowed_methods)] // A test may wait.
+fn wait_until_below(log: &RaftEngineLog, bytes: usize) {
+    let has_shrunk = (0..6_000).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        log.engine.get_used_size() < bytes
+    });
+    assert!(has_shrunk, "{} bytes", log.engine.get_used_size());
 }
 
 #[test]
-#[allow(clippy::disallowed_methods, reason = "waits for the thread that deletes files")]
-fn a_truncation_frees_the_disk_without_further_writes() {
+fn each_truncation_frees_the_disk_without_further_entries() {
     let dir = folder();
-    let log = long_log(dir.path());
+    let log = open_small(dir.path());
+    // Each entry fills a file.
+    for group in [1, 2] {
+        for index in 1..=100 {
+            let append = entries(index, &[1], 8 << 10);
+            log.write(&[GroupWrite { append, ..create(group) }]).unwrap();
+        }
+    }
+    assert!(log.engine.get_used_size() > 1_500 << 10);
     log.write(&[truncate(1, 100, 1)]).unwrap();
-    let has_shrunk = (0..6_000).any(|_| {
-        std::thread::sleep(Duration::from_millis(10));
-        log.engine.get_used_size() < 100 << 10
-    });
-    assert!(has_shrunk, "{} bytes", log.engine.get_used_size());
+    wait_until_below(&log, 1_200 << 10);
+    log.write(&[truncate(2, 100, 1)]).unwrap();
+    wait_until_below(&log, 100 << 10);
 }
