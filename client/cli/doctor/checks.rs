@@ -159,7 +159,7 @@ fn quorum(facts: &Facts<'_>, findings: &mut Findings) {
             false => some_groups(groups[0].leader.group, groups.len()),
         };
         let is_small = !groups[0].is_redundant();
-        if margin.is_none() && groups[0].lacks_only_space() {
+        if groups[0].lacks_only_space() {
             let problem = format!("too few voters can accept the writes of {which}: {reason}");
             findings.add(Critical, remedy::DISK_FULL, problem);
             continue;

@@ -161,7 +161,15 @@ impl<'a> Group<'a> {
     ///
     /// A quorum needs one voter that is connected to the others in both directions.
     pub fn margin(&self, stopped: &[Name]) -> Option<usize> {
-        let counts = |it: &MemberState<'_>| it.problem.is_none() && !stopped.contains(&it.server);
+        self.margin_despite(None, stopped)
+    }
+
+    /// The margin if the members with the problem `ignored` counted too.
+    fn margin_despite(&self, ignored: Option<&str>, stopped: &[Name]) -> Option<usize> {
+        let counts = |it: &MemberState<'_>| {
+            it.problem.as_deref().is_none_or(|problem| Some(problem) == ignored)
+                && !stopped.contains(&it.server)
+        };
         let reaches = |from, to| self.survey.status(from).is_some_and(|it| it.is_connected_to(to));
         let configurations = self.configurations(stopped);
         let margin_with_leader = |leader: Name| {
@@ -177,10 +185,9 @@ impl<'a> Group<'a> {
         candidates.filter_map(|member| margin_with_leader(member.server)).max()
     }
 
-    /// Whether a full disk is the only problem of its members.
+    /// Whether it has a quorum only together with the voters whose disks are full.
     pub fn lacks_only_space(&self) -> bool {
-        let mut problems = self.members.iter().filter_map(|it| it.problem.as_deref()).peekable();
-        problems.peek().is_some() && problems.all(|problem| problem == NO_SPACE)
+        self.margin(&[]).is_none() && self.margin_despite(Some(NO_SPACE), &[]).is_some()
     }
 
     /// Whether it would survive the failure of one voter if all its members worked.
