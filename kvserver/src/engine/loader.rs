@@ -20,7 +20,7 @@ use std::thread::{Builder, JoinHandle};
 const THREADS_MAX: usize = 32;
 /// With this niceness, all threads for gets together have half the CPU share of one other thread.
 const GETS_NICENESS: i32 = 19;
-/// With fewer pending misses, gets keep the normal priority. On a busy machine, a single thread with a
+/// Up to so many pending misses, gets keep the normal priority. On a busy machine, a single thread with a
 /// low priority can wait so long for the CPU that the store counts as stalled.
 const FEW_MISSES: i64 = 4;
 /// The memory of the queued misses. Beyond it, the load of a client's read ends without reading.
@@ -55,7 +55,9 @@ impl Pool {
         let are_gets = || misses.iter().all(|(_, miss)| matches!(miss, Miss::Key(_)));
         match priority {
             Priority::Apply => Pool::Apply,
-            Priority::Read if pending >= FEW_MISSES && are_gets() => Pool::ManyGets,
+            Priority::Read if pending + misses.len() as i64 > FEW_MISSES && are_gets() => {
+                Pool::ManyGets
+            }
             Priority::Read => Pool::Reads,
         }
     }
@@ -253,5 +255,20 @@ fn memory_of((_, miss): &(GroupId, Miss)) -> usize {
     match miss {
         Miss::Key(key) => MISS_BYTES + key.len(),
         Miss::Scan(scan) => MISS_BYTES + scan.0.start.len() + scan.0.end.len(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_many_gets_have_a_low_priority() {
+        let is_low = |count, priority, pending| {
+            let misses = Vec::from_iter((0..count).map(|_| (GroupId(1), Miss::Key("k".into()))));
+            Pool::of(&misses, priority, pending) == Pool::ManyGets
+        };
+        assert!(!is_low(1, Priority::Read, 3) && !is_low(100, Priority::Apply, 100));
+        assert!(is_low(1, Priority::Read, 4) && is_low(5, Priority::Read, 0));
     }
 }
