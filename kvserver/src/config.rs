@@ -275,7 +275,7 @@ pub struct KvSettings {
     /// passes them to the storage engine as sorted checkpoints. After a crash, they are replayed
     /// from the Raft log. A larger memtable absorbs more overwrites and takes longer to replay.
     /// With 0, RocksDB gets each write immediately, which costs several times more CPU, and storage
-    /// `memory` uses 1 MiB. On RocksDB, the memtable is at most a sixteenth of the disk.
+    /// `memory` uses 1 MiB. On RocksDB, the memtable is at most 1/32 of the disk.
     /// Default: `"128 MiB"`.
     pub table_bytes_max: usize,
     /// The memory for caching the data of RocksDB, 16 MiB to 1 TiB. The block cache and the record

@@ -1,4 +1,4 @@
-//! Measures the free space of the store's disks once a second and reports it to the store, which
+//! Measures the free space of the store's disks at least once a second and reports it to the store, which
 //! refuses writes while they are nearly full. After each measurement the space of deleted records
 //! is reclaimed, one key range at a time.
 //! [`flotilla_raftstore::disk`] has the table of what is refused when.
@@ -19,6 +19,9 @@ use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// With less free space, the writes of one [`INTERVAL`] could use up the reserve.
+const LITTLE_SPACE_BYTES: u64 = 256 << 20;
+const LITTLE_SPACE_INTERVAL: Duration = Duration::from_millis(100);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// While the disk has enough free space, a compaction is followed by a pause so many times as long.
 const PAUSE_FACTOR: u32 = 4;
@@ -40,7 +43,7 @@ pub struct DiskMonitor {
 
 impl DiskMonitor {
     /// Measures once before it returns, so that the first request is judged correctly, and then
-    /// once a second.
+    /// at least once a second.
     pub fn start(
         gauge: DiskGauge,
         store: Store,
@@ -121,7 +124,8 @@ struct DiskCheck {
 impl DiskCheck {
     fn run(mut self, reserves: &Receiver<Option<u64>>) {
         loop {
-            match reserves.recv_timeout(INTERVAL) {
+            let is_little = self.gauge.free_bytes() < LITTLE_SPACE_BYTES;
+            match reserves.recv_timeout(if is_little { LITTLE_SPACE_INTERVAL } else { INTERVAL }) {
                 Ok(bytes) => self.gauge.set_reserve(bytes),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -162,9 +166,9 @@ fn reclaim(machine: &KvStateMachine, woken: &Receiver<Measurement>) {
     while let Ok((shortage, free)) = woken.recv() {
         // The engine does not check whether its own compactions fit. After one has filled the disk, it
         // also refuses those that would free space.
-        let is_severe = shortage.is_some_and(Shortage::is_severe);
-        if let Err(error) = machine.pause_compactions(is_severe) {
-            tracing::warn!(%error, is_severe, "the storage engine's options were not saved");
+        let spare = if shortage.is_some_and(Shortage::is_severe) { 0 } else { free / 4 * 3 };
+        if let Err(error) = machine.limit_compactions(spare) {
+            tracing::warn!(%error, spare, "the storage engine's options were not saved");
         }
         let urgency = if shortage.is_some() { Urgency::DiskFull } else { Urgency::Routine };
         let begun = Instant::now();

@@ -229,7 +229,7 @@ async fn full_disks_refuse_writes_and_can_be_cleaned() {
     }
 }
 
-/// With the default settings, neither old log files nor a checkpoint may use up a small disk.
+/// With the default settings, no old log file, checkpoint or compaction may use up a small disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_disks_take_writes_again_after_each_cleaning() {
     if !runs() {
@@ -239,7 +239,10 @@ async fn small_disks_take_writes_again_after_each_cleaning() {
         Cluster::start(Options { regions: 4, disk_mib: 128, ..Options::default() }).await;
     let client = cluster.client().await;
     for _ in 0..3 {
-        let (count, _) = fill(&client.with_timeout(Duration::from_secs(5))).await;
+        let impatient = client.with_timeout(Duration::from_secs(2));
+        let filled = tokio::time::timeout(WAIT_MAX / 3, fill(&impatient)).await;
+        cluster.assert_running();
+        let (count, _) = filled.expect("a put is refused");
         assert!(count > 50, "{count}");
         client.with_timeout(WAIT_MAX).delete_range(key(0), "").await.expect("a delete");
         let has_space = |store| {

@@ -9,8 +9,9 @@ const BLOCK_BYTES: usize = 8 << 10;
 /// Small: inserting into a large memtable misses the cache. A put in batches of 100 over a million
 /// keys takes 1.8 µs of CPU with 16 MiB, 2.2 with 64 MiB.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
+const FILE_BYTES_MAX: u64 = 64 << 20;
 /// About how much one compaction reads; RocksDB's default.
-pub(crate) const COMPACTION_BYTES_MAX: u64 = 25 * (64 << 20);
+pub(crate) const COMPACTION_BYTES_MAX: u64 = 25 * FILE_BYTES_MAX;
 /// Each checkpoint spans all keys, so a compaction of level 0 rewrites the whole next level. With
 /// RocksDB's default of 4 files, it does so twice as often. A read checks one filter for each file.
 const LEVEL_0_COMPACTION_FILES: i32 = 8;
@@ -55,9 +56,9 @@ fn open_files_max() -> i32 {
 ///
 /// Each compaction out of it rewrites much of the next level. A base level that holds several
 /// compactions of level 0 makes that rare. But a full disk can free space only if the base level fits
-/// into its reserve, so it takes a quarter of the default reserve.
+/// into its reserve, so it takes a quarter to a half of the default reserve.
 pub(super) fn base_level_bytes(disk_bytes: u64) -> u64 {
-    (disk_bytes / 80).clamp(256 << 20, 1 << 30)
+    (disk_bytes / 80).clamp(256 << 20, 1 << 30).min(disk_bytes / 16).max(8 << 20)
 }
 
 pub(super) fn family_options(
@@ -82,6 +83,8 @@ pub(super) fn family_options(
     if is_data_family(name) {
         options.set_level_zero_file_num_compaction_trigger(LEVEL_0_COMPACTION_FILES);
         options.set_max_bytes_for_level_base(base_level_bytes);
+        // A compaction below the base level rewrites about eleven files, which must fit into the reserve.
+        options.set_target_file_size_base((base_level_bytes / 8).min(FILE_BYTES_MAX));
     }
     Ok(options)
 }
@@ -161,7 +164,7 @@ mod tests {
     #[test]
     fn only_a_large_disk_gets_a_large_base_level() {
         let mib = [1_u64, 20, 40, 4_000].map(|gib| base_level_bytes(gib << 30) >> 20);
-        assert_eq!(mib, [256, 256, 512, 1_024]);
+        assert_eq!(mib, [64, 256, 512, 1_024]);
     }
 
     #[test]

@@ -6,15 +6,24 @@ use crate::kv::garbage::{self, Urgency};
 use flotilla_raftstore::{Fatal, GroupId};
 use std::time::Instant;
 
+/// No compaction needs so much space.
+const AMPLE_BYTES: u64 = 8 << 30;
+
 impl KvStateMachine {
     /// The deletes that were applied in `group` since the last call.
     pub(in crate::kv) fn take_deletes(&self, group: GroupId) -> u64 {
         self.garbage.lock().take_deletes(group)
     }
 
-    /// Stops the engine's own compactions, or starts them again. [`Self::reclaim`] still works.
-    pub fn pause_compactions(&self, paused: bool) -> Result<(), Fatal> {
-        self.engine.pause_compactions(paused)
+    /// Pauses the engine's own compactions while the next one may need more than `spare` bytes.
+    /// [`Self::reclaim`] still works.
+    pub fn limit_compactions(&self, spare: u64) -> Result<(), Fatal> {
+        let mut needed = 0;
+        if spare < AMPLE_BYTES {
+            let stats = self.engine.range_stats(&[KeyRange::default()])?;
+            needed = stats.iter().map(|stats| stats.upper_bytes).sum();
+        }
+        self.engine.pause_compactions(needed >= spare)
     }
 
     /// Reclaims the disk space of deleted records, of one key range a call, if that is worthwhile
