@@ -103,6 +103,11 @@ impl<T> Receiver<T> {
         std::future::poll_fn(move |cx| self.poll_take(cx, into))
     }
 
+    /// Until the next [`poll_take`](Self::poll_take), a new item does not wake the task.
+    pub(crate) fn stop_waiting(&mut self) {
+        drop(self.0.waker.take());
+    }
+
     /// Takes the current items without waiting.
     pub(crate) fn take_now(&mut self, into: &mut VecDeque<T>) {
         move_all(&mut self.0.state.lock().items, into);
@@ -156,6 +161,24 @@ mod tests {
         tokio::task::yield_now().await;
         assert!(sender.send(7).is_ok());
         assert_eq!(waiting.await.unwrap(), [7]);
+    }
+
+    #[test]
+    fn a_receiver_that_does_not_wait_is_not_woken() {
+        struct Refusing;
+        impl std::task::Wake for Refusing {
+            fn wake(self: Arc<Self>) {
+                panic!("the receiver was woken");
+            }
+        }
+        let (sender, mut receiver) = queue();
+        let (waker, mut taken) = (Arc::new(Refusing).into(), VecDeque::new());
+        assert!(sender.send(1).is_ok());
+        assert!(receiver.poll_take(&mut Context::from_waker(&waker), &mut taken).is_ready());
+        receiver.stop_waiting();
+        assert!(sender.send(2).is_ok());
+        receiver.take_now(&mut taken);
+        assert_eq!(taken, [1, 2]);
     }
 
     #[test]

@@ -339,6 +339,8 @@ impl ConnectionTask {
     /// Otherwise the first of many callers would be sent alone. Without batching, each operation keeps
     /// its own message, and the messages share an HTTP/2 frame and a write to the socket.
     async fn yield_to_callers(&mut self) {
+        // Any wake-up ends a yield.
+        self.incoming.stop_waiting();
         tokio::task::yield_now().await;
         self.incoming.take_now(&mut self.queue);
     }
