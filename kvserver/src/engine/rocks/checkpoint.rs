@@ -19,7 +19,7 @@
 //! One thread at a time makes a checkpoint; any thread may read.
 
 use super::LOWEST_KEY;
-use super::options::{COMPRESSION, file_options};
+use super::options::{COMPRESSION, LEVEL_0_FILES_MAX, file_options};
 use super::packed::{PackedMap, Packer};
 use super::read::{FrozenRocks, RocksView};
 use super::system_changes::{SystemChanges, packed_bytes};
@@ -45,8 +45,6 @@ const FILES: [&str; 2] = ["next.checkpoint", "next.checkpoint-data"];
 const DATA_FILE_BYTES_MIN: u64 = 4 << 20;
 /// Checkpoints up to this size go through RocksDB's WAL: about three thousand small records.
 const WAL_BYTES_MAX: usize = 256 << 10;
-/// More files than this in level 0 slow down reads: a checkpoint waits for compactions.
-const LEVEL_0_FILES_MAX: u64 = 24;
 /// Packed `System` records beyond this go to their own column family, and not into every later file.
 const PACKED_BYTES_MAX: usize = 1 << 20;
 /// Bytes read from the file between two calls of the throttle: about a third of a millisecond.

@@ -15,6 +15,9 @@ pub(crate) const COMPACTION_BYTES_MAX: u64 = 25 * FILE_BYTES_MAX;
 /// Each checkpoint spans all keys, so a compaction of level 0 rewrites the whole next level. With
 /// RocksDB's default of 4 files, it does so twice as often. A read checks one filter for each file.
 const LEVEL_0_COMPACTION_FILES: i32 = 8;
+/// With more files in level 0, a checkpoint waits for compactions, and soon all writes wait too. The
+/// checkpoints during one compaction must stay below it, and with small records that takes a minute.
+pub(super) const LEVEL_0_FILES_MAX: u64 = 64;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 const BYTES_PER_SYNC: u64 = 1 << 20;
 /// RocksDB would preallocate 70 MiB of disk space for each new WAL file, which may be all that is
@@ -82,6 +85,8 @@ pub(super) fn family_options(
     options.set_max_write_buffer_number(4);
     if is_data_family(name) {
         options.set_level_zero_file_num_compaction_trigger(LEVEL_0_COMPACTION_FILES);
+        options.set_level_zero_slowdown_writes_trigger(LEVEL_0_FILES_MAX as i32);
+        options.set_level_zero_stop_writes_trigger(LEVEL_0_FILES_MAX as i32 + 16);
         options.set_max_bytes_for_level_base(base_level_bytes);
         // A compaction below the base level rewrites about eleven files, which must fit into the reserve.
         options.set_target_file_size_base((base_level_bytes / 8).min(FILE_BYTES_MAX));

@@ -7,7 +7,7 @@ use flotilla_raftstore::{Fatal, GroupId};
 use std::time::Instant;
 
 /// No compaction needs so much space.
-const AMPLE_BYTES: u64 = 8 << 30;
+const AMPLE_BYTES: u64 = 16 << 30;
 
 impl KvStateMachine {
     /// The deletes that were applied in `group` since the last call.
