@@ -10,11 +10,12 @@ use flotilla_raftstore::GroupId;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use prometheus::{IntCounter, IntGauge};
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, Weak};
 use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
 
 /// The disk reads that a pool has in flight.
 const THREADS_MAX: usize = 32;
@@ -23,6 +24,9 @@ const GETS_NICENESS: i32 = 19;
 /// Up to so many pending misses, gets keep the normal priority. On a busy machine, a single thread with a
 /// low priority can wait so long for the CPU that the store counts as stalled.
 const FEW_MISSES: i64 = 4;
+/// Other threads can starve those with a low priority for seconds. So such a load ends after this time,
+/// and its read tries again with the normal priority. That must happen before the store counts as stalled.
+const LOW_PRIORITY_WAIT_MAX: Duration = Duration::from_millis(250);
 /// The memory of the queued misses. Beyond it, the load of a client's read ends without reading.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The memory of a miss besides its keys.
@@ -51,20 +55,24 @@ enum Pool {
 }
 
 impl Pool {
-    fn of(misses: &[(GroupId, Miss)], priority: Priority, pending: i64) -> Pool {
+    fn of(misses: &[(GroupId, Miss)], attempt: u32, priority: Priority, pending: i64) -> Pool {
+        let are_many = pending + misses.len() as i64 > FEW_MISSES;
         let are_gets = || misses.iter().all(|(_, miss)| matches!(miss, Miss::Key(_)));
         match priority {
             Priority::Apply => Pool::Apply,
-            Priority::Read if pending + misses.len() as i64 > FEW_MISSES && are_gets() => {
-                Pool::ManyGets
-            }
+            Priority::Read if attempt == 0 && are_many && are_gets() => Pool::ManyGets,
             Priority::Read => Pool::Reads,
         }
     }
 }
 
-/// One of each [`Pool`]. Dropping it waits for the running disk reads.
-pub(crate) struct Loader([Arc<Shared>; 3]);
+/// Dropping it waits for the running disk reads.
+pub(crate) struct Loader {
+    /// One of each [`Pool`].
+    pools: [Arc<Shared>; 3],
+    /// The loads of [`Pool::ManyGets`], each with its start, oldest first. No thread of a pool locks it.
+    low_priority: Mutex<VecDeque<(Instant, Weak<Load>)>>,
+}
 
 struct Shared {
     engine: Arc<dyn Engine>,
@@ -94,15 +102,24 @@ struct Load {
     /// The number of earlier loads of the same read.
     attempt: u32,
     read_bytes: AtomicUsize,
-    /// Called when neither the queue nor a thread has the load any more.
-    done: Option<Box<dyn FnOnce() + Send + Sync>>,
+    /// Called at the latest when neither the queue nor a thread has the load any more.
+    done: Mutex<Option<Box<dyn FnOnce() + Send + Sync>>>,
+}
+
+impl Load {
+    /// Its remaining misses are skipped.
+    fn end(&self) {
+        self.read_bytes.store(usize::MAX / 2, Relaxed);
+        let done = self.done.lock().take();
+        if let Some(done) = done {
+            done();
+        }
+    }
 }
 
 impl Drop for Load {
     fn drop(&mut self) {
-        if let Some(done) = self.done.take() {
-            done();
-        }
+        self.end();
     }
 }
 
@@ -115,11 +132,12 @@ impl Loader {
         // Only the first loader of an engine is shown.
         let _ = engine.metrics().register(Box::new(loaded.clone()));
         let _ = engine.metrics().register(Box::new(pending.clone()));
-        Loader([Pool::Apply, Pool::Reads, Pool::ManyGets].map(|pool| {
+        let pools = [Pool::Apply, Pool::Reads, Pool::ManyGets].map(|pool| {
             let (engine, loaded, pending) = (Arc::clone(&engine), loaded.clone(), pending.clone());
             let (state, wake, progress) = Default::default();
             Arc::new(Shared { engine, pool, state, wake, progress, loaded, pending })
-        }))
+        });
+        Loader { pools, low_priority: Mutex::default() }
     }
 
     /// Loads `misses`, and then calls `done` on any thread, also after an error.
@@ -131,9 +149,15 @@ impl Loader {
         done: impl FnOnce() + Send + Sync + 'static,
     ) {
         let (count, bytes) = (misses.len(), misses.iter().map(memory_of).sum::<usize>());
-        let pool = Pool::of(&misses, priority, self.0[0].pending.get());
-        let (pool, read_bytes) = (&self.0[pool as usize], AtomicUsize::new(0));
-        let load = Load { misses, attempt, read_bytes, done: Some(Box::new(done)) };
+        let pool = Pool::of(&misses, attempt, priority, self.pools[0].pending.get());
+        let (pool, read_bytes) = (&self.pools[pool as usize], AtomicUsize::new(0));
+        let load =
+            Arc::new(Load { misses, attempt, read_bytes, done: Mutex::new(Some(Box::new(done))) });
+        if pool.pool == Pool::ManyGets {
+            let mut loads = self.low_priority.lock();
+            while loads.pop_front_if(|(_, load)| load.strong_count() == 0).is_some() {}
+            loads.push_back((Instant::now(), Arc::downgrade(&load)));
+        }
         let mut state = pool.state.lock();
         if count == 0 || priority == Priority::Read && state.queued_bytes > QUEUE_BYTES_MAX {
             return;
@@ -141,7 +165,7 @@ impl Loader {
         pool.wake_one(&mut state);
         if !state.threads.is_empty() {
             state.queued_bytes += bytes;
-            state.queue.push_back((Arc::new(load), 0));
+            state.queue.push_back((load, 0));
             pool.pending.add(count as i64);
         }
     }
@@ -153,17 +177,26 @@ impl Loader {
         let _closed = ended.recv();
     }
 
+    /// Ends the loads that have waited too long with a low priority. Call it regularly.
+    pub(crate) fn end_overdue(&self, now: Instant) {
+        let mut loads = self.low_priority.lock();
+        let count = loads.partition_point(|(began, _)| *began + LOW_PRIORITY_WAIT_MAX <= now);
+        let overdue: Vec<_> = loads.drain(..count).filter_map(|(_, load)| load.upgrade()).collect();
+        drop(loads);
+        overdue.iter().for_each(|load| load.end());
+    }
+
     /// While loads are pending: a number that changes unless the disk hangs.
     pub(crate) fn progress(&self) -> Option<u64> {
-        let progress = self.0.iter().map(|pool| pool.progress.load(Relaxed));
-        (self.0[0].pending.get() > 0).then(|| progress.sum())
+        let progress = self.pools.iter().map(|pool| pool.progress.load(Relaxed));
+        (self.pools[0].pending.get() > 0).then(|| progress.sum())
     }
 }
 
 impl Drop for Loader {
     fn drop(&mut self) {
         let mut threads = Vec::new();
-        for pool in &self.0 {
+        for pool in &self.pools {
             let mut state = pool.state.lock();
             state.is_closed = true;
             threads.append(&mut state.threads);
@@ -266,9 +299,28 @@ mod tests {
     fn only_many_gets_have_a_low_priority() {
         let is_low = |count, priority, pending| {
             let misses = Vec::from_iter((0..count).map(|_| (GroupId(1), Miss::Key("k".into()))));
-            Pool::of(&misses, priority, pending) == Pool::ManyGets
+            Pool::of(&misses, 0, priority, pending) == Pool::ManyGets
         };
         assert!(!is_low(1, Priority::Read, 3) && !is_low(100, Priority::Apply, 100));
         assert!(is_low(1, Priority::Read, 4) && is_low(5, Priority::Read, 0));
+    }
+
+    #[test]
+    fn a_starved_load_ends_and_its_next_attempt_has_the_normal_priority() {
+        let dir = tempfile::tempdir().unwrap();
+        let loader = Loader::new(crate::engine::open_memory(dir.path(), 1 << 20).unwrap());
+        // The pool waits for a thread that was woken and never runs.
+        let mut state = loader.pools[Pool::ManyGets as usize].state.lock();
+        state.is_waking = true;
+        state.threads.push(std::thread::spawn(|| {}));
+        drop(state);
+        let misses = || Vec::from_iter((0..9).map(|_| (GroupId(1), Miss::Key("k".into()))));
+        let (began, (done, ended)) = (Instant::now(), sync_channel(1));
+        loader.start(misses(), 0, Priority::Read, move || done.send(()).unwrap());
+        loader.end_overdue(began);
+        assert!(ended.try_recv().is_err());
+        loader.end_overdue(Instant::now() + LOW_PRIORITY_WAIT_MAX);
+        assert!(ended.try_recv().is_ok());
+        assert!(Pool::of(&misses(), 1, Priority::Read, 9) == Pool::Reads);
     }
 }

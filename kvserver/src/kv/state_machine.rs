@@ -531,6 +531,7 @@ impl StateMachine for KvStateMachine {
     }
 
     fn read_progress(&self) -> Option<u64> {
+        self.loader.end_overdue(Instant::now());
         self.loader.progress()
     }
 
