@@ -358,7 +358,14 @@ async fn deletes_free_a_nearly_full_store_that_no_quorum_needs() {
     }
     let data = cluster.store_dir(0);
     let data_bytes = || table_bytes(&data);
-    wait_until("writing files", || data_bytes() >= (COUNT * VALUE_BYTES) as u64).await;
+    // A checkpoint of a single value stays in RocksDB's WAL, until a larger checkpoint follows.
+    let has_files = async || {
+        for number in COUNT - 2..COUNT {
+            client.put(key(number), value(number)).await.expect("a put");
+        }
+        data_bytes() >= (COUNT * VALUE_BYTES) as u64
+    };
+    wait::until_async(WAIT_MAX, has_files).await.expect("writing files");
     // A running compaction would take the rest of the space before the store can notice the ballast.
     let is_idle = async || {
         let before = data_bytes();
