@@ -1,7 +1,7 @@
 //! The pools of threads that load missed blocks from the disk (step 3 in `misses.rs`).
 //!
-//! A load is the misses of one attempt. Loads take turns, one miss at a time, so a large one does not
-//! delay small ones. Threads start when they are needed. Each thread that takes a miss wakes the next,
+//! A load is the misses of one attempt. Small loads overtake a large one, but only for a bounded time
+//! ([`OVERTAKERS_MAX`]). Threads start when they are needed. Each thread that takes a miss wakes the next,
 //! so the network thread wakes at most one for a burst of loads.
 
 use super::Engine;
@@ -9,7 +9,7 @@ use super::misses::{Extent, Miss};
 use flotilla_raftstore::GroupId;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use prometheus::{IntCounter, IntGauge};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::mpsc::sync_channel;
@@ -27,6 +27,9 @@ const FEW_MISSES: i64 = 4;
 /// Other threads can starve those with a low priority for seconds. So such a load ends after this time,
 /// and its read tries again with the normal priority. That must happen before the store counts as stalled.
 const LOW_PRIORITY_WAIT_MAX: Duration = Duration::from_millis(250);
+/// Later loads can overtake a load while the pool takes so many misses for each of its own. With plain
+/// turns, a batch of 100 gets would wait 100 times for the whole queue, and its caller would time out.
+const OVERTAKERS_MAX: u64 = 32;
 /// The memory of the queued misses. Beyond it, the load of a client's read ends without reading.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The memory of a miss besides its keys.
@@ -88,8 +91,12 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    /// Each load has the position of its next miss.
-    queue: VecDeque<(Arc<Load>, usize)>,
+    /// Each load with the position of its next miss. The key is the value of `taken` at which that miss
+    /// is due, and the number of the load.
+    queue: BTreeMap<(u64, u64), (Arc<Load>, usize)>,
+    /// The misses that have left the queue.
+    taken: u64,
+    last_number: u64,
     queued_bytes: usize,
     threads: Vec<JoinHandle<()>>,
     /// A thread was woken or started, and has not looked at the queue yet.
@@ -148,7 +155,7 @@ impl Loader {
         priority: Priority,
         done: impl FnOnce() + Send + Sync + 'static,
     ) {
-        let (count, bytes) = (misses.len(), misses.iter().map(memory_of).sum::<usize>());
+        let count = misses.len();
         let pool = Pool::of(&misses, attempt, priority, self.pools[0].pending.get());
         let (pool, read_bytes) = (&self.pools[pool as usize], AtomicUsize::new(0));
         let load =
@@ -164,8 +171,7 @@ impl Loader {
         }
         pool.wake_one(&mut state);
         if !state.threads.is_empty() {
-            state.queued_bytes += bytes;
-            state.queue.push_back((load, 0));
+            state.push(load);
             pool.pending.add(count as i64);
         }
     }
@@ -210,10 +216,17 @@ impl Drop for Loader {
 }
 
 impl State {
+    fn push(&mut self, load: Arc<Load>) {
+        self.queued_bytes += load.misses.iter().map(memory_of).sum::<usize>();
+        self.last_number += 1;
+        self.queue.insert((self.taken, self.last_number), (load, 0));
+    }
+
     fn next(&mut self) -> Option<(Arc<Load>, usize)> {
-        let (load, at) = self.queue.pop_front()?;
+        let ((due, number), (load, at)) = self.queue.pop_first()?;
+        self.taken += 1;
         if at + 1 < load.misses.len() {
-            self.queue.push_back((Arc::clone(&load), at + 1));
+            self.queue.insert((due + OVERTAKERS_MAX, number), (Arc::clone(&load), at + 1));
         }
         self.queued_bytes -= memory_of(&load.misses[at]);
         Some((load, at))
@@ -303,6 +316,33 @@ mod tests {
         };
         assert!(!is_low(1, Priority::Read, 3) && !is_low(100, Priority::Apply, 100));
         assert!(is_low(1, Priority::Read, 4) && is_low(5, Priority::Read, 0));
+    }
+
+    fn load_of(count: usize) -> Arc<Load> {
+        let misses = vec![(GroupId(1), Miss::Key("k".into())); count];
+        Arc::new(Load { misses, attempt: 0, read_bytes: 0.into(), done: Mutex::new(None) })
+    }
+
+    /// The misses that a pool takes until a load of `size` ends. Meanwhile `others` callers each keep a
+    /// load of `other_size` in the queue.
+    fn wait_of(size: usize, others: usize, other_size: usize) -> u64 {
+        let (mut state, own) = (State::default(), load_of(size));
+        (0..others).for_each(|_| state.push(load_of(other_size)));
+        state.push(Arc::clone(&own));
+        loop {
+            match state.next().unwrap() {
+                (load, at) if at + 1 < load.misses.len() => {}
+                (load, _) if Arc::ptr_eq(&load, &own) => return state.taken,
+                _ => state.push(load_of(other_size)),
+            }
+        }
+    }
+
+    #[test]
+    fn small_loads_overtake_a_large_one_but_do_not_starve_it() {
+        assert!(wait_of(1, 4, 10_000) <= 5);
+        let wait = wait_of(100, 4_000, 1);
+        assert!(wait <= 2 * 4_000, "a batch waits for {wait} misses");
     }
 
     #[test]
