@@ -16,6 +16,7 @@
 //! Pure functions: the service passes what is known, and replicates the result.
 
 use crate::pb;
+use flotilla_raftstore::planted;
 use serde::{Deserialize, Serialize};
 
 /// One start of a store.
@@ -104,7 +105,7 @@ pub fn judge_start(
     if known.stand_in.is_some_and(follows) {
         return StartVerdict::StandsIn;
     }
-    let last = known.last.number;
+    let last = known.largest_number();
     match request.before {
         // The very same start asks again when the answer was lost.
         _ if follows(known.last) => {
@@ -126,6 +127,42 @@ pub fn judge_start(
             "it is a copy from before the first confirmed start of this store, whose last start was number {last}"
         )),
     }
+}
+
+/// A start as placement confirms it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Confirmation {
+    /// What placement remembers from now on.
+    pub starts: Starts,
+    /// Why the replicas of the data directory must be rebuilt, if they must.
+    pub outdated: Option<String>,
+}
+
+/// The one decision on a start. The data directory is outdated if placement's own record shows that
+/// ([`judge_start`]), or if the store's witnesses have found it ([`crate::progress`]) and give the reason
+/// `witnessed`. An outdated directory gets the token `fresh`.
+#[must_use]
+pub fn confirm(
+    known: Option<&Starts>,
+    last_log_end: u64,
+    request: &StartRequest,
+    witnessed: Option<String>,
+    fresh: u64,
+) -> Confirmation {
+    planted!("start_ignores_witnesses", let witnessed = None);
+    planted!("start_ignores_heartbeats", let last_log_end = 0);
+    let verdict = judge_start(known, last_log_end, request);
+    planted!("start_not_confirmed", let verdict = StartVerdict::Newest);
+    let outdated = match &verdict {
+        StartVerdict::Outdated(reason) => Some(reason.clone()),
+        StartVerdict::Newest | StartVerdict::StandsIn => witnessed,
+    };
+    let starts = match known {
+        Some(known) if outdated.is_some() => known.standing_in(request, Some(fresh)),
+        Some(known) if verdict == StartVerdict::StandsIn => known.standing_in(request, None),
+        _ => Starts::newest(known, request),
+    };
+    Confirmation { starts, outdated }
 }
 
 /// The decision on the start in a heartbeat.
@@ -164,14 +201,28 @@ pub fn judge_heartbeat(
         };
     }
     // A larger number is not known when placement's own state is older than the store.
-    let has_ended = known.ended.is_some_and(|ended| start.is_same(ended));
-    match start.number > known.last.number && !has_ended {
+    match start.number > known.largest_number() {
         true => HeartbeatVerdict::Updated(newest),
         false => HeartbeatVerdict::Replaced,
     }
 }
 
 impl Starts {
+    fn all(&self) -> impl Iterator<Item = Start> {
+        [Some(self.last), self.stand_in, self.ended].into_iter().flatten()
+    }
+
+    /// Only a number above this one shows that placement has missed a start.
+    fn largest_number(&self) -> u64 {
+        self.all().map(|start| start.number).fold(0, u64::max)
+    }
+
+    /// The start of the process that runs as the store.
+    #[must_use]
+    pub fn running(&self) -> Start {
+        self.stand_in.unwrap_or(self.last)
+    }
+
     /// What is remembered once `start` is confirmed as the newest folder's.
     #[must_use]
     pub fn newest(known: Option<&Starts>, request: &StartRequest) -> Starts {
@@ -193,13 +244,8 @@ impl Starts {
 /// keeps its number.
 fn next(known: Option<&Starts>, request: Start) -> Start {
     let Some(known) = known else { return request };
-    let before = [Some(known.last), known.stand_in, known.ended];
-    let before = || before.into_iter().flatten();
-    if let Some(same) = before().find(|start| start.is_same(request)) {
-        return same;
-    }
-    let largest = before().map(|start| start.number).fold(0, u64::max);
-    Start { number: request.number.max(largest + 1), ..request }
+    let new = Start { number: request.number.max(known.largest_number() + 1), ..request };
+    known.all().find(|start| start.is_same(request)).unwrap_or(new)
 }
 
 #[cfg(test)]
@@ -280,6 +326,20 @@ mod tests {
         assert_eq!(Starts::newest(Some(&back), &original).last, back.last);
         assert!(matches!(judge_start(Some(&back), 0, &again), StartVerdict::Outdated(_)));
         assert_eq!(judge_heartbeat(Some(&back), first, false, 9), HeartbeatVerdict::Replaced);
+    }
+
+    #[test]
+    fn a_copy_of_a_stand_in_is_not_taken_for_the_newest_folder() {
+        let copy = asks(6, Some(start(5)), 20);
+        let restarted = Starts { stand_in: Some(start(7)), ..known(4, 10) };
+        let replaced = Starts { ended: Some(start(5)), ..known(4, 10) };
+        for known in [restarted, replaced] {
+            assert!(confirm(Some(&known), 0, &copy, None, 1).outdated.is_some(), "{known:?}");
+        }
+        assert_eq!(
+            judge_heartbeat(Some(&restarted), start(5), true, 20),
+            HeartbeatVerdict::Replaced
+        );
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! confirmed.
 //!
 //! 1. A store names its cluster and id, or none: then it is new and gets an id for its nonce.
-//! 2. Its start is judged by what is known of the earlier ones ([`starts`](crate::starts)). Where another process
+//! 2. Its start is judged by what is known of the earlier ones ([`starts`]). Where another process
 //!    may still run as this store, it is asked whether it does: then the one that wants to start is a copy.
 //! 3. The result is replicated before the store gets it, so that no other folder can pass for the
 //!    newest one.
@@ -14,7 +14,7 @@ use crate::identify::identify;
 use crate::observe::Liveness;
 use crate::pb::{HeartbeatRequest, RegisterRequest, RegisterResponse};
 use crate::starts::{
-    HeartbeatVerdict, Start, StartRequest, StartVerdict, Starts, judge_heartbeat, judge_start,
+    self, Confirmation, HeartbeatVerdict, Start, StartRequest, Starts, judge_heartbeat,
 };
 use crate::state::{Command, CommandResult, StoreRecord};
 use flotilla_raftstore::{FEATURE_LEVEL, StoreId};
@@ -108,23 +108,16 @@ impl MemberState {
         let known = self.starts(store);
         let last = known.map(|known| known.last).unwrap_or_default();
         let last_log_end = self.observed().log_end(store, last);
-        let verdict = match judge_start(known.as_ref(), last_log_end, &start_request) {
-            StartVerdict::Newest | StartVerdict::StandsIn if !request.outdated.is_empty() => {
-                StartVerdict::Outdated(request.outdated.clone())
-            }
-            verdict => verdict,
-        };
-        let starts = match (&verdict, known) {
-            (StartVerdict::Outdated(why), Some(known)) => {
-                let admitted = self.replicated.read(|map| {
-                    self.observed().admit_copy(store, start.into(), why, map, self.now())
-                });
-                admitted.map_err(Status::out_of_range)?;
-                known.standing_in(&start_request, Some(rand::random::<u64>() >> 1))
-            }
-            (StartVerdict::StandsIn, Some(known)) => known.standing_in(&start_request, None),
-            (_, known) => Starts::newest(known.as_ref(), &start_request),
-        };
+        let witnessed = Some(request.outdated.clone()).filter(|reason| !reason.is_empty());
+        let fresh = rand::random::<u64>() >> 1;
+        let Confirmation { starts, outdated } =
+            starts::confirm(known.as_ref(), last_log_end, &start_request, witnessed, fresh);
+        if let (Some(why), Some(_)) = (&outdated, known) {
+            let admitted = self
+                .replicated
+                .read(|map| self.observed().admit_copy(store, start.into(), why, map, self.now()));
+            admitted.map_err(Status::out_of_range)?;
+        }
         if known != Some(starts) {
             let command = Command::ConfirmStart { store, before: known, starts };
             if let CommandResult::Refused { reason } = self.execute_gated(&command).await? {
@@ -136,10 +129,7 @@ impl MemberState {
             // Its groups may begin again at earlier terms than heartbeats have reported.
             self.observed().forget_leaders();
         }
-        let outdated = match verdict {
-            StartVerdict::Outdated(why) => why,
-            StartVerdict::Newest | StartVerdict::StandsIn => String::new(),
-        };
+        let outdated = outdated.unwrap_or_default();
         if !outdated.is_empty() {
             tracing::error!(
                 %store,
@@ -147,7 +137,7 @@ impl MemberState {
                 "an older copy of a store's data directory was started"
             );
         }
-        Ok((Some(starts.stand_in.unwrap_or(starts.last)), outdated))
+        Ok((Some(starts.running()), outdated))
     }
 
     /// Refuses a store that neither this placement nor the stores that it has heard know. If those
