@@ -108,6 +108,8 @@ pub mod security;
 #[cfg(feature = "settings")]
 #[doc(hidden)]
 pub mod settings;
+#[doc(hidden)]
+pub mod simulation;
 mod stamp;
 mod txn;
 mod warnings;

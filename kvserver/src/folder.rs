@@ -41,7 +41,7 @@ const PEERS: &str = "peers";
 const LOG: &str = "log";
 const DATA: &str = "data";
 
-pub(crate) const KIND: FolderKind = FolderKind {
+pub const KIND: FolderKind = FolderKind {
     owner: "Flotilla store",
     marker: IDENTITY,
     format: FORMAT,

@@ -230,6 +230,9 @@ pub use recovery::offline::{
     GroupWithoutQuorum, OfflineError, force_leader, force_leader_after, groups_without_quorum,
 };
 pub use recovery::{RecoveredGroup, quarantine_all, recover_groups};
+#[cfg(feature = "mutants")]
+#[doc(hidden)]
+pub use runtime::detached::DetachedStore;
 pub use runtime::{ShardTask, Store, StoreBuilder};
 pub use shard::{Shard, ShardConfig};
 pub use snapshot::{SnapshotDir, SnapshotId, SnapshotStore, SnapshotWorker, SyncFailed};

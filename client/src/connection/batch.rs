@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use rand::Rng;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
@@ -17,6 +18,7 @@ use crate::consistency::Consistency;
 use crate::limits::TXNS_MAX;
 use crate::operation::{Job, OpResponse, Operation};
 use crate::pb;
+use crate::simulation;
 use crate::stamp::{BASIS_FRESH_FOR, Stamped};
 
 /// A frame is closed at this many bytes of keys and values. That is far below every receiver's
@@ -107,7 +109,7 @@ impl InflightRequests {
             batches: FxHashMap::default(),
             earliest_expiry: None,
             next_id: 1,
-            writer: rand::random(),
+            writer: simulation::rng().random(),
             fresh_until: Instant::now() + BASIS_FRESH_FOR,
             ops_max,
             ops: 0,

@@ -19,6 +19,7 @@ use super::dial::Connector;
 use super::health::Health;
 use super::unary_body::UnaryBody;
 use crate::pb;
+use crate::simulation;
 
 /// The path of the method.
 pub const CALL_PATH: &str = "/flotilla.kv.v1.Kv/Call";
@@ -59,7 +60,7 @@ impl Calls {
         let sender = Arc::new(ArcSwapOption::from_pointee(sender));
         let weak_sender = Arc::downgrade(&sender);
         let retire = async move {
-            tokio::select! {
+            simulation::select! {
                 () = changed => {}
                 () = rerouted => {}
             }
@@ -70,7 +71,7 @@ impl Calls {
         };
         // Dropping the connection fails all of its calls.
         tokio::spawn(async move {
-            tokio::select! {
+            simulation::select! {
                 _ = connection => {}
                 () = until_silent(pings) => {}
                 () = retire => {}

@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use rand::Rng;
 use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{self, Endpoint};
@@ -15,6 +16,7 @@ use super::recent::Recent;
 use super::secure_channel::{Channel, FORWARD_METADATA};
 use crate::pb::{self, kv_client::KvClient};
 use crate::security::{Credentials, is_tls_error};
+use crate::simulation;
 
 /// A page of a scan holds at most 4 MiB of records and a frame may hold several answers.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -158,7 +160,7 @@ impl ClientContext {
     /// The same without a detour.
     pub(super) fn usual_way_to<'a>(&'a self, address: &'a str) -> &'a str {
         match !self.relays.is_empty() && self.relays.iter().all(|relay| relay != address) {
-            true => &self.relays[rand::random_range(0..self.relays.len())],
+            true => &self.relays[simulation::rng().random_range(0..self.relays.len())],
             false => address,
         }
     }

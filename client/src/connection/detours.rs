@@ -1,5 +1,6 @@
 //! The stores that this client reaches only through another store. `health` finds and ends detours.
 
+use crate::simulation;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use rustc_hash::FxHashMap;
@@ -32,7 +33,7 @@ impl Detours {
         let stores = self.0.lock();
         let direct = stores.iter().filter(|(at, relay)| *at != address && relay.is_none());
         let mut relays: Vec<_> = direct.map(|(at, _)| at).collect();
-        relays.shuffle(&mut rand::rng());
+        relays.shuffle(&mut simulation::rng());
         let current = stores.get(address).and_then(Option::as_ref);
         relays.sort_by_key(|relay| Some(*relay) != current);
         relays.into_iter().take(RELAYS_MAX).cloned().collect()

@@ -135,6 +135,10 @@ async fn connect(
     tls: Option<&dyn Handshake>,
     deadline: Instant,
 ) -> io::Result<Link> {
+    #[cfg(feature = "mutants")]
+    if let Some(stream) = addresses.first().copied().and_then(crate::simulation::connect) {
+        return Ok(Link { stream: Box::new(stream?), preface_bytes_sent: 0, heard: None });
+    }
     let answered_by = if tls.is_some() { deadline + TLS_EXTRA_TIME } else { deadline };
     let [only] = addresses else { return first_to_answer(addresses, tls, answered_by).await };
     let stream = timeout_at(deadline, open(*only)).await.map_err(|_| timed_out())??;

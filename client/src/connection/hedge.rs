@@ -1,6 +1,7 @@
 //! Hedged requests: the next one starts when one has ended, or a short time after the one before
 //! it.
 
+use crate::simulation;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -44,7 +45,7 @@ impl<F: Future> Hedged<F> {
                 None if self.running.is_empty() => return None,
                 None => {}
             }
-            tokio::select! {
+            simulation::select! {
                 output = self.running.next() => return output,
                 () = tokio::time::sleep(self.delay), if !self.waiting.is_empty() => {}
             }

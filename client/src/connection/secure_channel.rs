@@ -20,6 +20,7 @@ use tonic::transport::{self, Endpoint};
 
 use super::dial::Connector;
 use crate::Credentials;
+use crate::simulation;
 
 /// In the metadata of a call: the address of the store that it is to be forwarded to.
 pub const FORWARD_METADATA: &str = "flotilla-forward";
@@ -111,7 +112,7 @@ impl Channel {
         if self.0.connector.credentials.can_change() {
             let shared = Arc::downgrade(&self.0);
             self.0.runtime.spawn(async move {
-                tokio::select! {
+                simulation::select! {
                     _ = dropped => {}
                     () = changed => drop(shared.upgrade().and_then(|it| it.open.lock().take())),
                 }

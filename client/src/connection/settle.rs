@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::operation::{OpResponse, Operation, Outcome};
 use crate::pb;
+use crate::simulation::planted;
 use crate::stamp::{Settling, Stamped};
 
 pub(super) fn add(request: &mut pb::Request, settling: &Settling<Operation>) {
@@ -30,10 +31,12 @@ pub(super) fn leaves_doubt(error: &pb::Error) -> bool {
 /// The outcome by `Response.settled`.
 pub(super) fn outcome(operation: Operation, settled: Option<u64>) -> Outcome {
     let Operation::Settle(settling) = operation else { return Outcome::Ready(operation) };
+    planted!("client_ignores_receipt", let settled = settled.and(Some(0)));
     match (settling.lost, settled) {
         (None, _) | (_, Some(0)) => Outcome::Ready(settling.write),
         (Some(Stamped { region, .. }), Some(last)) => {
             let revision = last.saturating_sub(settling.behind);
+            planted!("client_settles_with_last_revision", let revision = last);
             Outcome::Done(OpResponse::Written { region, revision })
         }
         (Some(_), None) => {

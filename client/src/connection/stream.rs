@@ -45,6 +45,7 @@ use super::unary::UnaryClient;
 use crate::operation::{Job, Operation};
 use crate::pb;
 use crate::queue::{self, Receiver, Sender};
+use crate::simulation;
 
 /// How often expired jobs are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
@@ -199,7 +200,7 @@ impl ConnectionTask {
         let mut opening = pin!(self.opening());
         let started = Instant::now();
         loop {
-            tokio::select! {
+            simulation::select! {
                 opened = &mut opening => return opened,
                 closed = self.incoming.take(&mut self.queue), if !self.closed =>
                     self.closed = closed,
@@ -272,7 +273,7 @@ impl ConnectionTask {
                 return Some("the client is shut down".to_owned());
             }
             let waiting = !self.queue.is_empty() || !self.inflight.is_empty() || is_doubted;
-            tokio::select! {
+            simulation::select! {
                 message = stream.answers.message() => {
                     if let Err(reason) = self.receive(message, &mut stream.settled) {
                         return Some(reason);

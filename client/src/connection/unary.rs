@@ -14,6 +14,7 @@ use super::status::was_not_accepted;
 use super::{encode, settle, txn};
 use crate::operation::{OpResponse, Operation, Outcome};
 use crate::pb;
+use crate::simulation;
 use crate::stamp::{BASIS_FRESH_FOR, Basis, Stamped};
 
 /// What an attempt needs besides its operation.
@@ -137,7 +138,7 @@ async fn checked<T>(
     }
     let rerouted = Box::pin(health.rerouted());
     health.check();
-    tokio::select! {
+    simulation::select! {
         done = timeout_at(expires, step) => done.ok(),
         () = rerouted, if may_leave => None,
     }

@@ -20,6 +20,7 @@ use super::health::Health;
 use super::secure_channel::Channel;
 use crate::pb;
 use crate::pb::watch_client::WatchClient;
+use crate::simulation;
 
 /// From this feature level on, a store sends something every 400 ms. Before, it does so every second.
 const QUICK_HEARTBEAT_LEVEL: u32 = 5;
@@ -215,7 +216,7 @@ impl WatchStream {
         // Not on the runtime of this subscriber, which others may outlive.
         store.runtime.spawn(async move {
             // The watchers subscribe again, as after any break.
-            let ended = tokio::select! {
+            let ended = simulation::select! {
                 () = context.credentials.changed() => {
                     Err(End::Replaced("the credentials have changed"))
                 }

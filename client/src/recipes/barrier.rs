@@ -9,7 +9,7 @@ use futures::future::{BoxFuture, FutureExt, Shared};
 use super::waiter::Waiter;
 use crate::api::{counter, in_task, named};
 use crate::watch::Keys;
-use crate::{Client, Consistency, Error, KvResult};
+use crate::{Client, Consistency, Error, KvResult, simulation};
 
 /// Lets a fixed number of parties go on together, round after round; made by [`Client::barrier`].
 pub struct Barrier {
@@ -48,7 +48,7 @@ impl Barrier {
         let round = (count? - 1) / parties;
         let mut waiter = Waiter::new(&self.client, Keys::key(key.clone()));
         while counter(self.client.get_record(key.clone()).await?.as_ref())? / parties <= round {
-            tokio::select! {
+            simulation::select! {
                 woken = waiter.wait(|_| true) => woken?,
                 () = &mut over => return Ok(false),
             }

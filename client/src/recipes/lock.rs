@@ -6,16 +6,17 @@
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::lock_queue::LockQueue;
 use super::waiter::Waiter;
 use crate::api::{LOCK, named};
+use crate::simulation::planted;
 use crate::watch::Keys;
 use crate::{
     Client, Condition, Consistency, Error, Holder, KeyRange, KeyValue, KvError, KvResult, Op,
@@ -273,7 +274,8 @@ impl Lock {
             session.stop_renewing();
         }
         // The lease counts from the last renewal, and an election may have used it up since.
-        if !self.watchdog || session.valid_until() < Some(Instant::now() + self.lease / 2) {
+        let needed_until = (Instant::now() + self.lease / 2).into_std();
+        if !self.watchdog || session.valid_until() < Some(needed_until) {
             session.renew().await?;
         }
         let (client, key, session) = (self.client.clone(), key.clone(), session.clone());
@@ -293,6 +295,7 @@ impl LockGuard {
 
     /// The condition that the lock is still held, for a transaction in the lock's region.
     pub fn fence(&self) -> Condition {
+        planted!("client_fence_without_token", return Condition::exists(self.0.key.clone()));
         Condition::create_revision(self.0.key.clone(), self.0.token)
     }
 
@@ -368,6 +371,7 @@ async fn release(client: &Client, key: Bytes, session: u64, token: u64) -> KvRes
         .when(Condition::create_revision(key.clone(), token))
         .when(Condition::session(key.clone(), session))
         .then(Op::delete(key.clone()));
+    planted!("client_releases_any_lock", let release = Op::delete(key.clone()).into());
     if client.txn(release).await?.results.iter().any(|result| result.deleted > 0) {
         return Ok(());
     }

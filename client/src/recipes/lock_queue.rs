@@ -8,10 +8,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use rand::Rng;
 use tokio::time::timeout;
 
 use crate::api::WAITER;
-use crate::{Client, KEY_BYTES_MAX, KeyRange, KeyValue, KvResult, Scanner, Session};
+use crate::{Client, KEY_BYTES_MAX, KeyRange, KeyValue, KvResult, Scanner, Session, simulation};
 
 /// A dead waiter delays the others for its lease, so the lease is short even if the lock's is long.
 const LEASE_MAX: Duration = Duration::from_secs(10);
@@ -68,7 +69,8 @@ impl<'a> LockQueue<'a> {
         }
         if self.entry.is_none() {
             let last = self.last_ahead().await?.and_then(|key| number(&key[prefix.len()..]));
-            let (number, random) = (last.unwrap_or(0).saturating_add(1), rand::random::<u64>());
+            let (number, random) =
+                (last.unwrap_or(0).saturating_add(1), simulation::rng().random::<u64>());
             let position = format!("{number:0NUMBER_DIGITS$}-{random:016x}");
             let key = Bytes::from([&prefix[..], position.as_bytes()].concat());
             let session = self.client.session_at(self.lease, Some(key.clone()))?;

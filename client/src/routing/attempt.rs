@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use rand::Rng;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::router::{Router, Target};
 use crate::connection::{BYTE_TIME, UnaryCall};
 use crate::operation::{Job, OpResponse, Operation, Outcome, ReplyTo};
-use crate::{Error, Result, Rpc};
+use crate::{Error, Result, Rpc, simulation};
 
 /// Timeout of the first attempt that can be repeated elsewhere. Later attempts get more, so that a
 /// region or a network which is merely slow can deliver the answer.
@@ -44,7 +45,7 @@ pub(super) async fn send(
             let basis = router.basis(&operation, region);
             // Each call has a writer of its own, so its fence refuses no other call.
             let stamps = basis.as_ref().filter(|_| operation.is_plain_write());
-            let stamped = stamps.and_then(|basis| basis.stamp(rand::random(), 0, at));
+            let stamped = stamps.and_then(|basis| basis.stamp(simulation::rng().random(), 0, at));
             let expires = match stamped {
                 Some(_) => deadline.min(Instant::now() + unary_write_timeout(&operation, losses)),
                 None => expires,

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::attempt::send;
 use super::{Router, retry};
 use crate::operation::{OpResponse, Operation, Outcome};
-use crate::{Consistency, Result};
+use crate::{Consistency, Result, simulation};
 
 /// Runs a get as [`retry::run`] does, and after `delay` one more attempt beside it.
 pub(crate) async fn hedged_get(
@@ -35,7 +35,7 @@ pub(crate) async fn hedged_get(
             if consistency.allows_any_replica() { consistency } else { Consistency::Follower };
         send(router, &other, Operation::Get { key, consistency }, 0, deadline).await.ok()
     };
-    tokio::select! {
+    simulation::select! {
         ended = first => ended,
         Some(Outcome::Done(answer)) = second => Ok(answer),
     }

@@ -18,6 +18,7 @@ use super::region_cache::Region;
 use super::retry_state::{NextAttempt, RetryState};
 use super::router::{Router, Target};
 use crate::operation::{OpResponse, Operation, Outcome};
+use crate::simulation::planted;
 use crate::stamp::Settling;
 use crate::txn::{TxnCall, new_session_id};
 use crate::{Error, KeyRange, KvResult, Result, Rpc, once, pb};
@@ -78,6 +79,7 @@ async fn retry_until_done(
     mut state: RetryState,
     last: Attempt,
 ) -> Result<OpResponse> {
+    planted!("client_forgets_lost_attempt", return retry(router, &mut state, last).await);
     retry(router, &mut state, last).await.map_err(|error| match &state.in_doubt {
         Some(lost) => Error::unknown(format!("{lost}; repeated in vain: {}", error.message())),
         None => error,

@@ -12,7 +12,8 @@ use super::router::{Router, Target};
 use crate::connection::SUSPECT_AFTER_BREAK;
 use crate::operation::Operation;
 use crate::pb::error::{Kind, Reason};
-use crate::{Error, Refusal, Result, pb, released_texts};
+use crate::simulation::planted;
+use crate::{Error, Refusal, Result, pb, released_texts, simulation};
 
 /// Limit of hints followed without a pause, so that two stores that name each other cause no busy
 /// loop.
@@ -240,12 +241,14 @@ impl RetryState {
         let health = &target.connection.health;
         let sent = || format!("sent to store {} at {}: {reason}", health.store, health.address);
         let is_read = operation.is_read();
+        planted!("client_repeats_unstamped_write", let is_read = is_read || operation.is_plain_write());
         match operation {
             Operation::Txn(call) if call.may_repeat() => call.losses += 1,
             Operation::Settle(_) => self.losses += 1,
             _ if is_read => self.losses += 1,
             _ => return Err(Error::unknown(sent())),
         }
+        planted!("client_retries_with_new_sequence", self.release_sequence(operation));
         if !is_read {
             self.in_doubt.get_or_insert_with(sent);
         }
@@ -304,7 +307,7 @@ impl RetryState {
     /// Exponential backoff with jitter, so that callers which failed together do not retry
     /// together.
     fn backoff(&self) -> Duration {
-        let mut random = rand::rng();
+        let mut random = simulation::rng();
         let milliseconds = match self.busy_refusals {
             0 => {
                 let most = leaderless_pause_ms_max(self.first_failed_at.elapsed());

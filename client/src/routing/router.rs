@@ -28,7 +28,7 @@ use crate::connection::watch::WatchStreams;
 use crate::connection::{ClientContext, Health, StoreConnection};
 use crate::operation::Operation;
 use crate::stamp::{self, Basis};
-use crate::{Error, KeyRange, Result, pb};
+use crate::{Error, KeyRange, Result, pb, simulation};
 
 /// A region with more replicas can serve while two of its stores are sick.
 const REPLICAS_FOR_ONE_FAULT: usize = 3;
@@ -346,7 +346,7 @@ impl Router {
     fn sources(&self, first: &[u64]) -> Vec<String> {
         let connections = self.connections.load();
         let mut stores: Vec<_> = connections.values().map(|to| &to.health).collect();
-        stores.shuffle(&mut rand::rng());
+        stores.shuffle(&mut simulation::rng());
         stores.sort_by_key(|health| !first.contains(&health.store));
         let stores = stores.iter().map(|health| health.address.clone());
         self.seeds.iter().cloned().chain(stores.filter(|at| !self.seeds.contains(at))).collect()

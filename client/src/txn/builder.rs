@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use rand::Rng;
 
 use crate::pb::condition::{Comparison, Target};
 use crate::pb::op::Kind;
-use crate::{KeyRange, pb};
+use crate::{KeyRange, pb, simulation};
 
 /// A transaction in one region, for [`Client::txn`](crate::Client::txn). If all conditions hold, the
 /// operations of [`then`](Self::then) run, else those of [`otherwise`](Self::otherwise): in order,
@@ -253,7 +254,7 @@ impl From<Txn> for pb::Txn {
 }
 
 pub(crate) fn new_session_id() -> u64 {
-    rand::random_range(1..=u64::MAX)
+    simulation::rng().random_range(1..=u64::MAX)
 }
 
 /// Never 0, which would mean that the session does not join.

@@ -9,6 +9,7 @@ use super::{keys, session};
 use crate::engine::{Column, View};
 use flotilla_client::pb;
 use flotilla_raftstore::Fatal;
+use flotilla_raftstore::planted;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -71,6 +72,7 @@ impl PinnedRegion<'_> {
     /// Its revision. `None` if the view has another epoch than the [`LedRegion`], and must not be read.
     #[must_use]
     pub fn revision(&self) -> Option<u64> {
+        planted!("backup_of_other_epoch", return self.state.map(|state| state.revision));
         self.state.filter(|state| state.epoch == self.led.meta.epoch).map(|state| state.revision)
     }
 

@@ -3,7 +3,7 @@
 use super::core::Core;
 use crate::kv::session::{self, Actor, NODE_OWNER};
 use bytes::Bytes;
-use flotilla_client::pb;
+use flotilla_client::{pb, simulation};
 use flotilla_server::access::Caller;
 use flotilla_server::budget::Meter;
 use flotilla_server::quota::quotas;
@@ -16,7 +16,10 @@ static FIRST_CONNECTION: LazyLock<u64> = LazyLock::new(|| RandomState::new().has
 
 impl Core {
     pub(super) fn actor(&self, caller: &Caller, meter: &Meter) -> Result<Actor, Box<pb::Error>> {
-        let connection = FIRST_CONNECTION.wrapping_add(meter.account().id());
+        let connection = match simulation::is_active() {
+            true => self.directory.store().0,
+            false => FIRST_CONNECTION.wrapping_add(meter.account().id()),
+        };
         let anonymous = Actor { connection, ..Actor::default() };
         if users().state() == State::Off {
             return Ok(anonymous);

@@ -7,12 +7,13 @@
 //! large, the pause ends early: the backup's attempt fails, and no write does.
 
 use crate::kv::txn::TxnCommand;
-use flotilla_raftstore::{GroupId, Request, Store};
+use flotilla_raftstore::{GroupId, Request, Store, planted};
 use parking_lot::Mutex;
 use prometheus::{Histogram, HistogramOpts, IntCounter};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 const PAUSE_SECONDS: &str = "flotilla_backup_pause_seconds";
 const PAUSES_EXPIRED: &str = "flotilla_backup_pauses_expired_total";
@@ -93,6 +94,7 @@ impl WritePause {
     #[cold]
     #[inline(never)]
     fn hold_writes(&self, requests: &mut Vec<Request>) {
+        planted!("backup_without_pause", return);
         let mut state = self.state.lock();
         let Some(pause) = &mut state.pause else { return };
         let mut is_full = false;

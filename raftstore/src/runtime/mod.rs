@@ -12,6 +12,8 @@
 //!
 //! `start.rs` starts all of them, and ends them in their order.
 
+#[cfg(feature = "mutants")]
+pub(crate) mod detached;
 mod inbox;
 mod metrics;
 mod router;

@@ -6,11 +6,12 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::{join_all, try_join_all};
 use futures::stream::FuturesUnordered;
+use rand::Rng;
 use tokio::time::{Instant, sleep};
 
 use super::link::{Failure, Link};
 use crate::escape::escape;
-use crate::{Client, Error, KeyRange, Result, pb};
+use crate::{Client, Error, KeyRange, Result, pb, simulation};
 
 const ATTEMPTS_MAX: u32 = 20;
 /// No attempt begins after this time.
@@ -47,7 +48,7 @@ pub(super) async fn capture(client: &Client) -> Result<(pb::BackupMoment, Vec<Li
     let (deadline, mut attempts) = (Instant::now() + ATTEMPTS_TIMEOUT, 0);
     loop {
         attempts += 1;
-        let id = rand::random_range(1..=u64::MAX);
+        let id = simulation::rng().random_range(1..=u64::MAX);
         let mut attempt = Attempt { client, id, links: Vec::new(), regions: Vec::new() };
         // A distant client needs a coordinator. Stores that cannot reach each other need the client.
         let failure = match attempt.run(attempts % 2 == 1).await {
@@ -69,7 +70,7 @@ pub(super) async fn capture(client: &Client) -> Result<(pb::BackupMoment, Vec<Li
             )));
         }
         let backoff_ms = u64::from(attempts) * BACKOFF_STEP_MS;
-        let backoff_ms = rand::random_range(backoff_ms / 2..=backoff_ms * 3 / 2);
+        let backoff_ms = simulation::rng().random_range(backoff_ms / 2..=backoff_ms * 3 / 2);
         sleep(Duration::from_millis(backoff_ms)).await;
     }
 }
@@ -117,7 +118,7 @@ impl Attempt<'_> {
     async fn capture_through_store(
         &self,
     ) -> std::result::Result<Option<Vec<pb::BackupRegion>>, Failure> {
-        let coordinator = &self.links[rand::random_range(0..self.links.len())];
+        let coordinator = &self.links[simulation::rng().random_range(0..self.links.len())];
         let stores = self.links.iter().map(|link| link.store).collect();
         match coordinator.coordinate(self.id, stores).await {
             Ok(pb::CoordinateResponse { failed_store: 0, regions, .. }) => Ok(Some(regions)),

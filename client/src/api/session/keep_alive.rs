@@ -18,7 +18,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::Shared;
 use crate::api::Client;
-use crate::{KeyRange, Result, pb};
+use crate::simulation::planted;
+use crate::{KeyRange, Result, pb, simulation};
 
 /// Renewals in a time to live.
 const ROUNDS: u32 = 3;
@@ -80,7 +81,7 @@ async fn keep(cohorts: Arc<Cohorts>, key: (KeyRange, Duration)) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut rounds = FuturesUnordered::new();
     loop {
-        tokio::select! {
+        simulation::select! {
             _ = ticks.tick() => {}
             Some(()) = rounds.next() => continue,
         }
@@ -104,6 +105,7 @@ async fn round(client: Client, range: &KeyRange, members: Vec<Member>) {
     let sent = Instant::now();
     let parts = client.router().parts(range).into_iter();
     let answers = join_all(parts.map(|part| renew_part(&client, part, &members))).await;
+    planted!("client_lease_survives_failed_renewal", let answers = Vec::new());
     let expiring: FxHashSet<u64> = match answers.into_iter().collect::<Result<Vec<_>>>() {
         Ok(expiring) => expiring.into_iter().flatten().collect(),
         Err(error) => return tracing::debug!(%error, "sessions were not renewed"),

@@ -35,6 +35,7 @@ pub use list::SessionInfo;
 use super::client::{Client, Written};
 use crate::limits::{TTL_MS, check_range, check_txn};
 use crate::routing::retry::join;
+use crate::simulation::planted;
 use crate::txn::{new_session_id, ttl_ms};
 use crate::{Error, KeyRange, KvError, KvResult, Op, Txn, TxnResult, pb};
 
@@ -248,6 +249,7 @@ impl Session {
 impl Shared {
     /// A tenth early, as the leases of leaders: by so much the clocks of two machines may differ.
     fn lease_end(&self, sent: Instant) -> Instant {
+        planted!("client_lease_counts_from_answer", let sent = Instant::now());
         sent + (self.ttl - self.ttl / 10)
     }
 

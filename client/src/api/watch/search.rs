@@ -13,7 +13,7 @@ use crate::connection::watch::End;
 use crate::operation::Operation;
 use crate::pb::error::{Kind, Reason};
 use crate::routing::Target;
-use crate::{Error, Refusal};
+use crate::{Error, Refusal, simulation};
 
 /// Attempts that follow hints without a pause. No search gives up before it has made them.
 const QUICK_ATTEMPTS: usize = 4;
@@ -214,7 +214,7 @@ impl Search {
             return Ok(Retry::default());
         }
         let most = PAUSE_MS_MAX.min(4 << self.attempts.min(16));
-        let pause = Duration::from_millis(rand::rng().random_range(most / 2..=most));
+        let pause = Duration::from_millis(simulation::rng().random_range(most / 2..=most));
         Ok(Retry { pause, refresh: self.attempts.is_multiple_of(3) })
     }
 }

@@ -23,6 +23,7 @@ use crate::kv::session;
 use bytes::Bytes;
 use flotilla_client::escape::{escape, to_hex};
 use flotilla_raftstore::Fatal;
+use flotilla_raftstore::planted;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
@@ -59,6 +60,7 @@ impl<'a> FrozenRegion<'a> {
     ) -> Result<Self, Fatal> {
         let sessions = session::table::stored(&*engine.view(meta.group), meta.group)?;
         let records = engine.freeze(meta.group, &meta.range())?;
+        planted!("check_skips_records", let records = Box::new(Vec::new()) as Box<dyn Frozen>);
         Ok(FrozenRegion { meta, state, sessions, records })
     }
 

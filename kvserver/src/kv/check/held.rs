@@ -9,12 +9,12 @@ use crate::engine::Engine;
 use crate::kv::record::GroupState;
 use crate::kv::region::RegionMeta;
 use flotilla_raftstore::Fatal;
-use futures::FutureExt;
-use futures::channel::oneshot;
+use futures::channel::mpsc;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use std::sync::Arc;
 
-type ReadFn = dyn FnOnce(Result<FrozenRegion<'_>, Fatal>) + Send;
+type ReadFn = dyn FnOnce(Result<&FrozenRegion<'_>, &Fatal>) + Send;
 
 struct Reader(Box<ReadFn>);
 
@@ -22,28 +22,28 @@ struct Reader(Box<ReadFn>);
 pub struct HeldRegion {
     /// The index of that entry.
     pub index: u64,
-    reader: oneshot::Sender<Reader>,
+    readers: mpsc::UnboundedSender<Reader>,
     holder: BoxFuture<'static, ()>,
 }
 
 impl HeldRegion {
     /// Freezes the region before it returns.
     pub(super) fn new(engine: Arc<dyn Engine>, meta: Arc<RegionMeta>, state: GroupState) -> Self {
-        let (reader, wait) = oneshot::channel::<Reader>();
+        let (readers, mut waiting) = mpsc::unbounded::<Reader>();
         let mut holder: BoxFuture<'static, ()> = Box::pin(async move {
             let region = FrozenRegion::new(&*engine, meta, state);
-            if let Ok(Reader(read)) = wait.await {
-                read(region);
+            while let Some(Reader(read)) = waiting.next().await {
+                read(region.as_ref());
             }
         });
         let waits = holder.as_mut().now_or_never().is_none();
         assert!(waits, "it has no reader yet");
-        HeldRegion { index: state.applied, reader, holder }
+        HeldRegion { index: state.applied, readers, holder }
     }
 
     /// Calls `read` on this thread, with the region or with the error that freezing it gave.
-    pub fn read(self, read: impl FnOnce(Result<FrozenRegion<'_>, Fatal>) + Send + 'static) {
-        let _ = self.reader.send(Reader(Box::new(read)));
-        self.holder.now_or_never().expect("it waits only for its reader");
+    pub fn read(&mut self, read: impl FnOnce(Result<&FrozenRegion<'_>, &Fatal>) + Send + 'static) {
+        let _ = self.readers.unbounded_send(Reader(Box::new(read)));
+        self.holder.as_mut().now_or_never();
     }
 }

@@ -19,7 +19,7 @@ fn hold(store: &Store, group: GroupId, later: &[Bytes]) -> Option<HeldRegion> {
 }
 
 /// Reads it on another thread.
-fn read(held: HeldRegion) -> (Digest, Vec<Value>) {
+fn read(mut held: HeldRegion) -> (Digest, Vec<Value>) {
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         held.read(move |region| {

@@ -6,6 +6,7 @@ use crate::service::forward::Hop;
 use flotilla_client::pb::backup_client::BackupClient;
 use flotilla_client::pb::{self, MomentRequest};
 use flotilla_raftstore::StoreId;
+use flotilla_raftstore::planted;
 use flotilla_server::access::Caller;
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
@@ -53,6 +54,10 @@ async fn capture_at(
     store.arm(request()).await?;
     all_answered.wait().await;
     store.pause(request()).await?;
+    planted!(
+        "backup_before_all_have_paused",
+        return Ok(store.capture(request()).await?.into_inner().regions)
+    );
     all_answered.wait().await;
     Ok(store.capture(request()).await?.into_inner().regions)
 }

@@ -34,11 +34,11 @@ use prometheus::core::Collector;
 use prometheus::{IntGauge, Registry};
 use prost::Message;
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 const VIEWS: &str = "flotilla_backup_views";
@@ -61,7 +61,7 @@ pub struct BackupService {
     moments: Mutex<Vec<Moment>>,
     /// One permit for each thread.
     threads: Arc<Semaphore>,
-    turn: Arc<Mutex<u32>>,
+    turn: Arc<tokio::sync::Mutex<u32>>,
     last: Arc<LastBackup>,
     views: IntGauge,
 }
@@ -69,8 +69,7 @@ pub struct BackupService {
 /// An attempt, or its views.
 struct Moment {
     id: u64,
-    commands: SyncSender<Command>,
-    thread: JoinHandle<()>,
+    commands: mpsc::Sender<Command>,
     used: Instant,
 }
 
@@ -124,7 +123,7 @@ impl BackupService {
     /// Forgets the moments that have ended. If there is still no place, drops the oldest unused one.
     fn make_place(&self) {
         let mut moments = self.moments.lock();
-        moments.retain(|moment| !moment.thread.is_finished());
+        moments.retain(|moment| !moment.commands.is_closed());
         let oldest = moments.iter().map(|moment| moment.used).min();
         if moments.len() >= MOMENTS_MAX
             && let Some(oldest) = oldest.filter(|used| used.elapsed() >= self.timeouts.replace)
@@ -144,7 +143,7 @@ impl BackupService {
         if moments.iter().any(|moment| moment.id == id) {
             return Err(Status::aborted("each attempt needs a new id"));
         }
-        let (commands, receiver) = sync_channel(COMMANDS_MAX);
+        let (commands, receiver) = mpsc::channel(COMMANDS_MAX);
         let attempt = Attempt {
             id,
             core: Arc::clone(&self.core),
@@ -155,14 +154,16 @@ impl BackupService {
             waiting: None,
         };
         let views = self.views.clone();
-        let thread = std::thread::Builder::new().name("backup".to_owned()).spawn(move || {
-            views.inc();
-            attempt.run();
+        views.inc();
+        let started = attempt.start(move || {
             views.dec();
             drop(permit);
         });
-        let thread = thread.map_err(|e| Status::internal(format!("cannot start a thread: {e}")))?;
-        moments.push(Moment { id, commands, thread, used: Instant::now() });
+        if let Err(error) = started {
+            self.views.dec();
+            return Err(Status::internal(format!("cannot start a thread: {error}")));
+        }
+        moments.push(Moment { id, commands, used: Instant::now() });
         Ok(())
     }
 
@@ -184,7 +185,7 @@ impl BackupService {
             moment.used = Instant::now();
             moment.commands.try_send(command(reply)).map_err(|error| match error {
                 TrySendError::Full(_) => Status::resource_exhausted("too many calls wait"),
-                TrySendError::Disconnected(_) => lost(),
+                TrySendError::Closed(_) => lost(),
             })?;
         }
         answer.await.map_err(|_| lost())?

@@ -10,11 +10,12 @@ use crate::service::refuse::error;
 use flotilla_client::pb::check_step::Step;
 use flotilla_client::pb::checks_client::ChecksClient;
 use flotilla_client::pb::error::Kind;
-use flotilla_client::{Channel, Credentials, pb};
+use flotilla_client::{Channel, Credentials, pb, simulation};
 use flotilla_placement::reply::oneshot_reply;
 use flotilla_raftstore::{Answer, Error, GroupDesc, GroupId, ReplicaDesc, ReplicaRole, StoreId};
 use futures::StreamExt;
 use futures::future::join_all;
+use rand::Rng;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -91,7 +92,7 @@ async fn compare_members(
     desc: &GroupDesc,
     pace: Pace,
 ) -> Compared {
-    let (core, group, id) = (&shared.core, meta.group, rand::random::<u64>());
+    let (core, group, id) = (&shared.core, meta.group, simulation::rng().random::<u64>());
     let mut members = prepare(shared, desc, id, pace).await;
     let index = propose(shared, meta, id).await?;
     if core.machine.region_of(group).is_none_or(|now| now.epoch.version != meta.epoch.version) {

@@ -27,8 +27,8 @@ use crate::directory::Directory;
 use crate::kv::{KvStateMachine, check};
 use evidence::{Evidence, Report};
 use flotilla_client::pb::checks_server::{Checks, ChecksServer};
-use flotilla_client::{Channel, pb};
-use flotilla_raftstore::{GroupId, ReplicaId, Store};
+use flotilla_client::{Channel, pb, simulation};
+use flotilla_raftstore::{GroupId, ReplicaId, Store, planted};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use leader::Pace;
@@ -90,6 +90,7 @@ impl CheckService {
         };
         shared.publish_reports();
         for report in shared.evidence.with_reports(|reports| reports) {
+            planted!("check_forgotten_at_start", continue);
             if !shared.has_survived_recovery(&report) {
                 shared.quarantine(&report);
             }
@@ -114,7 +115,7 @@ impl CheckService {
         if self.0.settings.interval_ms == 0 {
             return self.clean_up().await;
         }
-        tokio::select! {
+        simulation::select! {
             never = self.clean_up() => never,
             never = self.follow_groups() => never,
             never = self.compare_due_groups() => never,
@@ -191,7 +192,7 @@ impl Shared {
         work: impl FnOnce(&Shared) -> T + Send + 'static,
     ) -> T {
         let shared = Arc::clone(self);
-        match tokio::task::spawn_blocking(move || work(&shared)).await {
+        match simulation::spawn_blocking(move || work(&shared)).await {
             Ok(result) => result,
             // The runtime is shutting down, and drops this task. A panic exits the process.
             Err(_) => std::future::pending().await,

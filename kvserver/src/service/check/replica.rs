@@ -1,4 +1,4 @@
-//! One replica's part in a comparison: a task that answers the leader's three steps, and a thread that
+//! One replica's part in a comparison: a task that answers the leader's three steps, and a task that
 //! holds the frozen region. Any failure before the hash means that the replica is not compared.
 
 use super::Shared;
@@ -7,6 +7,7 @@ use super::verdict::{self, DIFFERENT, DIFFERS, EQUAL, UNDECIDED};
 use crate::kv::check::{Digest, FrozenRegion, HASH_FORMAT, HeldRegion};
 use flotilla_client::pb;
 use flotilla_client::pb::check_step::Step;
+use flotilla_client::simulation;
 use flotilla_placement::reply::oneshot_reply;
 use flotilla_raftstore::{Fatal, GroupId, ReplicaId};
 use futures::StreamExt;
@@ -30,7 +31,7 @@ const OUT_OF_ORDER: &str = "the steps are out of order";
 type Steps = BoxStream<'static, Result<pb::CheckStep, Status>>;
 pub(super) type Replies = BoxStream<'static, Result<pb::ReplicaCheck, Status>>;
 type ReplySender = mpsc::Sender<Result<pb::ReplicaCheck, Status>>;
-/// Asks the thread to save the region. Dropping it releases the region.
+/// Asks the holder to save the region. Dropping it releases the region.
 type SaveRequest = oneshot::Sender<oneshot::Sender<io::Result<PathBuf>>>;
 
 /// A replica whose hash was sent.
@@ -56,7 +57,7 @@ async fn take_part(
     mut steps: Steps,
     replies: &ReplySender,
 ) -> Result<pb::ReplicaCheck, String> {
-    let hashed = tokio::select! {
+    let hashed = simulation::select! {
         hashed = prepare_and_hash(shared, &mut steps, replies) => hashed?,
         () = replies.closed() => return Err("the leader has given up".to_owned()),
     };
@@ -136,29 +137,38 @@ fn check_replica(shared: &Shared, group: GroupId, replica: u64) -> Result<(), St
 
 type DigestReceiver = oneshot::Receiver<Result<Option<Digest>, Fatal>>;
 
-/// Starts the thread that hashes `region`, and then waits whether it is to save it.
+/// Starts the task that holds `region`. Other threads hash it, save it on request, and release it.
 fn spawn_reader(
     shared: &Arc<Shared>,
     group: GroupId,
-    region: HeldRegion,
+    mut region: HeldRegion,
     bytes_per_second: u64,
     permit: OwnedSemaphorePermit,
 ) -> (DigestReceiver, SaveRequest) {
     let (digest_sender, digest) = oneshot::channel();
     let (save, save_requested): (SaveRequest, _) = oneshot::channel();
     let (shared, name) = (Arc::clone(shared), (group.0, region.index));
-    tokio::task::spawn_blocking(move || {
-        region.read(move |region: Result<FrozenRegion<'_>, Fatal>| {
-            let hashed = region.as_ref().map_err(Fatal::clone).and_then(|region| {
+    let hashing = simulation::spawn_blocking(move || {
+        region.read(move |region| {
+            let hashed = region.map_err(Fatal::clone).and_then(|region| {
                 paced_digest(region, bytes_per_second, &|| digest_sender.is_closed())
             });
             let _ = digest_sender.send(hashed);
-            if let (Ok(region), Ok(saved)) = (region, save_requested.blocking_recv()) {
-                let has_space = || shared.core.store.queues().disk_shortage.is_none();
-                let _ = saved.send(shared.evidence.write_data(name, &region, &has_space));
-            }
         });
-        drop(permit);
+        region
+    });
+    tokio::spawn(async move {
+        let Ok(mut region) = hashing.await else { return };
+        let request = save_requested.await;
+        simulation::spawn_blocking(move || {
+            region.read(move |region| {
+                if let (Ok(region), Ok(saved)) = (region, request) {
+                    let has_space = || shared.core.store.queues().disk_shortage.is_none();
+                    let _ = saved.send(shared.evidence.write_data(name, region, &has_space));
+                }
+            });
+            drop((region, permit));
+        });
     });
     (digest, save)
 }

@@ -1,6 +1,7 @@
 //! Decides from the hashes of a region's replicas which of them differ. Pure.
 
 use flotilla_client::pb::ReplicaCheck;
+use flotilla_raftstore::planted;
 
 /// The outcome of a comparison, and the state of a replica.
 pub(super) const EQUAL: &str = "equal";
@@ -20,7 +21,9 @@ pub(super) fn decide(replicas: &mut [ReplicaCheck]) -> &'static str {
     let has_majority =
         |hash: &&String| 2 * voters().filter(|it| it.hash == **hash).count() > voters().count();
     let majority = hashes().find(has_majority).cloned();
+    planted!("check_without_majority", let majority = hashes().next().cloned());
     let all_agree = hashes().min() == hashes().max();
+    planted!("check_counts_missing_hash", let all_agree = all_agree && is_complete(replicas));
     for replica in replicas.iter_mut() {
         let state = match &majority {
             _ if replica.hash.is_empty() => NOT_COMPARED,

@@ -8,6 +8,7 @@ use crate::service::refuse::error;
 use flotilla_client::limits::SUBSCRIBES_MAX;
 use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;
+use flotilla_client::simulation;
 use flotilla_raftstore::{GroupId, ReadMode};
 use flotilla_server::access::{Access, Caller};
 use flotilla_server::budget::{Account, Charge};
@@ -91,7 +92,7 @@ impl Changes {
     async fn next(&mut self) -> Result<Vec<pb::WatchUpdate>, Status> {
         let (mut updates, heartbeat) = (Vec::new(), Instant::now() + HEARTBEAT);
         while updates.is_empty() {
-            tokio::select! {
+            simulation::select! {
                 Some(request) = self.requests.next(), if self.waiting_memory.bytes() < WAITING_BYTES_MAX => {
                     self.take(request?)?;
                 }

@@ -12,7 +12,7 @@ use crate::directory::Directory;
 use crate::kv::{Epoch, KvStateMachine};
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::watch_server::{Watch, WatchServer};
-use flotilla_client::{pb, settled_status};
+use flotilla_client::{pb, settled_status, simulation};
 use flotilla_placement::reply::oneshot_reply;
 use flotilla_raftstore::{GroupId, ReadMode, Store};
 use flotilla_server::access::{Access, Caller, Grants, until_denied};
@@ -89,7 +89,7 @@ impl WatchService {
         let mut stall_checks = interval(STALL_CHECK);
         stall_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            tokio::select! {
+            simulation::select! {
                 _ = ticks.tick() => checks.extend(watches.tick().into_iter().map(&check)),
                 _ = stall_checks.tick() => self.abandon_if_stalled(),
                 Some(()) = checks.next() => {}
@@ -113,7 +113,7 @@ impl WatchService {
         let state = (messages.boxed(), self.closed.subscribe());
         let messages = stream::unfold(Some(state), |state| async move {
             let (mut messages, mut closed) = state?;
-            let message = tokio::select! {
+            let message = simulation::select! {
                 message = messages.next() => message?,
                 _ = closed.wait_for(|closed| *closed) => Err(settled_status("the store stops")),
             };

@@ -43,6 +43,10 @@ impl Prepaid {
 pub async fn off_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
+    // Simulations on other threads would compete for the permits.
+    if flotilla_client::simulation::is_active() {
+        return Ok(work());
+    }
     let permit = HEAVY_JOBS.acquire().await;
     let result = tokio::task::spawn_blocking(move || (work(), permit).0).await;
     result.map_err(|error| Status::internal(format!("the work ended early: {error}")))
