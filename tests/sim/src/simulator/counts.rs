@@ -175,8 +175,6 @@ pub const REQUIRED_OF_API: &[&str] = &[
     "sessions ended",
     "renewals of expiring sessions",
     "ephemeral records overwritten",
-    "locks taken",
-    "late writes of lock holders refused",
     "events watched",
     "watches resumed over a merge",
     "watches begun anew from a snapshot",

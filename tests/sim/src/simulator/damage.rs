@@ -15,6 +15,13 @@ use rand::Rng;
 /// The reason that is reported.
 const DAMAGE: &str = "simulated: a block's checksum is wrong";
 
+impl Node {
+    /// Whether its present replica of `group` has a wrong record.
+    pub(super) fn is_altered(&self, group: GroupId) -> bool {
+        self.altered.get(&group).is_some_and(|id| self.log.replica(group) == Some(*id))
+    }
+}
+
 impl World {
     /// Corrupts the next state, if its group tolerates the loss.
     pub(super) fn next_damage(&mut self) {

@@ -248,6 +248,7 @@ impl World {
             self.counts.add(if slow { "disks found slow" } else { "disks fast again" });
             self.note("disk slow", node, [u64::from(slow), 0, 0]);
         }
+        self.violations.extend(self.nodes[node].report_start());
         self.tick_agent(node);
         self.inquire(node);
         self.hasten_sync(node);
@@ -396,6 +397,9 @@ impl World {
         let hashes: Vec<_> =
             readable.map(|(group, ..)| (group, machine.content_hash(group))).collect();
         for (group, content) in hashes {
+            if self.nodes[node].is_altered(group) {
+                continue;
+            }
             let problem = match content {
                 Ok((applied, hash)) => self.invariants.content(node, group, applied, hash),
                 Err(fatal) => Some(fatal.to_string()),

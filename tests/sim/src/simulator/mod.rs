@@ -16,8 +16,8 @@
 //!    that have a name. `planted.rs` plants bugs in what goes into a shard or comes out of it.
 //! 6. `reshape.rs` splits and merges regions, and `routes.rs` has the clients follow them;
 //!    `placement/` puts the cluster under the product's schedulers and their Raft group. `api/` adds
-//!    clients with transactions, sessions, locks and watches. `mq/` is a simulation of its own: the
-//!    services of message queues over an ideal log.
+//!    clients with transactions, sessions and watches. `real/` adds the client library and the gRPC
+//!    services. `mq/` is a simulation of its own: the services of message queues over an ideal log.
 //! 7. `run.rs` takes one seed from start to verdict; `sweep.rs` runs many, `counts.rs` sums up what
 //!    happened, `ledger.rs` keeps the sums of many runs.
 //!
@@ -46,6 +46,8 @@ pub mod node;
 pub mod older;
 pub mod placement;
 mod planted;
+#[cfg(feature = "mutants")]
+mod real;
 mod refusals;
 mod requests;
 mod reshape;
@@ -55,6 +57,7 @@ pub mod run;
 pub mod scenarios;
 pub mod snapshots;
 mod stale_replicas;
+mod starts;
 mod storage;
 pub mod swarm;
 pub mod sweep;

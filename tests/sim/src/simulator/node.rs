@@ -9,6 +9,7 @@ use super::engine::SimEngine;
 use super::older::StoreFolder;
 use super::planted;
 use super::snapshots::{Fetch, SimSnapshots};
+use super::starts::StartRecord;
 use super::sync::Syncs;
 use super::table::SimBase;
 use super::watched::RecordingStateMachine;
@@ -65,6 +66,8 @@ pub struct Node {
     pub shortage_until: u64,
     /// Replicas whose state here is corrupted.
     pub damaged: BTreeMap<GroupId, ReplicaId>,
+    /// Replicas with a wrong record that no checksum reveals.
+    pub altered: BTreeMap<GroupId, ReplicaId>,
     /// It does not start before then.
     pub down_until: u64,
     /// Groups whose replica here was lost: placement has created it once, and does not create it
@@ -76,6 +79,8 @@ pub struct Node {
     pub starts: u64,
     /// The number of starts, as placement has it.
     pub starts_confirmed: u64,
+    /// What the product knows of them.
+    pub(super) start_record: StartRecord,
     /// An earlier copy of its folder.
     pub copy: Option<StoreFolder>,
     /// It was never wiped, nor an older copy.
@@ -216,11 +221,13 @@ impl Node {
             shortage: None,
             shortage_until: 0,
             damaged: BTreeMap::new(),
+            altered: BTreeMap::new(),
             down_until: 0,
             created: BTreeSet::new(),
             lost: Vec::new(),
             starts: 0,
             starts_confirmed: 0,
+            start_record: StartRecord::default(),
             copy: None,
             complete: true,
             older_copy: false,
@@ -257,7 +264,7 @@ impl Node {
         let store = Arc::clone(&self.snapshots) as Arc<dyn SnapshotStore>;
         let block_bytes = config.snapshot_block_bytes;
         let snapshots = SnapshotWorker::new(store, Arc::clone(&machine), block_bytes);
-        self.confirm_start().map_err(|e| e.to_string())?;
+        self.confirm_start()?;
         let recovered = recover_groups(log.as_ref(), machine.as_ref(), &snapshots);
         let recovered = recovered.map_err(|e| e.to_string())?;
         // The invariants decide whether it may be corrupted.
@@ -368,6 +375,7 @@ impl Node {
     pub fn wipe(&mut self) -> Vec<(GroupId, ReplicaId)> {
         let lost = self.log.replicas();
         self.note_created();
+        self.forget_starts();
         (self.log, self.engine) = (Arc::default(), Arc::default());
         (self.snapshots, self.copy) = (Arc::default(), None);
         (self.full_until, self.shortage) = (0, None);

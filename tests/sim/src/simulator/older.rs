@@ -12,10 +12,8 @@ use super::node::Node;
 use super::snapshots::SimSnapshots;
 use super::storage::{REBUILD_INTERVAL, WIPED_MAX, WIPED_MIN};
 use super::world::{Event, World};
-use flotilla_raftstore::{
-    GroupId, GroupWrite, Install, LogStore, ReplicaId, SnapshotId, StartError, mutant,
-    quarantine_all,
-};
+use flotilla_placement::starts::Start;
+use flotilla_raftstore::{GroupId, GroupWrite, Install, LogStore, ReplicaId, SnapshotId};
 use rand::Rng;
 use std::sync::Arc;
 
@@ -25,6 +23,7 @@ pub struct StoreFolder {
     engine: Arc<SimEngine>,
     snapshots: Arc<SimSnapshots>,
     starts: u64,
+    start: Option<Start>,
 }
 
 /// A new disk with the durable part of the log.
@@ -62,6 +61,7 @@ impl Node {
             engine: Arc::new(self.engine.copy()),
             snapshots: Arc::new(self.snapshots.copy()),
             starts: self.starts,
+            start: self.start_record.stored,
         });
     }
 
@@ -69,13 +69,15 @@ impl Node {
     pub(super) fn restore_disks(&mut self) {
         if let Some(StoreFolder { log, engine, snapshots, .. }) = self.copy.take() {
             (self.log, self.engine, self.snapshots) = (log, engine, snapshots);
+            self.forget_starts();
         }
     }
 
     /// Replaces the folder by the copy, while the store does not run. Returns the replicas in the
     /// copy, and those that were in the folder only.
     fn restore_copy(&mut self) -> Option<[Vec<(GroupId, ReplicaId)>; 2]> {
-        let StoreFolder { log, engine, snapshots, starts } = self.copy.take()?;
+        let StoreFolder { log, engine, snapshots, starts, start } = self.copy.take()?;
+        self.start_record.stored = start;
         let mut lost = self.log.replicas();
         self.note_created();
         (self.log, self.engine, self.snapshots, self.starts) = (log, engine, snapshots, starts);
@@ -85,20 +87,6 @@ impl Node {
         self.older_copy = true;
         self.lost.clone_from(&lost);
         Some([found, lost])
-    }
-
-    /// Placement confirms a start before the store takes part. If the folder has missed a start,
-    /// its replicas are marked as unusable.
-    pub(super) fn confirm_start(&mut self) -> Result<(), StartError> {
-        if self.starts != self.starts_confirmed && mutant::active("start_not_confirmed") {
-            self.damaged.clear();
-        } else if self.starts != self.starts_confirmed {
-            quarantine_all(self.log.as_ref())?;
-            self.log.complete();
-        }
-        self.starts_confirmed += 1;
-        self.starts = self.starts_confirmed;
-        Ok(())
     }
 }
 
@@ -166,20 +154,21 @@ impl World {
         self.restore_copy(node);
     }
 
-    /// As [`Self::restore_copy`], but the number of starts does not reveal it.
+    /// As [`Self::restore_copy`], but placement knows nothing that reveals it.
     pub(super) fn restore_copy_unnoticed(&mut self, node: usize) {
         self.restore_copy(node);
         let target = &mut self.nodes[node];
-        target.starts = target.starts_confirmed;
+        target.forget_starts();
         target.damaged.clear();
     }
 
     /// A data directory is found to be outdated. Its next start quarantines all its replicas.
-    pub(super) fn quarantine_directory(&mut self, node: usize) {
+    pub(super) fn quarantine_directory(&mut self, node: usize, is_witnessed: bool) {
         let target = &mut self.nodes[node];
         target.note_created();
         target.damaged = target.log.replicas().into_iter().collect();
-        (target.older_copy, target.starts) = (true, u64::MAX);
+        target.older_copy = true;
+        target.start_record.is_witnessed |= is_witnessed;
         target.damaged.iter().for_each(|(group, id)| self.invariants.damaged(*group, *id));
         self.confirm_folder(node);
     }

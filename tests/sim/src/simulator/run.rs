@@ -102,6 +102,12 @@ impl World {
 
     /// Phase 1.
     pub(super) fn inject_faults(&mut self) {
+        self.schedule_faults();
+        self.run_until(self.now + self.plan.fault_duration, |_| false);
+    }
+
+    /// Schedules the first fault of each kind in the plan.
+    pub(super) fn schedule_faults(&mut self) {
         self.after(self.plan.fault_interval, Event::Fault);
         if self.plan.apply_failure_interval > 0 {
             self.after(self.plan.apply_failure_interval, Event::ApplyFailure);
@@ -139,7 +145,6 @@ impl World {
         if let Some(at) = self.plan.loss_at {
             self.after(at, Event::LoseMajority);
         }
-        self.run_until(self.now + self.plan.fault_duration, |_| false);
     }
 
     /// Phases 2 to 4.

@@ -1,8 +1,8 @@
 //! Workloads of the whole KV API, beside those of `clients.rs`.
 //!
 //! 1. A workload is a few clients, each an `async` function that the event loop polls: `tables.rs`
-//!    (transactions), `counters.rs` (exactly once), `sessions.rs`, `lifetimes.rs`, `locks.rs`, `watchers.rs`.
-//!    `stamps.rs` (plain puts that are settled) has a scenario of its own.
+//!    (transactions), `counters.rs` (exactly once), `sessions.rs`, `lifetimes.rs`, `watchers.rs`.
+//!    They send requests that the client library (`real/`) never would: duplicates, and late renewals.
 //! 2. `client.rs` is their handle, with routes and retries; `once.rs` repeats what has an unknown outcome.
 //! 3. `service.rs` is the network to the stores, which loses answers and brings requests late and twice,
 //!    and drives the state machine as the product's service does.
@@ -11,17 +11,17 @@
 mod client;
 mod counters;
 pub(super) mod lifetimes;
-mod locks;
 mod once;
 mod oracle;
 mod restores;
 mod service;
 mod sessions;
-mod stamps;
 mod tables;
 mod watchers;
 
 pub(super) use client::Client;
+#[cfg(feature = "mutants")]
+pub(super) use client::bytes_of;
 pub use service::ApiEvent;
 pub(super) use sessions::steady;
 
@@ -42,7 +42,7 @@ use std::task::{Context, Poll, Waker};
 pub(super) type Checked<T = ()> = Result<T, String>;
 
 /// How long clients may take to end. Tiny limits make some clusters slow.
-const END_WITHIN: u64 = 180 * SECONDS;
+pub(super) const END_WITHIN: u64 = 180 * SECONDS;
 
 struct Task {
     name: &'static str,
@@ -66,7 +66,7 @@ pub(super) struct Api {
     upgrade_at: u64,
 }
 
-fn ensure(holds: bool, violation: impl FnOnce() -> String) -> Checked {
+pub(super) fn ensure(holds: bool, violation: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(violation()) }
 }
 
@@ -81,8 +81,15 @@ impl World {
         counters::start(self);
         sessions::start(self);
         self.spawn("TTLs", |client| lifetimes::ttls(client, lifetimes::UNDER_FAULTS));
-        locks::start(self);
         watchers::start(self);
+    }
+
+    /// From now on sessions expire, and random splits prefer the borders `keys`.
+    pub(super) fn serve_api(&mut self, keys: &[&'static str]) {
+        self.api.shared.borrow_mut().recent_keys.extend(keys.iter().copied().map(Bytes::from));
+        if !std::mem::replace(&mut self.api.started, true) {
+            (0..self.nodes.len()).for_each(|node| self.start_service(node));
+        }
     }
 
     /// Starts a client.
@@ -90,9 +97,7 @@ impl World {
     where
         F: Future<Output = Checked> + 'static,
     {
-        if !std::mem::replace(&mut self.api.started, true) {
-            (0..self.nodes.len()).for_each(|node| self.start_service(node));
-        }
+        self.serve_api(&[]);
         let client =
             Client::new(Rc::clone(&self.api.shared), self.rng.random(), self.plan.think_max);
         self.poll(Task { name, future: Box::pin(run(client)) });

@@ -17,6 +17,8 @@ mod older;
 mod outages;
 mod partitions;
 mod placement;
+#[cfg(feature = "mutants")]
+mod real;
 mod regions;
 mod restarts;
 mod shapes;
@@ -429,16 +431,49 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "api",
-        about: "the faults of `regions`, with transactions, sessions, exactly-once increments, locks and watches",
+        about: "the faults of `regions`, with transactions, sessions, exactly-once increments and watches",
         plan: api::mix_plan,
         script: api::mix,
         heals: true,
     },
+    #[cfg(feature = "mutants")]
     Scenario {
-        name: "api-stamps",
-        about: "plain puts lose their answers or come late, under the faults of `regions`: each verdict is true",
+        name: "client-writes",
+        about: "the Rust client's puts, increments and watches, under the faults of `regions`: each outcome is true",
         plan: api::mix_plan,
-        script: api::stamps,
+        script: real::writes,
+        heals: true,
+    },
+    #[cfg(feature = "mutants")]
+    Scenario {
+        name: "client-locks",
+        about: "the Rust client's locks and sessions, under the faults of `regions`: one holder at a time",
+        plan: api::mix_plan,
+        script: real::locks,
+        heals: true,
+    },
+    #[cfg(feature = "mutants")]
+    Scenario {
+        name: "backups",
+        about: "backups beside writes, under the faults of `regions`: each is the state of one moment",
+        plan: api::mix_plan,
+        script: real::backups,
+        heals: true,
+    },
+    #[cfg(feature = "mutants")]
+    Scenario {
+        name: "healthy-replicas",
+        about: "replicas are compared under the faults of `regions`: there is no false alarm",
+        plan: api::mix_plan,
+        script: real::healthy_replicas,
+        heals: true,
+    },
+    #[cfg(feature = "mutants")]
+    Scenario {
+        name: "altered-replica",
+        about: "a replica with a wrong record is rebuilt, but only on the verdict of a majority",
+        plan: older::one_group,
+        script: real::altered_replica,
         heals: true,
     },
     Scenario {

@@ -244,9 +244,34 @@ fn sessions_and_results_go_with_their_keys() {
     holds("api-reshapes");
 }
 
+#[cfg(feature = "mutants")]
 #[test]
-fn a_settled_put_is_applied_once() {
-    holds("api-stamps");
+fn the_real_client_applies_a_write_at_most_once() {
+    repeats("client-writes");
+}
+
+#[cfg(feature = "mutants")]
+#[test]
+fn the_real_client_trusts_no_lost_lock() {
+    repeats("client-locks");
+}
+
+#[cfg(feature = "mutants")]
+#[test]
+fn a_backup_is_the_state_of_one_moment() {
+    repeats("backups");
+}
+
+#[cfg(feature = "mutants")]
+#[test]
+fn healthy_replicas_never_differ() {
+    repeats("healthy-replicas");
+}
+
+#[cfg(feature = "mutants")]
+#[test]
+fn only_a_majority_has_an_altered_replica_rebuilt() {
+    holds("altered-replica");
 }
 
 #[test]

@@ -45,11 +45,16 @@ pub(super) fn for_placement(plan: Plan, rng: &mut SmallRng) -> Plan {
 }
 
 pub(super) fn mix(world: &mut World) -> ScenarioResult {
+    start(world);
+    world.inject_faults();
+    Ok(())
+}
+
+/// The network becomes bad, and regions begin to change.
+pub(super) fn start(world: &mut World) {
     world.net.network_conditions = Plan::draw(world.plan.seed).network_conditions;
     if world.plan.regions.is_some_and(|plan| plan.placement) {
         world.start_placement();
     }
     world.after(0, Event::Reshape);
-    world.inject_faults();
-    Ok(())
 }

@@ -144,6 +144,10 @@ impl World {
         let Some(backup) = group.backups.remove(&directory) else { return };
         match directory {
             Directory::Store(node) if is_whole => self.nodes[node].restore_disks(),
+            Directory::Store(node) if self.plan.seed.is_multiple_of(2) => {
+                self.restore_copy(node);
+                self.nodes[node].damaged.clear();
+            }
             Directory::Store(node) => self.restore_copy_unnoticed(node),
             Directory::Member(member) => group.members[member].restore_disks(),
         }

@@ -1,8 +1,8 @@
 //! The protection against old data directories. The product's [`Progress`] makes every decision;
 //! this file has the steps that `flotilla_placement::witness` takes on tokio.
 //!
-//! Placement's own check of a store's starts is not simulated here. So the witnesses alone must
-//! find every rollback, as they must when placement is down or was rolled back too.
+//! With even seeds, placement's record of a store's starts takes part (`starts.rs`). With odd seeds,
+//! the witnesses alone must find every rollback, as when placement is down or was rolled back too.
 //!
 //! Each verdict is compared with what really happened to the directory ([`Fate`]).
 
@@ -249,6 +249,8 @@ impl World {
             return false;
         };
         let (progress, fate) = (progress.clone(), *fate);
+        let placement_knows =
+            matches!(directory, Directory::Store(node) if self.nodes[node].is_behind_placement());
         // No running process can detect a rollback in place while every witness of it is
         // unreachable. So the simulator delays that start.
         let mut all = self.directories();
@@ -260,7 +262,7 @@ impl World {
             Fate::Harmless => all.iter().any(&mut knows),
             Fate::Intact | Fate::Restored => false,
         };
-        if needs_witness && !others.iter().any(knows) {
+        if needs_witness && !placement_knows && !others.iter().any(knows) {
             return false;
         }
         let verdict = progress.judge(&heard, self.wall_clock_ms());
@@ -272,6 +274,10 @@ impl World {
             }
             // A store without regions that hears nobody. The product leaves it to placement's check.
             (Verdict::Restored(restore), _) if restore.copies.len() == 1 => return false,
+            (Verdict::Current, _) if placement_knows => {
+                self.counts.add("rollbacks that only placement has found");
+                true
+            }
             (Verdict::Current, Fate::Intact | Fate::Harmless) => false,
             (Verdict::Outdated(_), Fate::Harmless | Fate::Old) => true,
             // It is not rebuilt yet, and a further witness has seen a run that it did not know.
@@ -292,7 +298,7 @@ impl World {
         match directory {
             _ if !is_outdated => self.begin_run(directory),
             Directory::Store(node) => {
-                self.quarantine_directory(node);
+                self.quarantine_directory(node, !matches!(verdict, Verdict::Current));
                 let witness = self.witness(directory);
                 witness.running.iter_mut().for_each(Progress::begin_rebuilding);
                 witness.store();

@@ -1,0 +1,93 @@
+//! The real client and the real gRPC services (`simulator/real`) meet faults.
+
+use super::{ScenarioResult, expect, regions};
+use crate::simulator::clock::{MILLIS, SECONDS};
+use crate::simulator::node::Node;
+use crate::simulator::real::{Programs, backups, comparisons, locks, writes};
+use crate::simulator::swarm::pick;
+use crate::simulator::world::{Event, World};
+use bytes::BytesMut;
+use flotilla_kvserver::engine::{Change, Column, Engine, GroupChanges};
+use flotilla_kvserver::kv::record::Record;
+use flotilla_kvserver::kv::stamp;
+use flotilla_raftstore::{GroupId, Role};
+use rand::Rng;
+
+/// The faults of `regions`, and those of the clients and their connections. In a third of the seeds
+/// the stores stay healthy, so that the clients get more done between their own faults.
+fn run_with_faults(mut programs: Programs, world: &mut World) -> ScenarioResult {
+    programs.fault_share = *pick(&mut world.rng, &[0.002, 0.01, 0.04]);
+    programs.pause_share += programs.fault_share / 4.0;
+    if world.plan.seed.is_multiple_of(3) {
+        world.after(0, Event::Reshape);
+    } else {
+        regions::start(world);
+        world.schedule_faults();
+    }
+    programs.run_for(world, world.plan.fault_duration)?;
+    programs.finish(world)
+}
+
+pub(super) fn writes(world: &mut World) -> ScenarioResult {
+    let mut programs = Programs::new(world, &writes::KEYS);
+    if world.plan.seed.is_multiple_of(4) {
+        programs.feature_level = stamp::LEVEL - 1;
+    }
+    writes::start(&mut programs, world);
+    run_with_faults(programs, world)
+}
+
+pub(super) fn locks(world: &mut World) -> ScenarioResult {
+    let mut programs = Programs::new(world, &locks::KEYS);
+    programs.pause_share = *pick(&mut world.rng, &[0.0, 0.03]);
+    locks::start(&mut programs, world);
+    run_with_faults(programs, world)
+}
+
+pub(super) fn backups(world: &mut World) -> ScenarioResult {
+    let mut programs = Programs::new(world, &backups::KEYS);
+    programs.delay_max = *pick(&mut world.rng, &[2 * MILLIS, 10 * MILLIS, 40 * MILLIS]);
+    backups::start(&mut programs, world);
+    run_with_faults(programs, world)
+}
+
+pub(super) fn healthy_replicas(world: &mut World) -> ScenarioResult {
+    let mut programs = Programs::new(world, &writes::KEYS);
+    writes::start(&mut programs, world);
+    comparisons::start(&mut programs, world, &writes::KEYS);
+    run_with_faults(programs, world)
+}
+
+/// One replica gets a record that no client has written. First one of the others is down.
+pub(super) fn altered_replica(world: &mut World) -> ScenarioResult {
+    let programs = &mut Programs::new(world, &[]);
+    let (nodes, group) = (world.shuffled(), world.regions[0].group);
+    let (altered, absent) = (nodes[0], nodes[1]);
+    alter(&mut world.nodes[altered], group)?;
+    world.crash(absent, false, 10 * SECONDS);
+    programs.run_for(world, 5 * SECONDS)?;
+    comparisons::expect_state(programs, world, altered, "undecided")?;
+    programs.run_for(world, 8 * SECONDS)?;
+    expect(world.counts.get("altered replicas reported") == 0, "a verdict without a majority")?;
+    comparisons::expect_state(programs, world, altered, "differs")?;
+    if world.rng.random() {
+        (0..3).for_each(|node| world.crash(node, true, 100 * MILLIS));
+    }
+    programs.run_for(world, 200 * MILLIS)?;
+    let serves = world.status_on(altered, group).is_some_and(|it| it.role != Role::Quarantined);
+    expect(!(serves && world.nodes[altered].is_altered(group)), "the altered replica serves")?;
+    programs.run_for(world, 60 * SECONDS)?;
+    comparisons::expect_state(programs, world, altered, "equal")
+}
+
+fn alter(node: &mut Node, group: GroupId) -> ScenarioResult {
+    let mut record = BytesMut::new();
+    Record::put(&mut record, 1, b"wrong");
+    let change = Change { column: Column::Data, key: "wrong".into(), value: Some(record.freeze()) };
+    node.engine
+        .write(&[GroupChanges { group, changes: vec![change] }])
+        .map_err(|e| e.to_string())?;
+    node.engine.make_group_durable(group);
+    node.altered.insert(group, node.log.replica(group).ok_or("it has no replica")?);
+    Ok(())
+}
