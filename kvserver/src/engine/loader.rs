@@ -1,8 +1,11 @@
 //! The pools of threads that load missed blocks from the disk (step 3 in `misses.rs`).
 //!
-//! A load is the misses of one attempt. Small loads overtake a large one, but only for a bounded time
-//! ([`OVERTAKERS_MAX`]). Threads start when they are needed. Each thread that takes a miss wakes the next,
-//! so the network thread wakes at most one for a burst of loads.
+//! A load is the misses of one attempt. For every second miss the loads take turns, so a large one does
+//! not delay small ones. The other misses are those of the oldest load. Otherwise a batch of 100 gets
+//! would wait 100 times for the whole queue, and its caller would time out.
+//!
+//! Threads start when they are needed. Each thread that takes a miss wakes the next, so the network
+//! thread wakes at most one for a burst of loads.
 
 use super::Engine;
 use super::misses::{Extent, Miss};
@@ -10,6 +13,7 @@ use flotilla_raftstore::GroupId;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use prometheus::{IntCounter, IntGauge};
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::mpsc::sync_channel;
@@ -27,9 +31,6 @@ const FEW_MISSES: i64 = 4;
 /// Other threads can starve those with a low priority for seconds. So such a load ends after this time,
 /// and its read tries again with the normal priority. That must happen before the store counts as stalled.
 const LOW_PRIORITY_WAIT_MAX: Duration = Duration::from_millis(250);
-/// Later loads can overtake a load while the pool takes so many misses for each of its own. With plain
-/// turns, a batch of 100 gets would wait 100 times for the whole queue, and its caller would time out.
-const OVERTAKERS_MAX: u64 = 32;
 /// The memory of the queued misses. Beyond it, the load of a client's read ends without reading.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The memory of a miss besides its keys.
@@ -91,12 +92,13 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    /// Each load with the position of its next miss. The key is the value of `taken` at which that miss
-    /// is due, and the number of the load.
-    queue: BTreeMap<(u64, u64), (Arc<Load>, usize)>,
-    /// The misses that have left the queue.
-    taken: u64,
+    /// The loads by the number of their arrival, each with the position of its next miss.
+    queue: BTreeMap<u64, (Arc<Load>, usize)>,
     last_number: u64,
+    /// The numbers of the loads that have not had their turn in this round.
+    round: Range<u64>,
+    /// The last miss was that of the oldest load.
+    took_oldest: bool,
     queued_bytes: usize,
     threads: Vec<JoinHandle<()>>,
     /// A thread was woken or started, and has not looked at the queue yet.
@@ -219,14 +221,22 @@ impl State {
     fn push(&mut self, load: Arc<Load>) {
         self.queued_bytes += load.misses.iter().map(memory_of).sum::<usize>();
         self.last_number += 1;
-        self.queue.insert((self.taken, self.last_number), (load, 0));
+        self.queue.insert(self.last_number, (load, 0));
     }
 
     fn next(&mut self) -> Option<(Arc<Load>, usize)> {
-        let ((due, number), (load, at)) = self.queue.pop_first()?;
-        self.taken += 1;
+        let mut number = *self.queue.keys().next()?;
+        self.took_oldest = !self.took_oldest;
+        if !self.took_oldest {
+            match self.queue.range(self.round.clone()).next() {
+                Some((next, _)) => number = *next,
+                None => self.round.end = self.last_number + 1,
+            }
+            self.round.start = number + 1;
+        }
+        let (load, at) = self.queue.remove(&number)?;
         if at + 1 < load.misses.len() {
-            self.queue.insert((due + OVERTAKERS_MAX, number), (Arc::clone(&load), at + 1));
+            self.queue.insert(number, (Arc::clone(&load), at + 1));
         }
         self.queued_bytes -= memory_of(&load.misses[at]);
         Some((load, at))
@@ -328,21 +338,24 @@ mod tests {
     fn wait_of(size: usize, others: usize, other_size: usize) -> u64 {
         let (mut state, own) = (State::default(), load_of(size));
         (0..others).for_each(|_| state.push(load_of(other_size)));
-        state.push(Arc::clone(&own));
-        loop {
-            match state.next().unwrap() {
-                (load, at) if at + 1 < load.misses.len() => {}
-                (load, _) if Arc::ptr_eq(&load, &own) => return state.taken,
-                _ => state.push(load_of(other_size)),
+        let take = |state: &mut State| {
+            let (load, at) = state.next().unwrap();
+            let has_ended = at + 1 == load.misses.len();
+            if has_ended {
+                state.push(load_of(other_size));
             }
-        }
+            has_ended && Arc::ptr_eq(&load, &own)
+        };
+        (0..30_000).for_each(|_| _ = take(&mut state));
+        state.push(Arc::clone(&own));
+        (1..1_000_000).find(|_| take(&mut state)).expect("the load ends")
     }
 
     #[test]
-    fn small_loads_overtake_a_large_one_but_do_not_starve_it() {
-        assert!(wait_of(1, 4, 10_000) <= 5);
-        let wait = wait_of(100, 4_000, 1);
-        assert!(wait <= 2 * 4_000, "a batch waits for {wait} misses");
+    fn small_loads_overtake_large_ones_but_do_not_starve_them() {
+        let (single, batch) = (wait_of(1, 64, 1_000), wait_of(100, 4_000, 1));
+        assert!(single <= 4 * 65, "a single get waits for {single} misses");
+        assert!(batch <= 2 * 4_100, "a batch waits for {batch} misses");
     }
 
     #[test]

@@ -8,7 +8,6 @@ use crate::service::refuse::error;
 use flotilla_client::limits::check_range;
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::{self, RangeSnapshotPage};
-use flotilla_client::simulation;
 use flotilla_raftstore::ReadMode;
 use flotilla_server::budget::{Account, Charge};
 use futures::{Stream, StreamExt};
@@ -111,11 +110,11 @@ impl Snapshot {
     async fn run(self) -> Result<(), Box<pb::Error>> {
         check_range(&self.range.start, &self.range.end).map_err(|e| error(Kind::Invalid, e))?;
         self.core.catch_up(self.region, self.epoch, &self.range.start, ReadMode::Follower).await?;
-        let slot = simulation::select! {
+        let slot = tokio::select! {
             Ok(slot) = self.slots.first_pages.clone().acquire_owned() => slot,
             () = self.pages.closed() => return Ok(()),
         };
-        let read = simulation::spawn_blocking(|| self.read(slot)).await;
+        let read = tokio::task::spawn_blocking(|| self.read(slot)).await;
         read.map_err(|e| error(Kind::Closed, format!("the snapshot ended early: {e}")))?
     }
 
