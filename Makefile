@@ -185,7 +185,7 @@ test-long: deps claim ## what is too long for every push: planted bugs, long swe
 	@scripts/steps.py '$(REPORTS)' 'prepare' \
 	  'released-0.1 build | test-code test-peers-long' \
 	  'unit-long | placement-kills powercuts log-set | idle: mutants jar-if-java' \
-	  'sweep sweep-scenarios model-check | python-long'
+	  'sweep sweep-scenarios sweep-clients model-check | python-long'
 	@echo 'make test-long: all passed'
 
 fmt: deps-build ## check the formatting
@@ -285,6 +285,11 @@ sim: build ## simulate SEEDS=FIRST..LAST; SCENARIO=list prints the named scenari
 mutants: prepare ## plant known mistakes one by one; the simulator must find each
 	cargo build $(TEST_FLAGS) --example counter --bin mutants
 	$(DEV_BIN)/mutants $(MUTANTS)
+
+.PHONY: sweep-clients
+sweep-clients: ## simulate the Rust client, backups and comparisons of replicas with 40 seeds each
+	for scenario in client-writes client-locks backups backup-barrier healthy-replicas altered-replica; do \
+	  $(MAKE) --no-print-directory hunt SCENARIO=$$scenario SEEDS=1..40; done
 
 .PHONY: model-check
 model-check: prepare ## visit every state of splits, merges and moves in a small cluster

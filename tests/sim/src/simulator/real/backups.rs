@@ -15,6 +15,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 pub(in crate::simulator) const KEYS: [&str; 3] = ["a", "m", "z"];
+pub(super) const CLIENT: &str = "backup";
 
 /// A client has seen `key` at `revision`. All times are [numbers](Workload::number).
 #[derive(Debug)]
@@ -35,7 +36,7 @@ pub(in crate::simulator) fn start(programs: &mut Programs, world: &mut World) {
     }
     let seen = Rc::clone(&history);
     programs.spawn(world, "reader", async move |work| read_followers(&work, &seen).await);
-    programs.spawn(world, "backup", async move |work| back_up(&work, &history).await);
+    programs.spawn(world, CLIENT, async move |work| back_up(&work, &history).await);
 }
 
 /// The value of a put is the time of its start.

@@ -45,14 +45,16 @@ async fn contend(work: &Workload, history: &RefCell<History>) -> Checked {
     while !is_done {
         pause(200).await;
         let (is_last, floor) = (work.is_closed.get(), history.borrow().tokens.last().copied());
-        let lease = if is_last { PATIENT_TIMEOUT / 3 } else { Duration::from_secs(1) };
+        // The longer lease outlasts a renewal that times out.
+        let seconds = if rng().random_bool(0.3) { 3 } else { 1 };
+        let lease = if is_last { PATIENT_TIMEOUT / 3 } else { Duration::from_secs(seconds) };
         let lock = work.timed(&client).lock("job").lease(lease);
         let Ok(guard) = work.note(lock.acquire_within(4 * lease).await) else { continue };
         let token = guard.token();
         let grows = Some(token) > floor && history.borrow_mut().tokens.insert(token);
         ensure(grows, || format!("token {token} is given twice, or after {floor:?}"))?;
         work.count("locks taken");
-        hold(work, &client, guard, history).await?;
+        hold(work, &client, guard, 3 * seconds, history).await?;
         is_done = is_last;
     }
     let history = history.borrow();
@@ -67,11 +69,12 @@ async fn hold(
     work: &Workload,
     client: &Client,
     guard: LockGuard,
+    seconds_max: u64,
     history: &RefCell<History>,
 ) -> Checked {
     let token = guard.token();
     let is_lost = || history.borrow().successor(token).is_some();
-    for _ in 0..rng().random_range(0..300) {
+    for _ in 0..rng().random_range(0..100 * seconds_max) {
         let is_trusted = guard.session().state() == SessionState::Alive;
         ensure(!(is_trusted && is_lost()), || {
             format!("token {token} trusts a lock that it has lost")

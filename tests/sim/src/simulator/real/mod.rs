@@ -32,15 +32,18 @@ use wires::{Owner, Wires};
 use workload::Workload;
 
 const CLIENT_PAUSE_MAX: u64 = 4 * SECONDS;
+const CLIENT_CUT_MAX: u64 = 10 * SECONDS;
+/// Each direction of a connection has a delay of up to this.
+const DELAY_MAX: u64 = 4 * MILLIS;
 
 /// The processes beside a [`World`]. They run only while time passes through [`Programs::run_for`].
 pub(super) struct Programs {
     /// The share of the sends that meet a fault of their connection.
     pub(super) fault_share: f64,
-    /// The share of a client's sends after which its process is paused.
+    /// The share of a client's sends after which it is paused or cut off.
     pub(super) pause_share: f64,
-    /// Each direction of a connection has a delay of up to this.
-    pub(super) delay_max: u64,
+    /// Replaces [`DELAY_MAX`] for the connections that a backup's client or a store opens.
+    pub(super) far_delay_max: u64,
     pub(super) feature_level: u32,
     workload: Rc<Workload>,
     clients: BTreeMap<&'static str, RunningClient>,
@@ -66,7 +69,7 @@ impl Programs {
         Programs {
             fault_share: 0.0,
             pause_share: 0.0,
-            delay_max: 5 * MILLIS,
+            far_delay_max: DELAY_MAX,
             feature_level: FEATURE_LEVEL,
             workload: Rc::default(),
             clients: BTreeMap::new(),
@@ -157,8 +160,14 @@ impl Programs {
         if self.transmit(world, Owner::Client(name), dialed)
             && world.rng.random_bool(self.pause_share)
         {
-            world.counts.add("clients paused");
-            client.paused_until = world.now + world.rng.random_range(0..CLIENT_PAUSE_MAX);
+            if world.rng.random_bool(0.8) {
+                world.counts.add("clients paused");
+                client.paused_until = world.now + world.rng.random_range(0..CLIENT_PAUSE_MAX);
+            } else {
+                world.counts.add("clients cut off");
+                let until = world.now + world.rng.random_range(0..CLIENT_CUT_MAX);
+                self.wires.cut_until.insert(Owner::Client(name), until);
+            }
         }
         if let Some(result) = (&mut client.result).now_or_never() {
             self.wires.end_process(world, Owner::Client(name));
@@ -170,10 +179,12 @@ impl Programs {
 
     /// Opens the connections that a process has dialed, and sends its bytes. Returns whether it had any.
     fn transmit(&mut self, world: &mut World, owner: Owner, dialed: process::Dialed) -> bool {
+        let is_far = matches!(owner, Owner::Store(_) | Owner::Client(backups::CLIENT));
+        let delay_max = if is_far { self.far_delay_max } else { DELAY_MAX };
         for (node, stream) in dialed {
             if let Some(services) = self.services.get(&node) {
                 let ends = [(owner, stream), (Owner::Store(node), services.accept())];
-                self.wires.join(world, ends, self.delay_max);
+                self.wires.join(world, ends, delay_max);
             }
         }
         self.wires.send(world, owner, self.fault_share)

@@ -24,6 +24,8 @@ type EndId = (Owner, u64);
 
 #[derive(Default)]
 pub(super) struct Wires {
+    /// Until then, nothing that the process sends arrives.
+    pub(super) cut_until: BTreeMap<Owner, u64>,
     ends: BTreeMap<EndId, End>,
     /// By the time of their arrival. A segment without bytes closes its end.
     segments: BTreeMap<(u64, u64), (EndId, Vec<u8>)>,
@@ -71,10 +73,13 @@ impl Wires {
         for id in self.ends_of(owner) {
             let (Some(end), mut bytes) = (self.ends.get_mut(&id), Vec::new()) else { continue };
             let is_closed = end.stream.read_to_end(&mut bytes).now_or_never().is_some();
-            if let (Owner::Store(from), Some((Owner::Store(to), _))) = (owner, end.peer)
-                && !bytes.is_empty()
-                && world.net.is_cut(from as u64 + 1, to as u64 + 1)
-            {
+            let is_cut = match (owner, end.peer) {
+                (Owner::Store(from), Some((Owner::Store(to), _))) => {
+                    world.net.is_cut(from as u64 + 1, to as u64 + 1)
+                }
+                _ => self.cut_until.get(&owner).is_some_and(|until| world.now < *until),
+            };
+            if is_cut && !bytes.is_empty() {
                 end.peer = None;
             }
             has_sent |= !bytes.is_empty();

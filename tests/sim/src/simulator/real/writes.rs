@@ -88,16 +88,20 @@ async fn put_and_get(
     Ok(written.is_some())
 }
 
-async fn increment(work: &Workload, client: &Client, key: &'static str) -> Checked {
-    let (mut least, mut most) = (0, 0);
+async fn increment(work: &Workload, client: &Client, prefix: &str) -> Checked {
+    let (mut key, mut least, mut most) = (prefix.to_owned(), 0, 0);
     loop {
         pause(100).await;
-        match work.note(work.timed(client).add(key, 1).await) {
+        match work.note(work.timed(client).add(key.clone(), 1).await) {
             Ok(sum) => {
                 ensure((least..=most).contains(&(sum - 1)), || {
                     format!("{key} was {least} to {most}, and one increment makes it {sum}")
                 })?;
                 (least, most) = (sum, most + 1);
+                // An increment that may still come would excuse a later duplicate.
+                if least < most {
+                    (key, least, most) = (format!("{prefix}{}", work.number()), 0, 0);
+                }
                 work.count("real increments");
                 if work.is_closed.get() {
                     return Ok(());

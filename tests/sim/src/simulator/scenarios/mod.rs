@@ -241,6 +241,13 @@ pub const SCENARIOS: &[Scenario] = &[
         heals: true,
     },
     Scenario {
+        name: "same-run-copy",
+        about: "a store returns to a copy from its last run: placement knows a later end of its log",
+        plan: older::one_group,
+        script: older::same_run,
+        heals: true,
+    },
+    Scenario {
         name: "older-noticed",
         about: "only its leader notices that a store came back older: it stays out through restarts",
         plan: older::one_group,
@@ -458,6 +465,14 @@ pub const SCENARIOS: &[Scenario] = &[
         about: "backups beside writes, under the faults of `regions`: each is the state of one moment",
         plan: api::mix_plan,
         script: real::backups,
+        heals: true,
+    },
+    #[cfg(feature = "mutants")]
+    Scenario {
+        name: "backup-barrier",
+        about: "the steps of a backup reach three leaders at different times: it still has one moment",
+        plan: merges::short_log_plan,
+        script: real::backup_barrier,
         heals: true,
     },
     #[cfg(feature = "mutants")]

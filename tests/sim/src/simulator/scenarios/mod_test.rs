@@ -22,7 +22,8 @@ fn holds_in(name: &str, seeds: u64) {
 #[test]
 fn every_scenario_has_a_test_with_fixed_seeds() {
     for Scenario { name, .. } in SCENARIOS {
-        let calls = ["holds", "holds_in", "repeats"].map(|test| format!("{test}(\"{name}\""));
+        let calls =
+            ["holds", "holds_in", "repeats", "repeats_in"].map(|test| format!("{test}(\"{name}\""));
         assert!(calls.iter().any(|call| include_str!("mod_test.rs").contains(call)), "{name}");
     }
 }
@@ -35,6 +36,11 @@ fn one_large_and_one_small_partition() {
 #[test]
 fn a_store_without_space_gets_the_groups_that_have_shrunk() {
     holds("shrunk");
+}
+
+#[test]
+fn a_copy_from_the_same_run_is_rebuilt() {
+    holds("same-run-copy");
 }
 
 #[test]
@@ -247,25 +253,26 @@ fn sessions_and_results_go_with_their_keys() {
 #[cfg(feature = "mutants")]
 #[test]
 fn the_real_client_applies_a_write_at_most_once() {
-    repeats("client-writes");
+    repeats_in("client-writes", 4);
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn the_real_client_trusts_no_lost_lock() {
-    repeats("client-locks");
+    repeats_in("client-locks", 4);
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn a_backup_is_the_state_of_one_moment() {
-    repeats("backups");
+    repeats_in("backups", 4);
+    holds_in("backup-barrier", 2);
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn healthy_replicas_never_differ() {
-    repeats("healthy-replicas");
+    repeats_in("healthy-replicas", 4);
 }
 
 #[cfg(feature = "mutants")]
@@ -341,8 +348,12 @@ fn a_seed_of_rolled_back_machines_always_gives_the_same_run() {
 }
 
 fn repeats(name: &str) {
+    repeats_in(name, SEEDS);
+}
+
+fn repeats_in(name: &str, seeds: u64) {
     let scenario = SCENARIOS.iter().find(|s| s.name == name).unwrap();
-    for seed in 1..=SEEDS {
+    for seed in 1..=seeds {
         let (one, two) = (scenario.run(seed, false), scenario.run(seed, false));
         assert!(one.violations.is_empty(), "seed {seed}: {:?}", one.violations);
         assert_eq!((one.trace_hash, one.counts), (two.trace_hash, two.counts));

@@ -83,6 +83,19 @@ pub(super) fn confirmed(world: &mut World) -> ScenarioResult {
     world.await_writes()
 }
 
+/// The copy knows the store's last start. Only the end of its log reveals it.
+pub(super) fn same_run(world: &mut World) -> ScenarioResult {
+    let copied = world.shuffled()[0];
+    world.copy_folder(copied);
+    world.await_writes()?;
+    world.run_for(SECONDS)?;
+    world.crash(copied, true, SECONDS);
+    world.restore_copy(copied);
+    world.await_condition("its replica is replaced", 60 * SECONDS, |world| {
+        world.nodes[copied].damaged.is_empty()
+    })
+}
+
 /// Only the leader can detect the copy: it knows of later entries that the store has acknowledged.
 pub(super) fn noticed(world: &mut World) -> ScenarioResult {
     let Stores { up_to_date, lagging, copied } = world.prepare_stale_copy()?;

@@ -46,9 +46,33 @@ pub(super) fn locks(world: &mut World) -> ScenarioResult {
 
 pub(super) fn backups(world: &mut World) -> ScenarioResult {
     let mut programs = Programs::new(world, &backups::KEYS);
-    programs.delay_max = *pick(&mut world.rng, &[2 * MILLIS, 10 * MILLIS, 40 * MILLIS]);
+    programs.far_delay_max = *pick(&mut world.rng, &[2 * MILLIS, 10 * MILLIS, 40 * MILLIS]);
     backups::start(&mut programs, world);
     run_with_faults(programs, world)
+}
+
+/// Each store leads one region, and the steps of a backup reach the stores at different times. Applies
+/// hang for a moment, and the last region merges and splits.
+pub(super) fn backup_barrier(world: &mut World) -> ScenarioResult {
+    let mut programs = Programs::new(world, &[]);
+    programs.far_delay_max = 70 * MILLIS;
+    backups::start(&mut programs, world);
+    for round in 0..40 {
+        match round % 10 {
+            0 => world.order_split(&["m".into(), "z".into()].into()),
+            8 if world.regions.len() == 3 => world.order_merge(2),
+            _ => {}
+        }
+        for region in 0..world.regions.len() {
+            if let Some(leader) = world.leader_of(region).filter(|leader| *leader != region) {
+                world.transfer(region, leader, region);
+            }
+        }
+        let (node, hang) = (world.rng.random_range(0..3), world.rng.random_range(0..400 * MILLIS));
+        world.nodes[node].apply_hangs_until = world.now + hang;
+        programs.run_for(world, 500 * MILLIS)?;
+    }
+    programs.finish(world)
 }
 
 pub(super) fn healthy_replicas(world: &mut World) -> ScenarioResult {
