@@ -313,7 +313,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant_in("api", "txn_range_unchecked", "a transaction reaches into the next region", 50),
     mutant_in(
-        "api",
+        "client-locks",
         "fence_passes_without_lock",
         "a condition on the token holds if the lock is gone",
         100,
