@@ -336,9 +336,9 @@ pub const MUTANTS: &[Mutant] = &[
         "a session that has joined anew passes for the old one",
         100,
     ),
-    mutant_in("client-writes", "fence_unchecked", "a put is applied after it was settled", 50),
-    mutant_in("client-writes", "reshape_drops_receipts", "a split or merge forgets receipts", 50),
-    mutant_in("client-writes", "missing_receipts_trusted", "a restarted store denies a put", 200),
+    mutant_in("api-stamps", "fence_unchecked", "a put is applied after it was settled", 50),
+    mutant_in("api-stamps", "reshape_drops_receipts", "a split or merge forgets receipts", 50),
+    mutant_in("api-stamps", "missing_receipts_trusted", "a restarted store denies a put", 200),
     mutant_in(
         "client-writes",
         "client_repeats_unstamped_write",

@@ -10,6 +10,7 @@ use flotilla_client::pb::{self, condition::Target, op::Kind};
 use flotilla_client::watch::Token;
 use flotilla_history::Moment;
 use flotilla_kvserver::kv::RegionMeta;
+use flotilla_kvserver::kv::stamp::Verdict;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::cell::{RefCell, RefMut};
@@ -28,6 +29,9 @@ const RECENT_KEYS: usize = 32;
 pub enum Body {
     Txn(pb::Txn),
     BlindPut(Bytes, u64),
+    /// The attempt that this would settle. Its value is the number of its stamp.
+    StampedPut(pb::Settle),
+    Settle(pb::Settle),
     Renew(pb::Renew),
     /// These two go to any replica, and end where its region does.
     Subscribe(Range<Bytes>, Token),
@@ -46,6 +50,8 @@ pub struct Request {
 #[derive(Debug)]
 pub enum Reply {
     Result(pb::TxnResult),
+    /// With the basis for a new attempt.
+    Settled(Verdict, pb::Settle),
     Renewed(pb::Renewed),
     Subscribed(Stream, Box<pb::WatchUpdate>),
     Snapshot(Batch),
@@ -94,6 +100,7 @@ impl Body {
         match self {
             Body::Txn(txn) => txn.first_key(),
             Body::BlindPut(key, _) => key.clone(),
+            Body::StampedPut(settle) | Body::Settle(settle) => settle.key.clone(),
             Body::Renew(renew) => renew.start.clone(),
             Body::Subscribe(keys, _) | Body::Snapshot(keys) => keys.start.clone(),
         }

@@ -16,6 +16,7 @@ mod oracle;
 mod restores;
 mod service;
 mod sessions;
+mod stamps;
 mod tables;
 mod watchers;
 

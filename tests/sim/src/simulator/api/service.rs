@@ -13,8 +13,10 @@ use flotilla_client::pb;
 use flotilla_history::Action;
 use flotilla_kvserver::kv::Reader;
 use flotilla_kvserver::kv::answer::{ApplyResult, Refusal, response};
+use flotilla_kvserver::kv::command::Command;
 use flotilla_kvserver::kv::reader::ReadError;
 use flotilla_kvserver::kv::session::{self, Renewing, TICK};
+use flotilla_kvserver::kv::stamp::{self, Verdict};
 use flotilla_kvserver::kv::txn::TxnCommand;
 use flotilla_kvserver::kv::watch::WatchLimits;
 use flotilla_raftstore::message::ShardMessage;
@@ -24,6 +26,7 @@ use rand::Rng;
 /// Shares of an unreliable network.
 const ANSWERS_LOST: f64 = 0.1;
 const REQUESTS_LATE: f64 = 0.02;
+const STAMPED_PUTS_LATE: f64 = 0.3;
 const REQUESTS_DUPLICATED: f64 = 0.3;
 const EXPIRIES_LATE: f64 = 0.5;
 /// Where clocks jump, one of so many ticks comes at once.
@@ -75,7 +78,8 @@ impl World {
     }
 
     pub(super) fn send_api_request(&mut self, id: u64, request: Request) {
-        let late = self.goes_wrong(REQUESTS_LATE);
+        let is_stamped = matches!(request.body, Body::StampedPut(_));
+        let late = self.goes_wrong(if is_stamped { STAMPED_PUTS_LATE } else { REQUESTS_LATE });
         let delay = self.api_delay(late);
         self.api_after(delay, ApiEvent::Request(id, Box::new(request)));
     }
@@ -114,6 +118,15 @@ impl World {
                 let put = Action::Write(Some(*value));
                 Some(codec::write(route.region, route.epoch, key.clone(), put, ticket))
             }
+            Body::StampedPut(put) if (put.region, put.version) != (route.region, version) => {
+                return self.send_reply(id, Reply::Settled(Verdict::NotApplied, put.clone()));
+            }
+            Body::StampedPut(pb::Settle { key, stamp, .. }) => stamp.map(|stamp| {
+                let put = Action::Write(Some(stamp.number));
+                let plain = codec::write(route.region, route.epoch, key.clone(), put, ticket);
+                stamp::encode_write(stamp, &Command::decode(&plain).expect("it is a command"))
+            }),
+            Body::Settle(settle) => machine.fence_command(route, settle),
             Body::Renew(renew) => {
                 let logged;
                 (renewing, logged) = machine.renew(group, version, &renew.sessions);
@@ -155,6 +168,15 @@ impl World {
         let same_node = Reply::Refused(Some(pending.request.node));
         let reply = match outcome {
             Ok(Answer::Applied(bytes)) => match ApplyResult::decode(bytes) {
+                Some(ApplyResult::Written(revision))
+                    if matches!(pending.request.body, Body::Settle(_)) =>
+                {
+                    self.settled(&pending.request, Some(revision))
+                }
+                Some(ApplyResult::Refused(Refusal::Fenced(_))) => {
+                    self.counts.add("late puts refused by a fence");
+                    Reply::Settled(Verdict::NotApplied, pb::Settle::default())
+                }
                 Some(ApplyResult::Written(revision)) => {
                     let result =
                         response(bytes.clone()).expect("an answer can be read").results.pop();
@@ -194,7 +216,8 @@ impl World {
                 Ok(Stream::open(process.state_machine(), route, keys, token))
             }
             Body::Snapshot(keys) => Batch::snapshot(&view, route, keys),
-            Body::BlindPut(..) => unreachable!("a write has no barrier"),
+            Body::Settle(_) => Ok(self.settled(&pending.request, None)),
+            Body::BlindPut(..) | Body::StampedPut(_) => unreachable!("a write has no barrier"),
         });
         match read {
             Ok(reply) => self.answer(pending, reply),
@@ -203,6 +226,23 @@ impl World {
             }
             Err(why) => self.violations.push(format!("a good read was refused: {why:?}")),
         }
+    }
+
+    /// The reply to a `Settle`, after its barrier or its fence.
+    fn settled(&self, Request { node, route, body }: &Request, fenced_at: Option<u64>) -> Reply {
+        let (Body::Settle(settle), Some(process)) = (body, &self.nodes[*node].process) else {
+            return Reply::Unknown;
+        };
+        let machine = process.state_machine();
+        let Some(meta) = machine.region(route.region) else { return Reply::Unknown };
+        let basis = pb::Settle {
+            key: settle.key.clone(),
+            stamp: Some(pb::Stamp { fences: meta.lineage.fences.count(), ..pb::Stamp::default() }),
+            region: route.region,
+            version: route.epoch.version,
+            after: machine.revision(meta.group).unwrap_or(0),
+        };
+        Reply::Settled(machine.receipts().verdict(settle, fenced_at), basis)
     }
 
     fn answer(&mut self, Pending { id, request, .. }: Pending, reply: Reply) {

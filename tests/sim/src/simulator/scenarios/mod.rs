@@ -492,6 +492,13 @@ pub const SCENARIOS: &[Scenario] = &[
         heals: true,
     },
     Scenario {
+        name: "api-stamps",
+        about: "plain puts lose their answers or come late, under the faults of `regions`: each verdict is true",
+        plan: api::mix_plan,
+        script: api::stamps,
+        heals: true,
+    },
+    Scenario {
         name: "api-reshapes",
         about: "sessions, remembered results and watches go through a split, a snapshot and a merge",
         plan: api::calm_plan,

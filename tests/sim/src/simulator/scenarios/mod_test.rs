@@ -44,6 +44,11 @@ fn a_copy_from_the_same_run_is_rebuilt() {
 }
 
 #[test]
+fn the_verdict_on_a_lost_put_is_true() {
+    holds("api-stamps");
+}
+
+#[test]
 fn two_halves_joined_by_one_node() {
     holds("bridge");
 }
