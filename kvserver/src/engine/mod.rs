@@ -7,6 +7,7 @@
 //! - `rocks/`: one RocksDB for all groups, alone or as a base.
 //! - `memory/`: a base in memory, dumped to files.
 //! - `misses.rs`, `loader.rs`: reads that leave the disk to a pool of threads.
+//! - `invariants.rs`: which keys a group may write.
 //! - `moves.rs`: key ranges that pass from one group to another.
 //! - `frozen.rs`: a key range at one moment, for long reads.
 //! - `histogram.rs`: how many records a range has, and where.
@@ -15,6 +16,7 @@
 pub(crate) mod empty_ranges;
 mod frozen;
 mod histogram;
+mod invariants;
 mod loader;
 mod memory;
 pub mod memtable;

@@ -40,6 +40,8 @@ pub struct ApplyOutput {
     pub uses: Uses,
     /// If `false`, the region has no record whose session a plain write would have to release.
     pub may_have_owned: bool,
+    /// Whether a transaction or a command of sessions was applied.
+    pub has_transactions: bool,
     /// The ranges that begin with a long run of new tombstones.
     pub range_deletes: Vec<KeyRange>,
     /// The stamped batches that were written.
@@ -70,6 +72,7 @@ pub fn apply(
         overlay: Overlay::with_capacity(commands, records_capacity(task)),
         sessions: None,
         may_have_owned,
+        has_transactions: false,
         uses: Vec::new(),
         children: Vec::new(),
         receipts: Vec::new(),
@@ -79,13 +82,9 @@ pub fn apply(
         BytesMut::with_capacity(if task.answer { commands * RESULT_BYTES } else { 0 });
 
     let group = task.group;
-    let fatal = |reason: String| Fatal::new(format!("apply to group {group}"), reason);
     let mut damage = None;
     for entry in &task.entries[skip..] {
         let index = entry.position.index;
-        if index != context.state.applied + 1 {
-            return Err(fatal(format!("entry {index} after {}", context.state.applied)));
-        }
         let begun = context.position();
         let applied = entry.commands.iter().try_for_each(|command| {
             let answer = context.command(command, entry.position)?;
@@ -124,10 +123,6 @@ pub fn apply(
     if let Some((index, reason)) = damage {
         task.fail(index, format!("its state is damaged: {reason}; have the replica rebuilt"));
     }
-    if task.commit.index < context.state.applied {
-        let (applied, commit) = (context.state.applied, task.commit.index);
-        return Err(fatal(format!("entry {applied} is applied, {commit} is committed")));
-    }
     context.state.commit = task.commit;
     let meta = (!Arc::ptr_eq(&before, &context.meta)).then(|| Arc::clone(&context.meta));
     if let Some(meta) = &meta {
@@ -146,6 +141,7 @@ pub fn apply(
         children: context.children,
         uses: context.uses,
         may_have_owned: context.may_have_owned,
+        has_transactions: context.has_transactions,
         range_deletes,
         receipts: context.receipts,
     })
@@ -179,6 +175,7 @@ struct ApplyContext<'a> {
     sessions: Option<SessionTable>,
     /// See [`ApplyOutput::may_have_owned`]. It only saves reads, so replicas may differ in it.
     may_have_owned: bool,
+    has_transactions: bool,
     uses: Uses,
     children: Vec<GroupChanges>,
     receipts: Vec<Receipt>,
@@ -361,6 +358,7 @@ impl ApplyContext<'_> {
         if !applies {
             return Ok(ApplyResult::Refused(Refusal::EpochNotMatch));
         }
+        self.has_transactions = true;
         self.overlay.expect_transactions();
         let view = self.engine.view(self.meta.group);
         let mut current = Current { view: &*view, overlay: &mut self.overlay };

@@ -7,6 +7,7 @@
 
 mod attempts;
 mod install;
+mod invariants;
 mod leading;
 mod long_steps;
 mod reclaim;
@@ -341,6 +342,10 @@ impl KvStateMachine {
                 );
                 break;
             }
+            if let Err(violation) = invariants::check_input(task, skip, before.applied) {
+                invariants::stop(task, first, &violation);
+                break;
+            }
             let (local, meta) = (|group| self.region_with_state(group), Arc::clone(&group.meta));
             let state = (before, group.may_have_owned.load(Relaxed));
             let (views, answers) = (Views { engine: &*self.engine, misses }, task.answers.len());
@@ -351,6 +356,11 @@ impl KvStateMachine {
                 return Ok(Some(skip));
             }
             let mut done = done?;
+            if let Err(violation) = invariants::check_output(&group.meta, &before, &done) {
+                task.answers.truncate(answers);
+                invariants::stop(task, first, &violation);
+                break;
+            }
             group.may_have_owned.store(done.may_have_owned, Relaxed);
             let version = group.meta.epoch.version;
             self.receipts.record(

@@ -435,17 +435,21 @@ fn a_memory_store_killed_after_a_dump_replays_from_there() {
 }
 
 #[test]
-fn entries_out_of_order_are_fatal() {
-    each(|machine| {
-        apply(&machine, 1, 1, vec![]);
-        for index in [1, 3] {
-            let error = machine.apply(&mut [task(1, index, vec![])]).unwrap_err();
-            assert!(error.to_string().contains("group 1"), "{error}");
-        }
-        let mut ahead = task(1, 2, vec![]);
-        ahead.commit.index = 1;
-        assert!(machine.apply(&mut [ahead]).is_err(), "applied beyond the commit");
-    });
+fn entries_out_of_order_stop_only_their_replica() {
+    for (index, commit, invariant) in [(1, 9, "I1:"), (3, 9, "I1:"), (2, 1, "I4:")] {
+        each(|machine| {
+            apply(&machine, 1, 1, vec![]);
+            let mut wrong = task(1, index, vec![command(1, &[("a", Some("1"))])]);
+            wrong.commit.index = commit;
+            let mut batch = [wrong, task(2, 1, vec![command(2, &[("z", Some("2"))])])];
+            machine.apply(&mut batch).unwrap();
+            let failure = batch[0].failure.as_ref().expect("the replica stops");
+            assert!(failure.reason.starts_with(invariant), "{failure}");
+            assert!(batch[0].answers.is_empty() && batch[1].failure.is_none());
+            assert_eq!(get(&machine, 1, "a"), (0, None));
+            assert_eq!(get(&machine, 2, "z"), (1, Some(("2".to_owned(), 1))));
+        });
+    }
 }
 
 /// Its replica stops, and no other.

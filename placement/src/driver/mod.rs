@@ -12,6 +12,7 @@
 //! Nothing here needs to survive: an order holds for one epoch of its region, a group finishes what
 //! it has begun, and the next leader plans from what it finds.
 
+mod invariants;
 mod operator;
 mod operators;
 mod report;
@@ -63,6 +64,8 @@ pub struct Driver {
     group_max: u64,
     /// `group_max` covers what stores have not told.
     group_max_is_safe: bool,
+    /// While it is set, no order is given (`invariants.rs`).
+    violation: Option<String>,
 }
 
 impl Driver {
@@ -81,6 +84,7 @@ impl Driver {
             too_many_routes: Cell::new(usize::MAX),
             group_max: 0,
             group_max_is_safe: false,
+            violation: None,
         }
     }
 
@@ -162,13 +166,20 @@ impl Driver {
         for found in &heartbeat.split_keys {
             self.operators.take_split_keys(found, map);
         }
-        self.operators.add_orders(store, map, &self.observed, now, &mut response);
+        if self.violation.is_none() {
+            self.operators.add_orders(store, map, &self.observed, now, &mut response);
+        }
         response
     }
 
     /// One pass of the schedulers over all regions. Returns the commands to replicate.
     pub fn tick(&mut self, map: &ClusterMap, now: Nanos) -> Vec<Command> {
         let mut commands = self.observed.store_changes(map, now);
+        self.check_invariants(map);
+        if self.violation.is_some() {
+            self.update_store_list(map, now);
+            return commands;
+        }
         self.observed.forget_merged(map);
         self.operators.advance(map, &mut self.observed, now);
         let (mut plan, summary) = {

@@ -37,6 +37,9 @@ impl Driver {
         now: Nanos,
     ) -> Result<Accepted, Refusal> {
         request.check()?;
+        if let Some(violation) = &self.violation {
+            return Err(violation.clone().into());
+        }
         let (needed, level) = (request.level(), map.level);
         if level < needed {
             return Err(format!(

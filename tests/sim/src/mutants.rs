@@ -632,6 +632,20 @@ fn cpu_time() -> Duration {
 mod tests {
     use super::*;
 
+    #[test]
+    fn the_product_itself_notices_a_broken_invariant() {
+        for (name, invariant) in
+            [("txn_range_unchecked", "I11:"), ("child_revision_restarts", "I19:")]
+        {
+            let mutant = MUTANTS.iter().find(|mutant| mutant.name == name).expect("it is listed");
+            let (_, violation) = search(*mutant).found.expect("it is found");
+            assert!(
+                violation.contains(invariant) && violation.contains("report this bug"),
+                "{violation}"
+            );
+        }
+    }
+
     /// The short case of `make mutants`, which plants every bug.
     #[test]
     fn the_simulator_finds_a_sample_of_the_planted_bugs() {

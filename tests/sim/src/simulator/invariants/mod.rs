@@ -20,6 +20,7 @@
 //! | I16 | a group that is recovered without its quorum keeps everything that any remaining replica had | calls to the state machines ([`logs`]) |
 //! | I17 | a command is applied at most once, and never after it was refused | calls to the state machines ([`logs`]) |
 //! | I18 | a leader whose disk is almost full acknowledges deletes only | completions |
+//! | I19 | the revision and the version of a region never decrease | the check of the product itself |
 
 pub mod logs;
 pub mod members;

@@ -73,6 +73,7 @@ impl Leader {
         trace: &Trace,
     ) -> Vec<Command> {
         let commands = self.driver.tick(map, now);
+        assert_eq!(self.driver.violation(), None);
         for operator in self.driver.operators().filter(|operator| operator.ended == Some(now)) {
             trace.print_details(|| format!("placement: {operator:?}"));
             counts.add(match (operator.state, operator.scheduler) {
