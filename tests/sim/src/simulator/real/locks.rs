@@ -1,7 +1,7 @@
 //! Three processes take turns at a lock, with its sessions, its queue and its watches.
 //!
 //! Tokens only grow. When a later holder has the lock, an earlier one does not trust its session, and
-//! neither its fenced write nor its release succeeds.
+//! neither its fenced write nor its release succeeds. A fenced write also fails while nobody has the lock.
 
 use super::Programs;
 use super::workload::{PATIENT_TIMEOUT, Workload, pause};
@@ -82,7 +82,7 @@ async fn hold(
         pause(10).await;
     }
     let write = Txn::from(Op::put(RESOURCE, bytes_of(token))).when(guard.fence());
-    match work.timed(client).txn(write).await {
+    match work.timed(client).txn(write.clone()).await {
         Ok(result) if result.succeeded => {
             history.borrow_mut().writes.push((token, result.revision))
         }
@@ -93,5 +93,7 @@ async fn hold(
     let was_lost = is_lost();
     let is_released =
         (work.is_closed.get() || rng().random_bool(0.7)) && guard.release().await.is_ok();
-    ensure(!(was_lost && is_released), || format!("token {token} releases the lock of another"))
+    ensure(!(was_lost && is_released), || format!("token {token} releases the lock of another"))?;
+    let writes = is_released && work.timed(client).txn(write).await.is_ok_and(|it| it.succeeded);
+    ensure(!writes, || format!("token {token} writes after its release"))
 }
