@@ -57,7 +57,7 @@ RELEASE ?= 0.3
 SEEDS ?= 1..200
 ## SCENARIO: for sim and hunt: SCENARIO=ring, one course of events instead of a mix
 SCENARIO ?=
-## LEDGER: for sim: LEDGER=tests/sim/ledger.md, the page that the run is written into
+## LEDGER: for sim: LEDGER=runs.md, the page that the run is written into
 LEDGER ?=
 ## SIM_SECONDS: for sweep: how long fresh seeds are simulated
 SIM_SECONDS ?= 60

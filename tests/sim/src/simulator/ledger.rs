@@ -79,11 +79,11 @@ pub struct Ledger(Vec<Line>);
 const INTRODUCTION: &str = "\
 # Simulation ledger
 
-This page lists the latest long runs of [the simulator](../../docs/internals/testing.md#the-simulator), whatever they
+This page lists the latest long runs of the simulator, whatever they
 found. Do not edit it. To record a run, commit your changes and run:
 
 ```sh
-make sim SEEDS=FIRST..LAST LEDGER=tests/sim/ledger.md
+make sim SEEDS=FIRST..LAST LEDGER=FILE
 ```
 
 A new run replaces earlier runs of the same scenario if they simulated another version, or if it
@@ -204,13 +204,6 @@ mod tests {
             cpu_hours: 0.005,
             violations: 0,
         }
-    }
-
-    #[test]
-    fn the_ledger_adds_up() {
-        let text = include_str!("../../ledger.md");
-        let ledger = Ledger::parse(text).unwrap();
-        assert_eq!(ledger.page(), text, "written by hand? run make sim with LEDGER=");
     }
 
     #[test]
