@@ -47,6 +47,7 @@ mod recover_reshaped;
 mod release;
 mod repair;
 mod reshape;
+mod reshape_reports;
 mod rollbacks;
 mod security;
 mod sick;
