@@ -31,8 +31,16 @@ impl World {
     /// Begins a sync before its time if a merge or a snapshot waits for one.
     pub(super) fn hasten_sync(&mut self, node: usize) {
         if let Some(process) = &self.nodes[node].process
-            && process.syncs.running.is_none()
             && process.recording.reshape().is_some_and(Reshape::awaits_sync)
+        {
+            self.sync_now(node);
+        }
+    }
+
+    /// Begins a sync, unless one is running.
+    pub(super) fn sync_now(&mut self, node: usize) {
+        if let Some(process) = &self.nodes[node].process
+            && process.syncs.running.is_none()
         {
             self.work_after(0, node, Work::SyncStart(process.syncs.begun));
         }

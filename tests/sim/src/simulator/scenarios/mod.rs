@@ -332,6 +332,13 @@ pub const SCENARIOS: &[Scenario] = &[
         heals: true,
     },
     Scenario {
+        name: "split-unsynced",
+        about: "a follower needs a snapshot of a child whose split is not durable yet: it syncs at once",
+        plan: splits::unsynced_short_log_plan,
+        script: splits::unsynced_snapshot,
+        heals: true,
+    },
+    Scenario {
         name: "split-removed",
         about: "a parent is removed from a store that dies before the split is durable: its log is still there",
         plan: splits::unsynced_plan,

@@ -201,6 +201,11 @@ fn a_snapshot_of_the_child_commits_the_split_in_the_parent() {
 }
 
 #[test]
+fn a_snapshot_does_not_wait_for_the_regular_sync_of_a_split() {
+    holds("split-unsynced");
+}
+
+#[test]
 fn a_removed_parent_keeps_its_log_for_its_child() {
     holds("split-removed");
 }

@@ -12,7 +12,15 @@ const NEW: ReplicaId = ReplicaId(200);
 
 /// Whatever is applied stays in memory.
 pub(super) fn unsynced_plan(seed: u64) -> Plan {
-    let plan = shapes::plan(seed);
+    without_syncs(shapes::plan(seed))
+}
+
+/// As [`unsynced_plan`], and a store that lags needs a snapshot.
+pub(super) fn unsynced_short_log_plan(seed: u64) -> Plan {
+    without_syncs(merges::short_log_plan(seed))
+}
+
+fn without_syncs(plan: Plan) -> Plan {
     let config = Config { sync_interval_ms: 3_600_000, ..plan.config.clone() };
     Plan { table_bytes_max: 1 << 20, config, ..plan }
 }
@@ -179,6 +187,25 @@ pub(super) fn replayed(world: &mut World) -> ScenarioResult {
     world.await_moment("it is invited", |world| world.nodes[node].log.replica(child).is_some())?;
     world.hold(node, FIRST, false);
     expect(world.counts.get("starts that replayed a split") == 2, "no start replayed a split")
+}
+
+/// A follower has a split only in memory, and then needs a snapshot of the child. The split must be
+/// durable before the snapshot replaces the child, and no regular sync comes.
+pub(super) fn unsynced_snapshot(world: &mut World) -> ScenarioResult {
+    let child = world.split_off()?;
+    world.await_calm()?;
+    let node = (world.leader(1)? + 1) % 3;
+    let others = [(node + 1) % 3, (node + 2) % 3];
+    world.cut_links_between(&[node], &others);
+    world.run_for(5 * SECONDS)?;
+    others.into_iter().for_each(|other| world.sync_now(other));
+    world.run_for(SECONDS)?;
+    let missed = world.invariants.applied_index(others[0], child);
+    let installed = world.counts.get("snapshots installed");
+    world.net.heal();
+    world.await_moment("it catches up", |w| w.invariants.applied_index(node, child) >= missed)?;
+    world.await_calm()?;
+    expect(world.counts.get("snapshots installed") > installed, "it needed no snapshot")
 }
 
 /// A follower applies a split, and is removed from the parent and killed before that is durable.
