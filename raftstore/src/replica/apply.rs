@@ -74,12 +74,23 @@ impl Replica {
         apply_full: bool,
         round: &mut Round,
     ) {
-        let Some(last) = entries.last().map(|e| e.index) else { return };
+        let Some(last) = entries.last().map(|e| e.index).filter(|_| !self.core.has_gap) else {
+            return;
+        };
+        crate::planted!("apply_skips_entry", let entries = entries[entries.len() - 1..].to_vec());
         let nothing_parked = self.apply.parked() == 0;
         self.apply.committed_index = last;
         if nothing_parked && !apply_full && !self.is_apply_held() {
             self.schedule(entries.into_iter().map(from_raft), round);
         }
+    }
+
+    /// The reason to quarantine the replica, if its committed entries have had a gap.
+    pub(crate) fn gap(&self) -> Option<String> {
+        let last = self.apply.scheduled_index;
+        self.core
+            .has_gap
+            .then(|| format!("I1: its entries have a gap after {last}; report this bug"))
     }
 
     /// Whether committed entries wait for room in the apply queue.
@@ -107,7 +118,11 @@ impl Replica {
         let (mut notice, mut proposed) = (None, None);
         let mut committed = Vec::with_capacity(entries.len());
         for entry in entries {
-            assert_eq!(entry.index, self.apply.scheduled_index + 1, "apply order has a hole");
+            if entry.index != self.apply.scheduled_index + 1 {
+                self.core.has_gap = true;
+                self.apply.committed_index = self.apply.scheduled_index;
+                break;
+            }
             self.apply.scheduled_index = entry.index;
             bytes += entry.data.len() + 64;
             if self.core.is_leader() && entry.term == self.core.raw.raft.term {

@@ -35,6 +35,8 @@ pub(crate) struct Core {
     pub(super) removed: bool,
     /// Another group is about to take its state over, on each of its stores.
     pub(crate) frozen: bool,
+    /// Its committed entries have had a gap (I1). Nothing more is scheduled for apply.
+    pub(super) has_gap: bool,
     /// The leader's commit index at the last tick.
     pub(super) commit_at_last_tick: Option<u64>,
     /// The last term in which this leader had raft-rs transfer its leadership.
@@ -70,6 +72,7 @@ impl Core {
             ticks: 0,
             removed: false,
             frozen: false,
+            has_gap: false,
             commit_at_last_tick: None,
             transfer_term: 0,
             leader_missing_at: None,

@@ -144,7 +144,7 @@ impl Shard {
 
         // 9. The log is cut by a write behind those of step 5, never beyond what is durably applied
         //    (I5), and the cache keeps what is not persisted (I3). A removed replica does neither.
-        let removal = replica.removal();
+        let (removal, gap) = (replica.removal(), replica.gap());
         if removal.is_none() {
             replica.report_and_truncate(cache_max, round);
             if replica.has_parked() {
@@ -168,9 +168,11 @@ impl Shard {
         self.apply_bytes += bytes;
 
         // 11. The tombstone is the last write of a replica. Its removal also takes back what step
-        //     10 has counted.
+        //     10 has counted, and so does a quarantine.
         if let Some(record) = removal {
             self.remove(group, record, round);
+        } else if let Some(reason) = gap {
+            self.quarantine(group, reason, round);
         }
     }
 

@@ -45,6 +45,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("persisted_too_far", "a finished write counts for the writes behind it too", 100),
     mutant("cache_truncated_early", "the cache frees entries that are not durable yet", 50),
     mutant("fetch_beyond_durable", "a fetch for a follower reaches into the write under way", 50),
+    mutant("apply_skips_entry", "a shard schedules only the last of several entries", 5),
     mutant("skip_overwrite_suffix", "an append leaves the old entries behind its end", 200),
     mutant_in(
         "overwritten",
@@ -634,9 +635,11 @@ mod tests {
 
     #[test]
     fn the_product_itself_notices_a_broken_invariant() {
-        for (name, invariant) in
-            [("txn_range_unchecked", "I11:"), ("child_revision_restarts", "I19:")]
-        {
+        for (name, invariant) in [
+            ("apply_skips_entry", "I1:"),
+            ("txn_range_unchecked", "I11:"),
+            ("child_revision_restarts", "I19:"),
+        ] {
             let mutant = MUTANTS.iter().find(|mutant| mutant.name == name).expect("it is listed");
             let (_, violation) = search(*mutant).found.expect("it is found");
             assert!(
