@@ -356,7 +356,7 @@ impl KvStateMachine {
                 return Ok(Some(skip));
             }
             let mut done = done?;
-            if let Err(violation) = invariants::check_output(&group.meta, &before, &done) {
+            if let Err(violation) = invariants::check_output(&group.meta, &before, &done, &local) {
                 task.answers.truncate(answers);
                 invariants::stop(task, first, &violation);
                 break;

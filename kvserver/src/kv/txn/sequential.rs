@@ -13,6 +13,8 @@ use flotilla_raftstore::Fatal;
 pub const LEVEL: u32 = 4;
 /// Bounds the work, and the skipped revisions to 2^40.
 const PROBES_MAX: u32 = 40;
+/// No revision is skipped from this one on. Otherwise a client could make the revision overflow.
+const REVISION_MAX: u64 = 1 << 63;
 
 /// Whether `txn` may generate a key.
 #[must_use]
@@ -41,6 +43,9 @@ pub(super) fn skip_taken(
         }
         if !is_taken {
             return Ok(true);
+        }
+        if *revision >= REVISION_MAX {
+            break;
         }
         *revision += 1 << probe;
     }

@@ -3,6 +3,7 @@
 mod check;
 mod cold;
 mod decoders;
+mod invariants;
 mod lifetimes;
 mod limits;
 mod model;
