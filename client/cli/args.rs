@@ -163,7 +163,7 @@ pub enum Command {
     /// Drain, label, limit or remove one store, or ask whether it can stop
     #[command(subcommand, after_help = "Example:\n  kv store remove 3")]
     Store(StoreCommand),
-    /// Print or change the members of the placement driver
+    /// Print or change the members of placement
     #[command(subcommand, after_help = "Example:\n  kv placement members")]
     Placement(PlacementCommand),
     /// Create, renew and inspect the certificates for TLS

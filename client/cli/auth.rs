@@ -21,7 +21,7 @@ pub enum AuthCommand {
     /// Add grants to a user
     #[command(after_help = "\
 Grants:
-  read:PREFIX        read and watch the keys with this prefix; read: alone means all keys
+  read:PREFIX        read and watch the keys with this prefix; read: alone means all unreserved keys
   write:PREFIX       write them; locks, counters and conditions also need read:PREFIX
   monitor            metrics, status, and the lists of stores and regions
   mq-read:CLUSTER    read the metadata of a queue cluster; * means all of them

@@ -37,8 +37,8 @@ enum Command {
     /// its TLS files. It ignores SIGUSR1. It logs to standard error, and does not rotate logs itself.
     ///
     /// Exit codes: 0 after a clean stop; 1 after an error (the store may be restarted); 2 for wrong
-    /// usage; 4 if the data directory must never be used again, because it is an older copy of a
-    /// running store's directory or belongs to a removed peer.
+    /// usage or unusable TLS files; 4 if the data directory must never be used again, because it is an
+    /// older copy of a running store's directory or belongs to a removed peer.
     #[command(after_long_help = config::tables_help())]
     Run(Box<RunArgs>),
     /// Recover a cluster that has permanently lost the majority of its stores or peers.

@@ -79,8 +79,8 @@ The plan shows every Raft group, because the stores are rejected for all of them
 group, only that one is recovered. The plan also shows remaining replicas that are damaged. Their
 Raft groups wait until they are repaired, or until --without-damaged gives them up.
 
-If too little of the cluster runs for this command, use `kvserver recover`. Afterwards, run this
-command with --force to reject the lost stores.
+If too little of the cluster runs for this command, use `kvserver recover-cluster`. After an offline
+`kvserver recover`, run this command with --force to reject the lost stores.
 
 Examples:
   kv admin group recover --lost-stores 1,2 --dry-run

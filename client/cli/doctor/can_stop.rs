@@ -37,8 +37,8 @@ const EXIT_NO: u8 = 3;
 
 pub const HELP: &str = "\
 The command asks every server directly. A server that does not answer does not count for a quorum.
-With --peers, placement's Raft group is checked too. Give --reserve if others may stop servers
-at the same time.
+If the server is a placement member, placement's Raft group is checked too. Give --reserve if
+others may stop servers at the same time.
 
 Exit codes: 0 yes; 3 no, or not known; 2 wrong usage; 5 no server answers.
 

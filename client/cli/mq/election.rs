@@ -23,7 +23,7 @@ pub enum SetCommand {
         /// The name of the broker set
         set: String,
     },
-    /// Elect a member as master. It must be alive and in sync
+    /// Elect a member as master. It must be alive, and in sync unless the policy is unclean
     #[command(after_help = "Example:\n  kv mq set elect broker-a 2")]
     Elect {
         /// The name of the broker set

@@ -41,7 +41,7 @@ pub enum BrokerCommand {
         /// Its address, as `list` prints it
         address: String,
     },
-    /// Remove the write permission from a broker's routes, until it registers changed topics
+    /// Remove the write permission from a broker's routes, until it restarts or changes a topic
     #[command(after_help = "Example:\n  kv mq broker read-only broker-a")]
     ReadOnly {
         /// The broker's name

@@ -53,9 +53,9 @@ named! {
     Scheduler, "scheduler" {
         Repair "repair" "replaces lost replicas, and restores their number",
         Drain "drain" "moves leaders, then replicas, off draining stores",
-        SlowStores "slow-stores" "moves leaders off stores that are slow or not reached",
-        Rules "rules" "cuts regions at the prefixes of rules, and moves replicas to their stores",
-        KeyGroups "key-groups" "merges the regions of a key group that is cut",
+        SlowStores "slow-stores" "moves leaders off stores that are slow, sick, full or unreachable",
+        Rules "rules" "splits regions at the prefixes of rules, and moves replicas to their stores",
+        KeyGroups "key-groups" "merges the regions that a key group spans",
         Isolation "isolation" "spreads the replicas of a region over zones, racks and hosts",
         LeaderZones "leader-zones" "moves leaders to the stores that their rule prefers",
         Split "split" "splits regions with too many bytes or keys",
@@ -79,7 +79,7 @@ named! {
         HotLoad "hot-load" "requests a second that make a region hot, until it has under half",
         HotAfterMs "hot-after-ms" "load must last so long before it splits or moves a region",
         StoreMoves "store-moves" "replicas that a store receives at once, or gives up for balance",
-        ManualHoldMs "manual-hold-ms" "balancing leaves what was moved by hand alone for so long",
+        ManualHoldMs "manual-hold-ms" "balancing does not undo a manual move for so long",
     }
 }
 
