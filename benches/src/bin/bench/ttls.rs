@@ -3,7 +3,7 @@
 use clap::Parser;
 use flotilla_benches::keys::spread_key;
 use flotilla_benches::playground::{Options, Playground};
-use flotilla_benches::{Error, machine};
+use flotilla_benches::{Error, machine, status};
 use flotilla_client::Client;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::time::{Duration, Instant};
@@ -13,6 +13,8 @@ const IN_FLIGHT: usize = 1_024;
 const GET_INTERVAL: Duration = Duration::from_millis(5);
 /// The lines of the table.
 const STEPS: u64 = 5;
+const MEMORY_METRICS: [&str; 3] =
+    ["process_resident_memory_bytes", "process_heap_bytes", "flotilla_rocksdb_block_cache_bytes"];
 
 /// Writes records with a TTL, and prints the memory of a store and the longest get.
 #[derive(Debug, Parser)]
@@ -30,7 +32,10 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
         Playground::start(&Options { schedulers_off: &[], ..Options::default() }).await?;
     let writer = &Client::connect(&[playground.placement()]).await?;
     let reader = Client::connect(&[playground.placement()]).await?;
-    println!("| records | puts/s | longest get, ms | largest store, MiB |\n|--:|--:|--:|--:|");
+    println!(
+        "| records | puts/s | longest get, ms | largest store, MiB | its heap | its block cache |"
+    );
+    println!("|--:|--:|--:|--:|--:|--:|");
     for step in 0..STEPS {
         let [first, end] = [step, step + 1].map(|step| cli.records * step / STEPS);
         let (began, mut longest) = (Instant::now(), Duration::ZERO);
@@ -43,9 +48,8 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
             failed = read(&reader, &mut longest) => failed?,
         }
         let rate = (end - first) as f64 / began.elapsed().as_secs_f64();
-        let servers = playground.servers()?;
-        let kib = servers.iter().filter_map(|server| resident_kib(server.pid)).max();
-        println!("| {end} | {rate:.0} | {} | {} |", longest.as_millis(), kib.unwrap_or(0) >> 10);
+        let [resident, heap, cache] = largest_store(&playground).await?;
+        println!("| {end} | {rate:.0} | {} | {resident} | {heap} | {cache} |", longest.as_millis());
     }
     playground.stop().await
 }
@@ -61,6 +65,17 @@ async fn read(client: &Client, longest: &mut Duration) -> Result<(), Error> {
     Ok(())
 }
 
-fn resident_kib(pid: i32) -> Option<u64> {
-    procfs::process::Process::new(pid).ok()?.status().ok()?.vmrss
+/// The [`MEMORY_METRICS`] of the store that takes the most memory, in MiB.
+async fn largest_store(playground: &Playground) -> Result<[u64; 3], Error> {
+    let mut largest = [0; 3];
+    for (_, address) in playground.stores() {
+        let mut mib = [0; 3];
+        for (mib, name) in mib.iter_mut().zip(MEMORY_METRICS) {
+            let missing =
+                || Error::Cluster(format!("the store at {address} does not report {name}"));
+            *mib = (status::metric(address, name).await.ok_or_else(missing)? as u64) >> 20;
+        }
+        largest = largest.max(mib);
+    }
+    Ok(largest)
 }
