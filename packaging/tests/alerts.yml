@@ -54,6 +54,19 @@ tests:
         eval_time: 6m
         exp_samples: [{labels: '{job="flotilla", severity="critical"}', value: 1}]
 
+  # Only the present leader counts.
+  - interval: 1m
+    input_series:
+      - {series: 'flotilla_placement_leads{job="flotilla", instance="a"}', values: 1x10}
+      - {series: 'flotilla_placement_map_invalid{job="flotilla", instance="a"}', values: 0x4 1x5}
+      - {series: 'flotilla_placement_leads{job="flotilla", instance="b"}', values: 0x10}
+      - {series: 'flotilla_placement_map_invalid{job="flotilla", instance="b"}', values: 1x10}
+    alert_rule_test: [{alertname: FlotillaPlacementMapInvalid, eval_time: 5m}]
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate) (ALERTS{alertname="FlotillaPlacementMapInvalid", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{job="flotilla", severity="critical"}', value: 1}]
+
   # The elections are first due to transfers, then due to splits, and then without a reason.
   - interval: 1m
     input_series:

@@ -29,6 +29,7 @@ const TRANSFERS_PENDING: &str = "flotilla_placement_leader_transfers_under_way";
 const OPERATORS: &str = "flotilla_placement_operators";
 const OPERATORS_ENDED: &str = "flotilla_placement_operators_ended_total";
 const PASS_SECONDS: &str = "flotilla_placement_pass_seconds";
+const MAP_INVALID: &str = "flotilla_placement_map_invalid";
 
 /// Counters that the service increases, and gauges that are set when the metrics are read.
 pub(crate) struct Metrics {
@@ -54,6 +55,7 @@ pub(crate) struct Metrics {
     store_links: IntGaugeVec,
     pub(crate) silent_members: IntGauge,
     unhealthy: IntGaugeVec,
+    map_invalid: IntGauge,
 }
 
 impl Metrics {
@@ -91,6 +93,7 @@ impl Metrics {
                 Opts::new(UNHEALTHY, "1 while a store is sick or on probation."),
                 &["store", "reason"],
             )?,
+            map_invalid: IntGauge::new(MAP_INVALID, "1 while the map violates an invariant.")?,
             pending_transfers: IntGauge::new(
                 TRANSFERS_PENDING,
                 "Orders to move a leader, not yet seen done.",
@@ -114,6 +117,7 @@ impl Metrics {
         registry.register(Box::new(metrics.pass_seconds.clone()))?;
         registry.register(Box::new(metrics.operators.clone()))?;
         registry.register(Box::new(metrics.operators_ended.clone()))?;
+        registry.register(Box::new(metrics.map_invalid.clone()))?;
         // A metric without any value would not be listed.
         metrics.operators_ended.with_label_values(&["move", "done"]);
         Ok(metrics)
@@ -170,5 +174,41 @@ impl Metrics {
         self.slow.set(observed.slow_stores(now) as i64);
         self.unreachable.set(observed.unreachable(now).len() as i64);
         self.broken_links.set(observed.broken_links(now) as i64);
+        self.map_invalid.set(driver.violation().is_some().into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::RunArgs;
+    use crate::observe::Timing;
+    use crate::state::{Epoch, Region};
+    use flotilla_raftstore::GroupId;
+
+    #[test]
+    fn a_gauge_shows_a_wrong_map_until_it_is_corrected() {
+        let (dir, addr) = (Some("/d".into()), "127.0.0.1:7100".parse().ok());
+        let settings = Settings::load(RunArgs { dir, addr, ..RunArgs::default() }).unwrap();
+        // Inside a store, placement does not measure the disk.
+        let settings = Settings { in_stores: true, ..settings };
+        let metrics = Metrics::new(Registry::new(), &settings).unwrap();
+        let (valid, mut wrong) = (ClusterMap::default(), ClusterMap::default());
+        let with_unallocated_id = Region {
+            region: 9,
+            group: GroupId(9),
+            start: "".into(),
+            end: "".into(),
+            epoch: Epoch::default(),
+            replicas: Vec::new(),
+        };
+        wrong.regions.add(with_unallocated_id, false);
+        let mut driver = Driver::new(Timing::default(), Nanos(0));
+        for (map, value) in [(&valid, 0), (&wrong, 1), (&valid, 0)] {
+            driver.tick(map, Nanos(0));
+            metrics.observe(&mut driver, map, Nanos(0));
+            let text = TextEncoder::new().encode_to_string(&metrics.registry.gather()).unwrap();
+            assert!(text.contains(&format!("\n{MAP_INVALID} {value}\n")), "{text}");
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! The invariants of the cluster map, which the leader checks before each pass of the schedulers.
+//! The invariants of the cluster map, which the leader checks before a pass of the schedulers if
+//! the regions or the ids have changed.
 //!
 //! Every member has the same map, so a violation cannot stop just one of them. The leader gives no
 //! orders instead, because an order from a wrong map could remove the wrong replica. It still serves
@@ -10,6 +11,10 @@ use crate::state::{ClusterMap, Region};
 impl Driver {
     /// Checks `map`, and logs a new violation.
     pub(super) fn check_invariants(&mut self, map: &ClusterMap) {
+        let state = (map.regions.changes(), map.group_max());
+        if self.checked.replace(state) == Some(state) && self.violation.is_none() {
+            return;
+        }
         let violation = check(map).err().map(|violation| {
             format!(
                 "placement gives no orders, because its map is wrong ({violation}); report this bug"
@@ -49,10 +54,11 @@ fn check(map: &ClusterMap) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::Request;
+    use crate::driver::{Request, stale_replicas};
     use crate::observe::Timing;
+    use crate::pb::{HeartbeatRequest, Leading};
     use crate::state::{Command, Epoch, Regions, SCHEDULING_LEVEL};
-    use flotilla_raftstore::{GroupId, Nanos, StoreId};
+    use flotilla_raftstore::{GroupId, Nanos, ReplicaDesc, ReplicaId, ReplicaRole, StoreId};
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
 
@@ -70,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_map_stops_orders_until_it_is_corrected() {
+    fn a_wrong_map_refuses_requests_until_it_is_corrected() {
         for (id, start, expected) in [(2, "c", "overlap"), (3, "m", "again"), (1, "m", "1 ids")] {
             let (mut map, mut driver) = (empty_map(), Driver::new(Timing::default(), Nanos(0)));
             let mut request = |map: &ClusterMap| {
@@ -83,6 +89,72 @@ mod tests {
             assert!(refusal.reason.contains(expected), "{refusal:?}");
             map.regions = Regions::default();
             request(&map).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_wrong_map_withholds_orders_until_it_is_corrected() {
+        let (mut map, mut driver) = (empty_map(), Driver::new(Timing::default(), Nanos(0)));
+        map.apply(Command::AddStore { nonce: "o".into(), address: "h:2".into() });
+        let voter = |id: u64| ReplicaDesc {
+            replica: ReplicaId(id),
+            store: StoreId(id),
+            role: ReplicaRole::Voter,
+        };
+        let replicas = vec![voter(1), voter(2)];
+        map.regions.add(Region { replicas, ..region(1, "", "m", 1) }, false);
+        let mut wrong = map.clone();
+        wrong.regions.add(region(2, "c", "", 1), false);
+        let transfers = |driver: &mut Driver, map: &ClusterMap, sequence: u64| {
+            driver.tick(map, Nanos(0));
+            let leading = vec![Leading { region: 1, term: 1, epoch: None }];
+            let heartbeat = HeartbeatRequest { store: 1, sequence, leading, ..Default::default() };
+            driver.heartbeat(map, &heartbeat, Nanos(0)).transfers.len()
+        };
+        assert_eq!(transfers(&mut driver, &map, 1), 0);
+        let request = Request::TransferLeader { region: 1, to: StoreId(2) };
+        driver.request(&map, request, true, Nanos(0)).unwrap();
+        assert_eq!(transfers(&mut driver, &wrong, 2), 0);
+        assert_eq!(transfers(&mut driver, &map, 3), 1);
+    }
+
+    #[test]
+    fn a_wrong_map_neither_creates_nor_removes_replicas() {
+        let mut map = empty_map();
+        let role = ReplicaRole::Voter;
+        let replicas = vec![ReplicaDesc { replica: ReplicaId(1), store: StoreId(1), role }];
+        map.regions.add(Region { replicas, ..region(1, "", "m", 1) }, false);
+        let mut wrong = map.clone();
+        wrong.regions.add(region(2, "c", "", 1), false);
+        for (map, expected) in [(&map, 1), (&wrong, 0)] {
+            let mut driver = Driver::new(Timing::default(), Nanos(0));
+            driver.tick(map, Nanos(0));
+            let hosted = vec![7];
+            let request = HeartbeatRequest { store: 1, sequence: 8, hosted, ..Default::default() };
+            let mut answer = driver.heartbeat(map, &request, Nanos(0));
+            stale_replicas::add_to(&mut answer, &request, &driver, map, Nanos(0));
+            assert_eq!([answer.create.len(), answer.unexpected.len()], [expected; 2]);
+        }
+    }
+
+    #[test]
+    fn a_valid_map_is_checked_again_only_after_a_change() {
+        let changes: [fn(&mut ClusterMap); 2] = [
+            |map| map.regions.add(region(2, "x", "", 1), false),
+            |map| _ = map.apply(Command::AllocateIds { count: 1, above: 0, automatic: false }),
+        ];
+        for change in changes {
+            let mut driver = Driver::new(Timing::default(), Nanos(0));
+            // The driver cannot tell these two apart without a check.
+            let (mut valid, mut wrong) = (empty_map(), empty_map());
+            valid.regions.add(region(1, "", "m", 1), false);
+            wrong.regions.add(region(9, "", "m", 1), false);
+            driver.check_invariants(&valid);
+            driver.check_invariants(&wrong);
+            assert_eq!(driver.violation(), None);
+            change(&mut wrong);
+            driver.check_invariants(&wrong);
+            assert!(driver.violation().is_some());
         }
     }
 

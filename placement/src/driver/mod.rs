@@ -31,7 +31,7 @@ use crate::pb::{self, HeartbeatRequest, HeartbeatResponse, StoreInfo};
 use crate::plan::fit::Fit;
 use crate::plan::view::ClusterView;
 use crate::plan::{Action, Plan, plan};
-use crate::state::{ClusterMap, Command, CommandResult, GROUP_MAX, SCHEDULING_LEVEL};
+use crate::state::{ClusterMap, Command, CommandResult, GROUP_MAX, SCHEDULING_LEVEL, Scheduler};
 use flotilla_raftstore::{Nanos, StoreId};
 use operators::Operators;
 use report::Summary;
@@ -66,6 +66,9 @@ pub struct Driver {
     group_max_is_safe: bool,
     /// While it is set, no order is given (`invariants.rs`).
     violation: Option<String>,
+    /// The count of the regions' changes, and the largest id, of the map that was checked last. A
+    /// member replaces its map only while it does not lead, so a [restart](Self::restart) follows.
+    checked: Option<(u64, u64)>,
 }
 
 impl Driver {
@@ -85,6 +88,7 @@ impl Driver {
             group_max: 0,
             group_max_is_safe: false,
             violation: None,
+            checked: None,
         }
     }
 
@@ -154,7 +158,6 @@ impl Driver {
         let has_list = !self.have_store_list.insert(store);
         let same_stores = has_list && heartbeat.partial && map.level >= SCHEDULING_LEVEL;
         let mut response = HeartbeatResponse {
-            create: self.replicas_to_create(map, heartbeat),
             stores: if same_stores { Vec::new() } else { self.store_list.clone() },
             same_stores,
             leaders: self.observed.leader_news(heartbeat, now),
@@ -167,6 +170,7 @@ impl Driver {
             self.operators.take_split_keys(found, map);
         }
         if self.violation.is_none() {
+            response.create = self.replicas_to_create(map, heartbeat);
             self.operators.add_orders(store, map, &self.observed, now, &mut response);
         }
         response
@@ -210,6 +214,9 @@ impl Driver {
                 );
                 continue;
             }
+            if scheduler == Scheduler::Repair {
+                self.operators.cancel_for_repair(map, &map.regions[region], &self.observed, now);
+            }
             let operator = Operator::new(map, &map.regions[region], action, Some(scheduler), now);
             self.operators.start(operator, &self.observed);
         }
@@ -240,8 +247,9 @@ impl Driver {
     fn view<'a>(&'a self, map: &'a ClusterMap, now: Nanos) -> ClusterView<'a> {
         let stores = self.observed.store_views(map, now);
         let fits = Fit::all(&map.policy, &stores);
+        let claims = self.operators.claims(map, &self.observed, now);
         ClusterView {
-            regions: self.observed.region_views(map, &stores, &fits, &self.operators.claims(), now),
+            regions: self.observed.region_views(map, &stores, &fits, &claims, now),
             map,
             stores,
             fits,

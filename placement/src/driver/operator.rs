@@ -66,6 +66,8 @@ pub struct Operator {
     pub(super) before: Region,
     /// The epoch for which the deadline was set.
     pub(super) step_epoch: Epoch,
+    /// When the region got that epoch, or when the operator began.
+    pub(super) step_began: Nanos,
     /// The term of the leader that has last got an order.
     pub(super) sent_in: Option<u64>,
     /// Where a split into equal parts cuts, if the leader has told.
@@ -116,6 +118,7 @@ impl Operator {
             ids: Vec::new(),
             before: region.clone(),
             step_epoch: region.epoch,
+            step_began: now,
             sent_in: None,
             found_keys: None,
         }
@@ -253,7 +256,9 @@ impl Operator {
             return CHANGING;
         }
         if !is_created(region, observed) {
-            return Step::Wait("not all replicas of the region were created yet");
+            return Step::Wait(
+                "a store has not reported its replica: start it, or move the replica",
+            );
         }
         if self.ids.is_empty() {
             return Step::Wait("waits for ids");
@@ -332,7 +337,12 @@ impl Operator {
     }
 }
 
-/// Once the range has changed, placement creates no replica any more.
+/// Whether no replica of `region` may still have to be created by placement.
+///
+/// Once the range has changed, placement creates no replica any more, and a store accepts no
+/// invitation to a group that began empty and has its first members. A replica that is absent at the
+/// split would stay absent. Only heartbeats show that it exists, so a new placement leader must hear
+/// every store of the region.
 pub(super) fn is_created(region: &Region, observed: &Observed) -> bool {
     !region.is_as_created() || is_hosted(region, observed)
 }

@@ -1,5 +1,11 @@
 //! The running operators, at most one a region; those that have ended lately; and the regions that
 //! are left alone for a while because of them.
+//!
+//! Repair does not wait for an operator of another origin that has *stalled*: its region has not
+//! changed for `disconnected_after`, which is longer than an order takes to arrive. Such an operator
+//! runs until its deadline, unless repair has an order for one of its regions. Repair does not wait
+//! for the cooldown after its failure either. This is safe, because an order that is still in flight
+//! holds for one epoch only.
 
 use super::operator::{Operator, OperatorState, Order, Step};
 use crate::observe::Observed;
@@ -26,6 +32,8 @@ const RECOVERY_JUMP: u64 = 100_000;
 enum Aspect {
     Leader,
     Members,
+    /// The members, for repair too.
+    Repair,
 }
 
 #[derive(Debug, Default)]
@@ -117,7 +125,7 @@ impl Operators {
         let mut ends = Vec::new();
         for (&id, operator) in &mut self.running {
             if let Some(region) = map.regions.get(id).filter(|r| r.epoch != operator.step_epoch) {
-                operator.step_epoch = region.epoch;
+                (operator.step_epoch, operator.step_began) = (region.epoch, now);
                 operator.deadline = deadline(&operator.action, region, observed, now);
             }
             match operator.next_step(map, observed, now) {
@@ -184,6 +192,22 @@ impl Operators {
         }
     }
 
+    /// Ends the stalled operators that concern `region`, because repair has an order for it.
+    pub fn cancel_for_repair(
+        &mut self,
+        map: &ClusterMap,
+        region: &Region,
+        observed: &Observed,
+        now: Nanos,
+    ) {
+        let why = "it made no progress, and a missing replica must be replaced first";
+        while let Some(stalled) = self.concerning(map, region).map(|operator| operator.region) {
+            // An order may still be on its way.
+            self.restrain(stalled, Restraint::Blocked, observed.timing.disconnected_after, now);
+            self.end(stalled, OperatorState::Cancelled, why, now);
+        }
+    }
+
     /// Withdraws what the schedulers have ordered of members and ranges.
     pub fn halt(&mut self, now: Nanos) {
         let halted = self.running().filter(|o| o.scheduler.is_some() && !o.action.is_transfer());
@@ -220,7 +244,12 @@ impl Operators {
         if let Some(operator) = self.running.get(&region).filter(|_| nanos > 0) {
             let aspect =
                 if operator.action.is_transfer() { Aspect::Leader } else { Aspect::Members };
-            self.restraints.insert((region, aspect, restraint), Nanos(now.0 + nanos));
+            let until = Nanos(now.0 + nanos);
+            self.restraints.insert((region, aspect, restraint), until);
+            // After a failed repair, other regions go first.
+            if restraint == Restraint::Blocked && operator.scheduler == Some(Scheduler::Repair) {
+                self.restraints.insert((region, Aspect::Repair, restraint), until);
+            }
         }
     }
 
@@ -262,20 +291,34 @@ impl Operators {
     }
 
     /// By region.
-    pub fn claims(&self) -> FxHashMap<u64, Claim<'_>> {
+    pub fn claims(
+        &self,
+        map: &ClusterMap,
+        observed: &Observed,
+        now: Nanos,
+    ) -> FxHashMap<u64, Claim<'_>> {
         let mut claims = FxHashMap::<u64, Claim<'_>>::default();
         // The stronger restraint comes later.
-        for (region, aspect, restraint) in self.restraints.keys() {
-            let claim = claims.entry(*region).or_default();
-            *if *aspect == Aspect::Leader { &mut claim.leader } else { &mut claim.members } =
-                *restraint;
+        for &(region, aspect, restraint) in self.restraints.keys() {
+            let claim = claims.entry(region).or_default();
+            match (aspect, restraint) {
+                (Aspect::Leader, _) => claim.leader = restraint,
+                (Aspect::Members, Restraint::Blocked) => claim.members = restraint,
+                (Aspect::Members, _) => (claim.members, claim.repair) = (restraint, restraint),
+                (Aspect::Repair, _) => claim.repair = restraint,
+            }
         }
-        let blocked =
-            Claim { action: None, leader: Restraint::Blocked, members: Restraint::Blocked };
-        for (region, Operator { action, .. }) in &self.running {
-            claims.insert(*region, Claim { action: Some(action), ..blocked });
-            if let Action::MergeInto(left) = action {
-                claims.insert(*left, blocked);
+        for (&region, operator) in &self.running {
+            let stalled = operator.scheduler != Some(Scheduler::Repair)
+                && now.0.saturating_sub(operator.step_began.0)
+                    >= observed.timing.disconnected_after;
+            // A new replica may take long to catch up. The plan names those that never will.
+            let changing = map.regions.get(region).is_some_and(Region::is_changing);
+            let claim = claims.entry(region).or_default();
+            claim.action = Some(&operator.action);
+            block(claim, stalled && !changing);
+            if let Action::MergeInto(left) = operator.action {
+                block(claims.entry(left).or_default(), stalled);
             }
         }
         claims
@@ -300,6 +343,14 @@ impl Operators {
         self.running
             .values_mut()
             .filter(move |o| o.ids.is_empty() && o.scheduler.is_some() == automatic)
+    }
+}
+
+/// Keeps the schedulers off a region on which an operator works.
+fn block(claim: &mut Claim<'_>, except_repair: bool) {
+    (claim.leader, claim.members) = (Restraint::Blocked, Restraint::Blocked);
+    if !except_repair {
+        claim.repair = Restraint::Blocked;
     }
 }
 

@@ -214,7 +214,7 @@ impl Driver {
         let waits_for = match self.plan.progress.get(&store) {
             _ if safe_to_stop => String::new(),
             _ if !map.policy.is_on(Scheduler::Drain) => {
-                "the scheduler drain is turned off".to_owned()
+                "the drain scheduler is turned off; run `kv schedulers on drain`".to_owned()
             }
             None | Some(Progress::Replacing) => String::new(),
             Some(progress) => describe(store, *progress),
@@ -307,9 +307,10 @@ impl Driver {
 pub(super) fn describe(store: StoreId, progress: Progress) -> String {
     match progress {
         Progress::Replacing => "they are being replaced".to_owned(),
-        Progress::NoTarget(group) => {
-            format!("no store is ready to take that of group {group}: add one, with a new --dir")
-        }
+        Progress::NoTarget(group) => format!(
+            "no store is ready to receive its replica of group {group}; add a store with an empty \
+             data directory"
+        ),
         Progress::NoQuorum(group) => format!(
             "group {group} has no majority: bring stores back, or see `kv admin group recover --help`"
         ),

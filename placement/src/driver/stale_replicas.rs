@@ -7,8 +7,8 @@
 //! 2. The store's next heartbeat has their start keys.
 //! 3. Placement answers with the current regions of those keys. The store decides what follows.
 
+use super::Driver;
 use crate::convert::region_to_pb;
-use crate::observe::Observed;
 use crate::pb::{HeartbeatRequest, HeartbeatResponse};
 use crate::state::ClusterMap;
 use flotilla_raftstore::{Nanos, StoreId};
@@ -19,15 +19,18 @@ const CHECK_INTERVAL: u64 = 8;
 /// The maximum number of regions in one answer. They are chosen at random, so that each gets its turn.
 const REGIONS_MAX: usize = 256;
 
-/// Adds steps 1 and 3 to `answer`.
+/// Adds steps 1 and 3 to `answer`, unless the map is wrong: the store may delete a replica because of them.
 pub fn add_to(
     answer: &mut HeartbeatResponse,
     request: &HeartbeatRequest,
-    observed: &Observed,
+    driver: &Driver,
     map: &ClusterMap,
     now: Nanos,
 ) {
-    let store = StoreId(request.store);
+    if driver.violation().is_some() {
+        return;
+    }
+    let (store, observed) = (StoreId(request.store), &driver.observed);
     if request.sequence.is_multiple_of(CHECK_INTERVAL) {
         let unexpected = |id: &u64| map.regions.get(*id).is_none_or(|region| !region.is_on(store));
         let unexpected = observed.hosted(store).filter(unexpected);

@@ -86,6 +86,9 @@ pub(super) struct Pass<'a> {
     open: BTreeSet<(u64, usize)>,
     /// By region: an order of this pass needs it.
     taken: Vec<bool>,
+    /// The actions of stalled operators. They are counted after repair, so that they use up none of
+    /// its limits.
+    stalled: Vec<(&'a RegionView<'a>, &'a Action)>,
     scheduler: Scheduler,
     searched: Cell<usize>,
 }
@@ -101,6 +104,7 @@ impl<'a> Pass<'a> {
             to_join: Vec::new(),
             open: BTreeSet::new(),
             taken: vec![false; view.regions.len()],
+            stalled: Vec::new(),
             scheduler: Scheduler::Repair,
             searched: Cell::new(0),
         };
@@ -114,7 +118,11 @@ impl<'a> Pass<'a> {
         (0..view.stores.len()).for_each(|store| pass.change(store, |_| ()));
         for region in &view.regions {
             if let Some(action) = region.claim.action {
-                pass.count(region, action);
+                if region.claim.repair == Restraint::Blocked {
+                    pass.count(region, action);
+                } else {
+                    pass.stalled.push((region, action));
+                }
             } else if region.has_other_roles {
                 // Begun by hand, or under an earlier leader of placement.
                 let joining =
@@ -128,6 +136,14 @@ impl<'a> Pass<'a> {
     pub fn begin(&mut self, scheduler: Scheduler) {
         self.scheduler = scheduler;
         self.renew_search();
+        if scheduler != Scheduler::Repair {
+            for (region, action) in std::mem::take(&mut self.stalled) {
+                // An order of repair replaces the operator.
+                if !self.taken[region.index] {
+                    self.count(region, action);
+                }
+            }
+        }
     }
 
     pub fn renew_search(&mut self) {
@@ -147,7 +163,11 @@ impl<'a> Pass<'a> {
     /// As [`may_change`](Self::may_change), also while a change is in progress.
     pub fn takes_orders(&self, region: &RegionView<'_>, overruled: Restraint) -> bool {
         let able = region.current && !region.stats.frozen && !self.plan.halted;
-        able && region.claim.members <= overruled && !self.taken[region.index]
+        let restraint = match self.scheduler {
+            Scheduler::Repair => region.claim.repair,
+            _ => region.claim.members,
+        };
+        able && restraint <= overruled && !self.taken[region.index]
     }
 
     /// Keeps later schedulers off `region`.

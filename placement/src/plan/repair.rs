@@ -7,6 +7,8 @@
 //!    group's leader does the rest: learner, caught up, joint change. Learners there are removed.
 //! 4. A replica that a running store has lost is rebuilt, and a group with too few voters gets more.
 //! 5. A change that waits in vain for a new replica is taken back, since it holds all others up.
+//!    If the region lacks a voter, that happens as soon as the new replica's store is cut off.
+//! 6. An order of repair replaces an operator that has stalled (`driver/operators.rs`).
 
 use super::Action;
 use super::pass::{Pass, Progress, Target};
@@ -49,13 +51,25 @@ fn find_stuck(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
     let cut_off: Vec<bool> = view.stores.iter().map(lasts).collect();
     for region in view.regions.iter().filter(|region| region.has_other_roles) {
         let joining = region.region.replicas.iter().filter(|r| r.role == ReplicaRole::Joining);
-        for store in joining.filter_map(|replica| view.index_of(replica.store)) {
+        let urgent =
+            has_lost_voter(view, region) || region.voters.len() < view.fit(region).voters();
+        for index in joining.filter_map(|replica| view.index_of(replica.store)) {
+            let store = &view.stores[index];
+            // A new placement leader has not heard all running stores yet.
+            let is_cut_off = store.cut_off && store.leadership != Leadership::Settling;
+            let in_vain = cut_off[index] || (urgent && is_cut_off);
             // To give a rebuild up costs the group a voter.
-            if is_gone(&view.stores[store]) || (cut_off[store] && !region.voters.contains(&store)) {
-                pass.plan.stuck.insert(region.region.region, view.stores[store].id);
+            if is_gone(store) || (in_vain && !region.voters.contains(&index)) {
+                pass.plan.stuck.insert(region.region.region, store.id);
             }
         }
     }
+}
+
+/// Whether a voter is on a store that is gone, or is missing or quarantined on a running store.
+fn has_lost_voter(view: &ClusterView<'_>, of: &RegionView<'_>) -> bool {
+    let mut stores = of.voters.iter().map(|voter| &view.stores[*voter]);
+    stores.any(|store| is_gone(store) || (store.up && !store.works(of.region)))
 }
 
 pub(super) fn repair(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
@@ -72,7 +86,7 @@ pub(super) fn repair(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
         }
         if region.has_other_roles
             && let Some(&store) = pass.plan.stuck.get(&region.region.region)
-            && pass.takes_orders(region, Free)
+            && pass.takes_orders(region, if has_lost_voter(view, region) { Held } else { Free })
         {
             pass.order(region, Action::Remove(store));
         }

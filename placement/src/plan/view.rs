@@ -125,6 +125,9 @@ pub(crate) struct Claim<'a> {
     pub action: Option<&'a Action>,
     pub leader: Restraint,
     pub members: Restraint,
+    /// What repair obeys instead of `members`. An operator of another origin does not block repair
+    /// once it has stalled or failed.
+    pub repair: Restraint,
 }
 
 pub(crate) struct RegionView<'a> {

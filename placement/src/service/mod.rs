@@ -171,13 +171,7 @@ impl MemberState {
         self.traffic.lock().record(&request, self.now());
         let answer = self.with_driver(|driver, map, now| {
             let mut answer = driver.heartbeat(map, &request, now);
-            crate::driver::stale_replicas::add_to(
-                &mut answer,
-                &request,
-                &driver.observed,
-                map,
-                now,
-            );
+            crate::driver::stale_replicas::add_to(&mut answer, &request, driver, map, now);
             HeartbeatResponse { prepare: level_to_prepare(map, &driver.observed, now), ..answer }
         });
         self.metrics.transfers.inc_by(answer.transfers.len() as u64);

@@ -26,6 +26,7 @@ pub struct Regions {
     replicas: FxHashMap<StoreId, u64>,
     /// The replicas of the regions that are [as created](Region::is_as_created).
     as_created: BTreeSet<(StoreId, u64)>,
+    changes: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -168,8 +169,14 @@ impl Regions {
         self.by_start.values().map(|slot| &self.routes[*slot]).map(|r| (&r.region, r.remnant))
     }
 
+    /// Grows with every change of this instance. It is not stored.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes
+    }
+
     /// Adds a route for keys that have none.
     pub(crate) fn add(&mut self, mut region: Region, remnant: bool) {
+        self.changes += 1;
         region.replicas.shrink_to_fit();
         let slot = self.routes.vacant_key();
         self.by_start.insert(region.start.clone(), slot);
@@ -186,6 +193,7 @@ impl Regions {
     }
 
     fn remove(&mut self, slot: usize) -> Region {
+        self.changes += 1;
         let Route { region, remnant } = self.routes.remove(slot);
         self.by_start.remove(&region.start);
         if !remnant {

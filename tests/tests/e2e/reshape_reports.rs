@@ -54,7 +54,8 @@ impl Stage {
         for key in KEYS {
             stage.client.put(key, key).await.unwrap();
         }
-        // The first region is not always split while a store is down, unless it was split before.
+        // The first split of a first region needs a heartbeat from each of its stores, and a test
+        // may stop a store together with placement's leader.
         stage.split(BORDER).await;
         stage.merge(BORDER).await;
         stage

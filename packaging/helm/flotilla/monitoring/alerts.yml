@@ -79,6 +79,18 @@ groups:
           summary: "Placement of {{ $labels.job }} has no leader."
           runbook_url: docs/guides/runbooks/store-down.md#placement-is-down-or-has-lost-a-member
 
+      - alert: FlotillaPlacementMapInvalid
+        expr: |
+          max by (job) (
+            flotilla_placement_map_invalid{job=~"flotilla.*"}
+            and on (job, instance) flotilla_placement_leads{job=~"flotilla.*"} == 1
+          ) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Placement of {{ $labels.job }} has an invalid map of the regions, so it repairs and schedules nothing."
+          runbook_url: docs/guides/runbooks/damaged-data.md#an-invariant-is-broken
+
       - alert: FlotillaRegionHasNoLeader
         expr: |
           max by (job) (

@@ -2,14 +2,6 @@
 
 use super::*;
 
-fn move_voter(region: u64, from: u64, to: u64) -> Request {
-    Request::Move { region, from: StoreId(from), to: StoreId(to) }
-}
-
-fn end(cluster: &Cluster, operator: u64) -> (OperatorState, &'static str) {
-    cluster.driver.operator(operator).map(|operator| (operator.state, operator.detail)).unwrap()
-}
-
 #[test]
 fn a_drain_moves_leaders_then_replicas_and_outlives_placement() {
     let (mut cluster, store) = (settled(&[""; 4], 40), StoreId(1));
@@ -36,7 +28,12 @@ fn a_forced_drain_says_what_it_waits_for() {
     cluster.request(Request::Drain { store: StoreId(1) }, true).unwrap();
     cluster.work();
     let drain = cluster.summaries().remove(0).drain.unwrap();
-    assert!(!drain.safe_to_stop && drain.waits_for.contains("add one"), "{drain:?}");
+    let advice = "; add a store with an empty data directory";
+    assert!(drain.waits_for.starts_with("no store is ready to receive its replica of group "));
+    assert!(!drain.safe_to_stop && drain.waits_for.ends_with(advice), "{drain:?}");
+    cluster.switch(Scheduler::Drain, false);
+    let drain = cluster.summaries().remove(0).drain.unwrap();
+    assert_eq!(drain.waits_for, "the drain scheduler is turned off; run `kv schedulers on drain`");
 }
 
 #[test]

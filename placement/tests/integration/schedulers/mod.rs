@@ -39,6 +39,14 @@ fn settled(labels: &[&str], regions: u32) -> Cluster {
     cluster
 }
 
+fn move_voter(region: u64, from: u64, to: u64) -> Request {
+    Request::Move { region, from: StoreId(from), to: StoreId(to) }
+}
+
+fn end(cluster: &Cluster, operator: u64) -> (OperatorState, &'static str) {
+    cluster.driver.operator(operator).map(|operator| (operator.state, operator.detail)).unwrap()
+}
+
 impl Cluster {
     /// Lets the schedulers come to rest; returns what was done since the last call.
     fn work(&mut self) -> Work {

@@ -88,6 +88,22 @@ fn a_region_is_not_split_before_all_its_replicas_were_created() {
 }
 
 #[test]
+fn a_new_leader_splits_a_first_region_once_the_replica_of_an_unheard_store_has_moved() {
+    let mut cluster = settled(&[""; 4], 1);
+    cluster.stores.set_down(3, true);
+    cluster.restart();
+    cluster.run(1);
+    let operator = cluster.ask(Request::SplitInto { region: 1, parts: 2 })[0];
+    cluster.run(21);
+    let why = "a store has not reported its replica: start it, or move the replica";
+    assert_eq!(end(&cluster, operator), (OperatorState::TimedOut, why));
+    cluster.ask(move_voter(1, 3, 4));
+    assert_eq!(cluster.work().splits, 0);
+    cluster.ask(Request::SplitInto { region: 1, parts: 2 });
+    assert_eq!(cluster.work().splits, 1);
+}
+
+#[test]
 fn a_frozen_region_gets_a_replica_of_its_neighbour_beside_its_leader() {
     let mut cluster = settled(&[""; 6], 2);
     cluster.put_on(2, &[4, 5, 6]);

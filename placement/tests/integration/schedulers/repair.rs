@@ -26,6 +26,27 @@ fn moving(cluster: &Cluster) -> Vec<u64> {
     moves.map(|operator| operator.region).collect()
 }
 
+fn repairing(cluster: &Cluster) -> Vec<u64> {
+    let repairs = cluster.running().into_iter().filter(|o| o.scheduler == Some(Scheduler::Repair));
+    repairs.map(|operator| operator.region).collect()
+}
+
+fn lose(cluster: &mut Cluster, store: u64) {
+    cluster.stores.set_down(store, true);
+    cluster.request(Request::RemoveStore { store: StoreId(store) }, true).unwrap();
+}
+
+/// Two regions on the stores 1 to 3, and the empty store 4, which takes two replicas at a time.
+fn with_spare_store() -> Cluster {
+    let mut cluster = settled(&[""; 3], 2);
+    cluster.switch(Scheduler::Replicas, false);
+    cluster.switch(Scheduler::Leaders, false);
+    let store = StoreId(cluster.add_store("", DISK));
+    cluster.ask(Request::SetStoreLimit { store, limit: Some(2) });
+    cluster.work();
+    cluster
+}
+
 #[test]
 fn a_silent_store_is_replaced_in_time_and_failed_orders_let_others_go_first() {
     let mut cluster = created(1, &[""; 3], 8);
@@ -50,7 +71,7 @@ fn a_replaced_store_leaves_the_lists_until_it_is_back() {
     let mut cluster = settled(&[""; 3], 8);
     cluster.stores.set_down(3, true);
     cluster.run(62);
-    assert!(cluster.summaries()[2].route.repair.contains("add one"));
+    assert!(cluster.summaries()[2].route.repair.contains("add a store"));
     cluster.add_store("", DISK);
     cluster.work();
     cluster.restart();
@@ -192,4 +213,94 @@ fn the_next_leader_goes_on_with_a_repair_without_waiting_again() {
     cluster.restart();
     cluster.run(20);
     assert_eq!(cluster.replicas(), [16; 3]);
+}
+
+#[test]
+fn a_stalled_operator_of_any_kind_gives_way_to_repair() {
+    for request in [
+        Request::Merge { region: 2 },
+        Request::SplitInto { region: 1, parts: 2 },
+        Request::TransferLeader { region: 1, to: StoreId(3) },
+        move_voter(1, 2, 4),
+        move_voter(1, 3, 4),
+    ] {
+        let mut cluster = with_spare_store();
+        cluster.stores.deaf = true;
+        cluster.stores.set_down(3, true);
+        let operator = cluster.ask(request.clone())[0];
+        cluster.run(2);
+        lose(&mut cluster, 3);
+        cluster.run(1);
+        assert_eq!(repairing(&cluster), [1, 2], "{request:?}");
+        let why = "it made no progress, and a missing replica must be replaced first";
+        assert_eq!(end(&cluster, operator), (OperatorState::Cancelled, why), "{request:?}");
+        cluster.stores.deaf = false;
+        cluster.work();
+        assert_eq!([cluster.stores_of(1), cluster.stores_of(2)], [[1, 2, 4]; 2], "{request:?}");
+    }
+}
+
+#[test]
+fn a_stalled_operator_of_a_scheduler_gives_way_to_repair() {
+    let mut cluster = with_spare_store();
+    cluster.stores.deaf = true;
+    cluster.change_all(|group| group.stats.keys = 3_000_000);
+    cluster.run(3);
+    assert_eq!(cluster.running().len(), 2, "both regions are being split");
+    lose(&mut cluster, 3);
+    cluster.run(1);
+    assert_eq!(repairing(&cluster), [1, 2]);
+}
+
+#[test]
+fn repair_does_not_wait_for_the_cooldown_of_another_operator() {
+    let mut cluster = with_spare_store();
+    cluster.stores.deaf = true;
+    let operator = cluster.ask(move_voter(1, 2, 4))[0];
+    cluster.run(6);
+    assert_eq!(end(&cluster, operator).0, OperatorState::TimedOut);
+    lose(&mut cluster, 3);
+    cluster.run(1);
+    assert_eq!(repairing(&cluster), [1, 2]);
+}
+
+#[test]
+fn repair_does_not_wait_for_a_move_to_a_store_that_is_down() {
+    let mut cluster = settled(&[""; 5], 1);
+    cluster.stores.stalled = true;
+    let operator = cluster.ask(move_voter(1, 2, 4))[0];
+    cluster.run(2);
+    cluster.stores.set_down(4, true);
+    lose(&mut cluster, 3);
+    cluster.run(12);
+    let why = "the store of a new replica is down, full or not reached";
+    assert_eq!(end(&cluster, operator), (OperatorState::Cancelled, why));
+    assert_eq!(cluster.stores_of(1), [1, 2, 3, 5]);
+}
+
+#[test]
+fn repair_leaves_an_operator_alone_that_is_new_or_makes_progress() {
+    let mut cluster = settled(&[""; 5], 1);
+    lose(&mut cluster, 3);
+    (cluster.stores.deaf, cluster.stores.stalled) = (true, true);
+    let operator = cluster.ask(move_voter(1, 3, 5))[0];
+    cluster.run(1);
+    cluster.stores.deaf = false;
+    cluster.run(30);
+    cluster.stores.stalled = false;
+    cluster.work();
+    assert_eq!(end(&cluster, operator).0, OperatorState::Done);
+    assert_eq!(cluster.stores_of(1), [1, 2, 5]);
+}
+
+#[test]
+fn a_stalled_operator_continues_while_no_repair_is_possible() {
+    let mut cluster = settled(&[""; 3], 1);
+    lose(&mut cluster, 3);
+    cluster.stores.deaf = true;
+    let operator = cluster.ask(Request::SplitInto { region: 1, parts: 2 })[0];
+    cluster.run(10);
+    cluster.stores.deaf = false;
+    cluster.work();
+    assert_eq!(end(&cluster, operator).0, OperatorState::Done);
 }

@@ -57,7 +57,7 @@ impl Leader {
         now: Nanos,
     ) -> (HeartbeatResponse, Result<(), String>) {
         let mut response = self.driver.heartbeat(map, request, now);
-        stale_replicas::add_to(&mut response, request, &self.driver.observed, map, now);
+        stale_replicas::add_to(&mut response, request, &self.driver, map, now);
         let verdict = checks::answered(&self.driver, &mut self.terms, (request, &response), now);
         // It may forget the term of a region that its map does not have.
         self.terms.retain(|region, _| map.regions.get(*region).is_some());
