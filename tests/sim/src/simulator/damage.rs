@@ -16,9 +16,11 @@ use rand::Rng;
 const DAMAGE: &str = "simulated: a block's checksum is wrong";
 
 impl Node {
-    /// Whether its present replica of `group` has a wrong record.
+    /// Whether its state of `group` has a wrong record. A removed replica keeps its state for a while,
+    /// so only its successor is sure to lack that record.
     pub(super) fn is_altered(&self, group: GroupId) -> bool {
-        self.altered.get(&group).is_some_and(|id| self.log.replica(group) == Some(*id))
+        let present = self.log.replica(group);
+        self.altered.get(&group).is_some_and(|altered| present.is_none_or(|id| id == *altered))
     }
 }
 

@@ -291,6 +291,13 @@ fn only_a_majority_has_an_altered_replica_rebuilt() {
     holds("altered-replica");
 }
 
+/// In this seed the store syncs between the removal of the replica and the end of its state.
+#[cfg(feature = "mutants")]
+#[test]
+fn a_removed_replica_is_altered_until_its_state_is_destroyed() {
+    assert_eq!(run_named(Some("altered-replica"), 28, false).violations, [""; 0]);
+}
+
 #[test]
 fn an_expiry_of_an_earlier_term_does_nothing() {
     holds("api-terms");
