@@ -223,6 +223,10 @@ pub struct RangeStats {
     pub bytes: u64,
     /// The part of `bytes` in the upper levels, which the compaction of any range rewrites.
     pub upper_bytes: u64,
+    /// The part of `bytes` that one compaction below the upper levels may rewrite.
+    pub step_bytes: u64,
+    /// The range has at most so many tombstones, in files or not. `None` if that is not known.
+    pub tombstones_max: Option<u64>,
 }
 
 /// Storage of the KV state machine.

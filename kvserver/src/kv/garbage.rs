@@ -12,7 +12,8 @@
 //!    than for two of the engine's own compactions, in which it is done. It also rewrites what other
 //!    ranges have in the upper levels, because each checkpoint spans all keys. Without that space the
 //!    range waits.
-//! 5. The counted deletes are forgotten when the compaction has succeeded, and not before.
+//! 5. The counted deletes are forgotten when the compaction has succeeded, or when their range has no
+//!    tombstones for them. Another compaction has removed those, and they would hide no record.
 
 use super::region::RegionMeta;
 use crate::engine::moves::intersection;
@@ -90,6 +91,29 @@ impl GarbageTracker {
     /// The deletes that were applied in `group` since the last call.
     pub(super) fn take_deletes(&mut self, group: GroupId) -> u64 {
         self.untaken.remove(&group).unwrap_or(0)
+    }
+
+    /// The counted deletes of each group.
+    pub(super) fn counts(&self) -> BTreeMap<GroupId, u64> {
+        self.deletes.clone()
+    }
+
+    /// Forgets the part of each of the `earlier` counts for which its range has no tombstones. `stats` must be
+    /// from after those deletes have reached the engine's storage.
+    pub(super) fn forget_compacted(
+        &mut self,
+        earlier: &BTreeMap<GroupId, u64>,
+        ranges: &[(Option<GroupId>, KeyRange)],
+        stats: &[RangeStats],
+    ) {
+        for ((group, _), stats) in ranges.iter().zip(stats) {
+            if let (Some(group), Some(tombstones)) = (group, stats.tombstones_max)
+                && let (Some(count), Some(earlier)) =
+                    (self.deletes.get_mut(group), earlier.get(group))
+            {
+                *count = count.saturating_sub(earlier.saturating_sub(tombstones));
+            }
+        }
     }
 
     /// A split or a merge has moved keys. The counted deletes go with them, since their tombstones may
@@ -359,8 +383,8 @@ mod tests {
         let ranges = regions_and_gaps(&[region(1, "", "m"), region(2, "m", "")]);
         let garbage = GarbageTracker::new(start);
         let stats = [
-            RangeStats { deleted: 50, records: 150, bytes: 1_000, upper_bytes: 0 },
-            RangeStats { deleted: 25, records: 125, bytes: 100, upper_bytes: 0 },
+            RangeStats { deleted: 50, records: 150, bytes: 1_000, ..RangeStats::default() },
+            RangeStats { deleted: 25, records: 125, bytes: 100, ..RangeStats::default() },
         ];
         let begin = |space_max: u64| {
             garbage
@@ -371,7 +395,7 @@ mod tests {
         assert_eq!(begin(499), Some(Bytes::from("m")), "the other one fits");
         assert_eq!(begin(74), None);
         let large = [
-            RangeStats { deleted: 1, records: 3, bytes: u64::MAX, upper_bytes: 0 },
+            RangeStats { deleted: 1, records: 3, bytes: u64::MAX, ..RangeStats::default() },
             RangeStats::default(),
         ];
         let most = 4 * COMPACTION_BYTES_MAX;
@@ -389,7 +413,9 @@ mod tests {
         let ranges = regions_and_gaps(&[region(1, "", "m")]);
         let mut garbage = GarbageTracker::new(start);
         garbage.note_removed(ranges[1].1.clone());
-        let stats = [RangeStats { deleted: 0, records: 100, bytes: 7_000, upper_bytes: 700 }; 2];
+        let stats =
+            [RangeStats { records: 100, bytes: 7_000, upper_bytes: 700, ..RangeStats::default() };
+                2];
         let begins = |garbage: &GarbageTracker, free| {
             let later = start + Duration::from_secs(1);
             garbage.next_compaction(&ranges, &stats, DiskFull, free, later).is_some()
@@ -405,7 +431,8 @@ mod tests {
         let ranges = regions_and_gaps(&[region(1, "", "")]);
         let garbage = GarbageTracker::new(start);
         let first_due = |deleted, bytes| {
-            let stats = [RangeStats { deleted, records: 2 * deleted, bytes, upper_bytes: 0 }];
+            let stats =
+                [RangeStats { deleted, records: 2 * deleted, bytes, ..RangeStats::default() }];
             (0..10_000).find(|seconds| {
                 let now = start + Duration::from_secs(*seconds);
                 garbage.next_compaction(&ranges, &stats, Routine, u64::MAX, now).is_some()

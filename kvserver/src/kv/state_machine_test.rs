@@ -109,6 +109,28 @@ fn get(machine: &Arc<KvStateMachine>, region: u64, key: &str) -> (u64, Option<(S
     (gets.revision, record.map(|record| (text(&record.value), record.revision)))
 }
 
+/// Such a compaction frees nothing, and needs space for all records of the region.
+#[test]
+fn deletes_that_another_compaction_has_removed_start_no_compaction() {
+    for open in [open_rocks_direct, open_memtable] {
+        let dir = tempfile::tempdir().unwrap();
+        let machine = open(dir.path());
+        machine.create_region(&region(1, b"", b"")).unwrap();
+        let write = |index, value| {
+            apply(&machine, 1, index, vec![command(1, &[("a", value), ("b", value)])]);
+        };
+        let soon = Instant::now() + std::time::Duration::from_secs(5);
+        let compacts = || machine.reclaim(garbage::Urgency::DiskFull, u64::MAX, soon).unwrap();
+        write(1, Some("old"));
+        write(2, None);
+        assert_eq!(machine.engine.compact_range(b"", b""), Ok(true));
+        write(3, Some("new"));
+        assert!(!compacts());
+        write(4, None);
+        assert!(compacts());
+    }
+}
+
 #[test]
 fn every_write_counts_one_revision() {
     each(|machine| {

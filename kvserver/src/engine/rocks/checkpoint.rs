@@ -12,6 +12,9 @@
 //! RocksDB adds both files with one record of its manifest. A data file that overlaps no other goes
 //! straight to the last level.
 //!
+//! A file that spans much data must begin in level 0, because the compaction of that level cuts it into
+//! narrow files. In a lower level its compaction would rewrite all that data at once, and could fill the disk.
+//!
 //! A small checkpoint is one synced write through RocksDB's WAL instead, together with the packed
 //! `System` records of the last file, if any: an SST file for a few records would cost more syncs
 //! and leave many small files.
@@ -19,7 +22,7 @@
 //! One thread at a time makes a checkpoint; any thread may read.
 
 use super::LOWEST_KEY;
-use super::options::{COMPRESSION, LEVEL_0_FILES_MAX, file_options};
+use super::options::{COMPRESSION, LEVEL_0_FILES_MAX, compaction_bytes_max, file_options};
 use super::packed::{PackedMap, Packer};
 use super::read::{FrozenRocks, RocksView};
 use super::system_changes::{SystemChanges, packed_bytes};
@@ -72,7 +75,10 @@ impl RocksBase {
 
     /// The same with a block cache of up to `cache_bytes`.
     pub fn open_with_cache(dir: &Path, cache_bytes: usize) -> Result<RocksBase, OpenError> {
-        let engine = RocksEngine::open_with_cache(dir, cache_bytes)?;
+        Self::over(RocksEngine::open_with_cache(dir, cache_bytes)?, dir)
+    }
+
+    fn over(engine: RocksEngine, dir: &Path) -> Result<RocksBase, OpenError> {
         let system = engine.system_records().map_err(|e| OpenError::from_fatal(dir, &e))?;
         let files = FILES.map(|name| dir.join(name));
         for file in &files {
@@ -93,13 +99,14 @@ impl RocksBase {
         if (data.iter().map(Merged::bytes).sum::<usize>() as u64) < self.data_file_bytes_min {
             return None;
         }
-        let (first, last) = (data.first()?.bounds()?.0, data.last()?.bounds()?.1);
+        let (first, last) = bounds(data)?;
         let below = self.engine.approximate_bytes(LOWEST_KEY, first);
         let within = self.engine.approximate_bytes(first, last);
         // RocksDB compresses its last level when that is not the base level.
         let is_compressed = within == 0 && below > self.engine.base_level_bytes;
         let compression = if is_compressed { COMPRESSION } else { DBCompressionType::None };
-        (below >= within.max(self.data_file_bytes_min)).then_some(compression)
+        let is_narrow = within <= below.min(compaction_bytes_max(self.engine.base_level_bytes));
+        (is_narrow && below >= self.data_file_bytes_min).then_some(compression)
     }
 
     /// Writes a file and syncs it.
@@ -174,6 +181,15 @@ impl RocksBase {
         self.engine.write_synced(batch)
     }
 
+    /// Moves the packed `System` records into their own column family, durably. This deletes the record
+    /// [`SYSTEM_KEY`] in RocksDB's memtable, so the next file with that record is ingested into level 0.
+    fn unpack_system_records(&self) -> Result<(), Fatal> {
+        let mut changed = self.changed.lock();
+        let mut batch = WriteBatch::default();
+        add_system_changes(&mut batch, &self.engine, &std::mem::take(&mut changed));
+        self.engine.write_synced(batch)
+    }
+
     /// Makes the files that the database ingests.
     fn make_files(
         &self,
@@ -181,8 +197,14 @@ impl RocksBase {
         data: Vec<Merged<'_>>,
         throttle: &Throttle<'_>,
     ) -> Result<&[PathBuf], Fatal> {
-        if self.changed.lock().as_bytes().len() > PACKED_BYTES_MAX {
-            self.write_to_wal(&[], Vec::new())?;
+        self.engine.wait_for_compactions(LEVEL_0_FILES_MAX)?;
+        let compression = self.data_file(&data);
+        let is_too_wide = match (compression, bounds(&data)) {
+            (None, Some((_, last))) => self.engine.is_too_wide(last)?,
+            _ => false,
+        };
+        if is_too_wide || self.changed.lock().as_bytes().len() > PACKED_BYTES_MAX {
+            self.unpack_system_records()?;
         }
         let mut changed = self.changed.lock();
         let newer = groups.iter().flat_map(|group| group.system.sorted(&Throttle::off()));
@@ -196,9 +218,8 @@ impl RocksBase {
             });
         }
         *changed = SystemChanges::encode(&all);
-        self.engine.wait_for_compactions(LEVEL_0_FILES_MAX)?;
         let (system, [first, second]) = (changed.as_bytes(), &self.files);
-        let Some(compression) = self.data_file(&data) else {
+        let Some(compression) = compression else {
             Self::write_file(first, DBCompressionType::None, Some(system), data, throttle)?;
             return Ok(&self.files[..1]);
         };
@@ -385,6 +406,11 @@ impl View for PinnedView<'_> {
     }
 }
 
+/// The first and the last key of ascending `data`.
+fn bounds<'a>(data: &'a [Merged<'_>]) -> Option<(&'a [u8], &'a [u8])> {
+    Some((data.first()?.bounds()?.0, data.last()?.bounds()?.1))
+}
+
 /// The groups' data as one ascending sequence: their key ranges do not overlap.
 fn sort_groups<'a>(
     groups: &[GroupCheckpoint<'a>],
@@ -432,3 +458,7 @@ fn add_system_changes(batch: &mut WriteBatch, engine: &RocksEngine, changes: &Sy
 #[cfg(test)]
 #[path = "checkpoint_test.rs"]
 mod tests;
+
+#[cfg(test)]
+#[path = "small_disk_test.rs"]
+mod small_disk_tests;

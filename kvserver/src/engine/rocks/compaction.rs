@@ -2,6 +2,7 @@
 //! whether a compaction is worthwhile.
 
 use super::RocksEngine;
+use super::options::compaction_bytes_max;
 use crate::engine::{Column, KeyRange, RangeStats};
 use flotilla_raftstore::Fatal;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
@@ -11,6 +12,7 @@ use std::time::Duration;
 const LEVEL_0_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// If compactions have failed and level 0 has not shrunk for so long, they will not go on.
 const LEVEL_0_TIMEOUT: Duration = Duration::from_secs(60);
+const LAST_LEVEL: i32 = 6;
 
 impl RocksEngine {
     /// Compacts the records of `[start, end)` down to the last level, where tombstones are dropped;
@@ -52,7 +54,12 @@ impl RocksEngine {
     /// records of a file are spread over the ranges that it overlaps is not known: each gets an
     /// equal part.
     pub(super) fn stats_of(&self, ranges: &[KeyRange]) -> Result<Vec<RangeStats>, Fatal> {
-        Ok(self.files_of(ranges)?.iter().map(FileStats::range_stats).collect())
+        // In the order in which tombstones move, so that none is missed.
+        let unflushed = self.data_property("rocksdb.num-deletes-active-mem-table")?
+            + self.data_property("rocksdb.num-deletes-imm-mem-tables")?;
+        let step_bytes_max = compaction_bytes_max(self.base_level_bytes);
+        let files = self.files_of(ranges)?;
+        Ok(files.iter().map(|files| files.range_stats(unflushed, step_bytes_max)).collect())
     }
 
     /// Bytes that `ranges`, ascending, take on disk.
@@ -61,10 +68,7 @@ impl RocksEngine {
     }
 
     fn files_of(&self, ranges: &[KeyRange]) -> Result<Vec<FileStats>, Fatal> {
-        let mut files =
-            self.db.live_files().map_err(|e| Fatal::new("list the KV database's files", e))?;
-        files.retain(|file| file.column_family_name == self.data);
-        let base_level = base_level(&files, self.base_level_bytes);
+        let (files, base_level) = (self.data_files()?, self.base_level()?);
         let mut found = vec![FileStats::default(); ranges.len()];
         for file in &files {
             let (Some(first), Some(last)) = (&file.start_key, &file.end_key) else { continue };
@@ -80,11 +84,34 @@ impl RocksEngine {
         Ok(found)
     }
 
+    /// Whether an ingested file with the keys from the lowest one to `last` would cause too large a compaction.
+    ///
+    /// RocksDB puts the file directly above the first level that it overlaps, unless that is above the
+    /// base level. It then compacts the file with all that it overlaps, in one step.
+    pub(super) fn is_too_wide(&self, last: &[u8]) -> Result<bool, Fatal> {
+        let mut files = self.data_files()?;
+        files.retain(|file| file.start_key.as_deref().unwrap_or_default() <= last);
+        let Some(level) = files.iter().map(|file| file.level).min() else { return Ok(false) };
+        let bytes: usize = files.iter().filter(|it| it.level == level).map(|it| it.size).sum();
+        Ok(level > self.base_level()? && bytes as u64 > compaction_bytes_max(self.base_level_bytes))
+    }
+
+    pub(super) fn data_files(&self) -> Result<Vec<LiveFile>, Fatal> {
+        let mut files =
+            self.db.live_files().map_err(|e| Fatal::new("list the KV database's files", e))?;
+        files.retain(|file| file.column_family_name == self.data);
+        Ok(files)
+    }
+
+    /// The level into which RocksDB compacts level 0.
+    fn base_level(&self) -> Result<i32, Fatal> {
+        Ok(i32::try_from(self.data_property("rocksdb.base-level")?).unwrap_or(i32::MAX))
+    }
+
     /// The level of each file of `data`.
     #[cfg(test)]
     pub(super) fn data_levels(&self) -> Vec<i32> {
-        let files = self.db.live_files().unwrap().into_iter();
-        files.filter(|file| file.column_family_name == self.data).map(|file| file.level).collect()
+        self.data_files().unwrap().iter().map(|file| file.level).collect()
     }
 
     /// Waits until there are at most `files_max` files in level 0, or compactions were cancelled or paused.
@@ -119,20 +146,16 @@ impl RocksEngine {
     }
 }
 
-/// The level into which RocksDB compacts level 0; or 0 if that level has no files. RocksDB keeps it near
-/// `target_bytes`, so a level of twice that size is another one.
-fn base_level(files: &[LiveFile], target_bytes: u64) -> i32 {
-    let level = files.iter().map(|file| file.level).filter(|level| *level > 0).min().unwrap_or(0);
-    let bytes: usize = files.iter().filter(|file| file.level == level).map(|file| file.size).sum();
-    if bytes as u64 <= 2 * target_bytes { level } else { 0 }
-}
-
 /// What the SST files of a key range have together.
 #[derive(Clone, Copy, Default)]
 struct FileStats {
     bytes: u64,
     upper_bytes: u64,
     deleted: u64,
+    /// All tombstones of the files, also those in other ranges.
+    deleted_max: u64,
+    /// The properties of a file above the last level are not loaded, so its tombstones are not counted.
+    is_incomplete: bool,
     /// Records that are not deleted, in the files whose properties are loaded.
     live: u64,
     live_bytes: u64,
@@ -146,6 +169,8 @@ impl FileStats {
         self.bytes += bytes;
         self.upper_bytes += if is_upper { bytes } else { 0 };
         self.deleted += part(file.num_deletions);
+        self.deleted_max += file.num_deletions;
+        self.is_incomplete |= file.num_entries == 0 && file.level < LAST_LEVEL;
         let live = part(file.num_entries.saturating_sub(file.num_deletions));
         if live > 0 {
             self.live += live;
@@ -153,7 +178,7 @@ impl FileStats {
         }
     }
 
-    fn range_stats(&self) -> RangeStats {
+    fn range_stats(&self, unflushed_tombstones: u64, step_bytes_max: u64) -> RangeStats {
         // Files whose properties are not loaded yet count as if they had as many records for their
         // size as the others.
         let records = u128::from(self.bytes) * u128::from(self.live);
@@ -165,6 +190,9 @@ impl FileStats {
             records,
             bytes: self.bytes,
             upper_bytes: self.upper_bytes,
+            step_bytes: self.bytes.min(step_bytes_max),
+            tombstones_max: (!self.is_incomplete)
+                .then_some(self.deleted_max + unflushed_tombstones),
         }
     }
 }

@@ -43,12 +43,14 @@ pub(super) struct IngestWriter {
 }
 
 impl IngestWriter {
-    /// For the database in `dir`; deletes the file that a crash may have left there.
-    pub(super) fn new(dir: &Path) -> io::Result<IngestWriter> {
+    /// For the database in `dir`; deletes the file that a crash may have left there. A later compaction
+    /// rewrites whole files, so none is larger than `compaction_bytes_max`.
+    pub(super) fn new(dir: &Path, compaction_bytes_max: u64) -> io::Result<IngestWriter> {
         let path = dir.join(FILE);
         remove_if_exists(&path)?;
         let options = file_options(COMPRESSION);
-        Ok(IngestWriter { path, options, bytes_max: (FILE_BYTES_MAX, RECORD_BYTES_MAX) })
+        let bytes_max = (FILE_BYTES_MAX.min(compaction_bytes_max), RECORD_BYTES_MAX);
+        Ok(IngestWriter { path, options, bytes_max })
     }
 
     /// Writes `first` and the records after it until the file is full, and syncs it.

@@ -2,12 +2,13 @@
 //! interrupted rewrite has left.
 
 use super::damage::is_damage;
-use super::options::{base_level_bytes, db_options, family_options};
+use super::options::{base_level_bytes, compaction_bytes_max, db_options, family_options};
 use super::{
     DATA, DATA_KEY, FORMAT, FORMAT_KEY, FORMAT_REWRITTEN, RocksEngine, SYSTEM, checkpoint, ingest,
     is_data_family, read,
 };
 use crate::engine::{CACHE_BYTES, OpenError};
+use flotilla_raftstore::disk::file_system_bytes;
 use flotilla_raftstore::page_cache;
 use parking_lot::Mutex;
 use rocksdb::{Cache, ColumnFamilyDescriptor, DB, ErrorKind, ReadOptions, WriteOptions};
@@ -23,6 +24,16 @@ impl RocksEngine {
 
     /// The same with a block cache of up to `cache_bytes`.
     pub fn open_with_cache(dir: &Path, cache_bytes: usize) -> Result<RocksEngine, OpenError> {
+        let disk_bytes = file_system_bytes(dir).map_err(|e| OpenError::io(dir, e))?;
+        Self::open_for_disk(dir, cache_bytes, disk_bytes)
+    }
+
+    /// The same with levels and files that suit a disk of `disk_bytes`.
+    pub(super) fn open_for_disk(
+        dir: &Path,
+        cache_bytes: usize,
+        disk_bytes: u64,
+    ) -> Result<RocksEngine, OpenError> {
         std::fs::create_dir_all(dir).map_err(|e| OpenError::io(dir, e))?;
         page_cache::sync_and_drop_database(dir).map_err(|e| OpenError::io(dir, e))?;
         let options = db_options().map_err(|e| open_error(dir, e))?;
@@ -43,8 +54,7 @@ impl RocksEngine {
         // A compaction that reads the damaged blocks would stop all writes before their groups are
         // dropped.
         let damaged = Self::damage(dir).is_some();
-        let disk_bytes = flotilla_raftstore::disk::file_system_bytes(dir);
-        let base_level_bytes = base_level_bytes(disk_bytes.map_err(|e| OpenError::io(dir, e))?);
+        let base_level_bytes = base_level_bytes(disk_bytes);
         let families = names.iter().map(|name| {
             let mut options = family_options(name, &cache, base_level_bytes)?;
             options.set_disable_auto_compactions(damaged);
@@ -64,7 +74,8 @@ impl RocksEngine {
             db.drop_cf(name).map_err(|e| open_error(dir, e))?;
         }
         let (damage_noted, cancelled, paused) = Default::default();
-        let ingest = Mutex::new(ingest::IngestWriter::new(dir).map_err(|e| OpenError::io(dir, e))?);
+        let ingest = ingest::IngestWriter::new(dir, compaction_bytes_max(base_level_bytes));
+        let ingest = Mutex::new(ingest.map_err(|e| OpenError::io(dir, e))?);
         let dir = dir.to_owned();
         let cached = read::from_memory(ReadOptions::default());
         let engine = RocksEngine {

@@ -10,7 +10,7 @@ const BLOCK_BYTES: usize = 8 << 10;
 /// keys takes 1.8 µs of CPU with 16 MiB, 2.2 with 64 MiB.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// About how much one compaction reads; RocksDB's default.
+/// The upper limit of [`compaction_bytes_max`]; RocksDB's default.
 pub(crate) const COMPACTION_BYTES_MAX: u64 = 25 * FILE_BYTES_MAX;
 /// Each checkpoint spans all keys, so a compaction of level 0 rewrites the whole next level. With
 /// RocksDB's default of 4 files, it does so twice as often. A read checks one filter for each file.
@@ -64,6 +64,12 @@ pub(super) fn base_level_bytes(disk_bytes: u64) -> u64 {
     (disk_bytes / 80).clamp(256 << 20, 1 << 30).min(disk_bytes / 16).max(8 << 20)
 }
 
+/// About how much one compaction below the base level reads. That is less than the default reserve, so
+/// the compaction fits even if it frees nothing.
+pub(super) fn compaction_bytes_max(base_level_bytes: u64) -> u64 {
+    (base_level_bytes / 2 * 3).min(COMPACTION_BYTES_MAX)
+}
+
 pub(super) fn family_options(
     name: &str,
     cache: &Cache,
@@ -80,7 +86,7 @@ pub(super) fn family_options(
     // The first two levels are rewritten soon: compressing them costs more than it saves.
     options.set_compression_type(COMPRESSION);
     options.set_min_level_to_compress(2);
-    options.set_max_compaction_bytes(COMPACTION_BYTES_MAX);
+    options.set_max_compaction_bytes(compaction_bytes_max(base_level_bytes));
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     options.set_max_write_buffer_number(4);
     if is_data_family(name) {

@@ -2,8 +2,9 @@
 
 use super::KvStateMachine;
 use crate::engine::KeyRange;
-use crate::kv::garbage::{self, Urgency};
+use crate::kv::garbage::{self, DueCompaction, Urgency};
 use flotilla_raftstore::{Fatal, GroupId};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 /// No compaction needs so much space.
@@ -21,7 +22,7 @@ impl KvStateMachine {
         let mut needed = 0;
         if spare < AMPLE_BYTES {
             let stats = self.engine.range_stats(&[KeyRange::default()])?;
-            needed = stats.iter().map(|stats| stats.upper_bytes).sum();
+            needed = stats.iter().map(|stats| stats.upper_bytes.max(stats.step_bytes)).sum();
         }
         self.engine.pause_compactions(needed >= spare)
     }
@@ -33,15 +34,19 @@ impl KvStateMachine {
         if !self.garbage.lock().begin_check(urgency, now) {
             return Ok(false);
         }
-        let ranges = garbage::regions_and_gaps(&self.regions());
-        let keys: Vec<KeyRange> = ranges.iter().map(|(_, range)| range.clone()).collect();
-        let stats = self.engine.range_stats(&keys)?;
-        let due = {
-            let mut garbage = self.garbage.lock();
-            garbage.forget_other_ranges(&ranges);
-            garbage.next_compaction(&ranges, &stats, urgency, free, now)
+        if self.next_compaction(urgency, free, now, &BTreeMap::new())?.is_none() {
+            return Ok(false);
+        }
+        // A delete whose tombstone is gone makes a compaction seem to need less space than it does. Only
+        // after a sync can the engine tell which tombstones it has. The compaction needs that sync anyway.
+        let mut counts = self.garbage.lock().counts();
+        // A sync also fails while the store stops. After a real failure the next write fails, and reports it.
+        if self.engine.sync().is_err() {
+            counts.clear();
+        }
+        let Some(due) = self.next_compaction(urgency, free, now, &counts)? else {
+            return Ok(false);
         };
-        let Some(due) = due else { return Ok(false) };
         let KeyRange { start, end } = due.range.clone();
         let begun = Instant::now();
         let completed = self.engine.compact_range(&start, &end)?;
@@ -49,5 +54,21 @@ impl KvStateMachine {
         tracing::debug!(?start, ?end, ?took, completed, "compacted a range with deleted records");
         self.garbage.lock().compacted(due, completed, now + took);
         Ok(completed)
+    }
+
+    fn next_compaction(
+        &self,
+        urgency: Urgency,
+        free: u64,
+        now: Instant,
+        synced_counts: &BTreeMap<GroupId, u64>,
+    ) -> Result<Option<DueCompaction>, Fatal> {
+        let ranges = garbage::regions_and_gaps(&self.regions());
+        let keys: Vec<KeyRange> = ranges.iter().map(|(_, range)| range.clone()).collect();
+        let stats = self.engine.range_stats(&keys)?;
+        let mut garbage = self.garbage.lock();
+        garbage.forget_other_ranges(&ranges);
+        garbage.forget_compacted(synced_counts, &ranges, &stats);
+        Ok(garbage.next_compaction(&ranges, &stats, urgency, free, now))
     }
 }
