@@ -256,6 +256,39 @@ async fn small_disks_take_writes_again_after_each_cleaning() {
     cluster.assert_running();
 }
 
+/// More records stay than the disk has free space, so no single compaction may rewrite them all.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scattered_deletes_do_not_fill_a_small_disk() {
+    const COUNT: usize = 390;
+    if !runs() {
+        return;
+    }
+    let mut cluster =
+        Cluster::start(Options { regions: 4, disk_mib: 128, ..Options::default() }).await;
+    let client = cluster.client().await;
+    for number in 0..COUNT {
+        // Until its next truncation, the Raft log may take the space above the reserve.
+        let put = async || client.put(key(number), value(number)).await;
+        wait::until_async(WAIT_MAX, put).await.expect("a put");
+    }
+    let mut kept: Vec<usize> = (0..COUNT).collect();
+    // The first round leaves all records in RocksDB's last level.
+    for step in [9, 11] {
+        for number in kept.extract_if(.., |number| number.is_multiple_of(step)) {
+            client.delete(key(number)).await.expect("a delete");
+        }
+        // Each region may keep up to 1 MiB of deleted records.
+        let bytes_max = (kept.len() * VALUE_BYTES) as u64 + 4 * MIB;
+        wait_until("free space", || {
+            cluster.assert_running();
+            cluster.store_indexes().all(|store| table_bytes(&cluster.store_dir(store)) < bytes_max)
+        })
+        .await;
+    }
+    check(&client, kept).await;
+    cluster.assert_running();
+}
+
 /// One disk fills up in two steps: first its store leads nothing, then it accepts no entries. The
 /// groups work without it, and it catches up once it has space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
