@@ -11,6 +11,9 @@ use rand::Rng;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// With this `sync_interval_ms`, a store syncs only when something waits for a sync.
+pub(super) const NO_REGULAR_SYNCS_MS: u64 = 3_600_000;
+
 /// The syncs of one process.
 pub struct Syncs {
     engine: Arc<dyn Engine>,
@@ -28,6 +31,14 @@ impl Syncs {
 }
 
 impl World {
+    /// The regular syncs of a process begin at a random moment of their first interval.
+    pub(super) fn schedule_first_sync(&mut self, node: usize) {
+        let delay = self.rng.random_range(0..self.config.sync_interval_ms * MILLIS);
+        if self.config.sync_interval_ms != NO_REGULAR_SYNCS_MS {
+            self.work_after(delay, node, Work::SyncStart(0));
+        }
+    }
+
     /// Begins a sync before its time if a merge or a snapshot waits for one.
     pub(super) fn hasten_sync(&mut self, node: usize) {
         if let Some(process) = &self.nodes[node].process

@@ -409,8 +409,7 @@ impl World {
         self.distrust_children(node);
         let tick = self.rng.random_range(0..self.config.tick_interval_ms * MILLIS);
         self.work_after(tick, node, Work::Tick);
-        let sync = self.rng.random_range(0..self.config.sync_interval_ms * MILLIS);
-        self.work_after(sync, node, Work::SyncStart(0));
+        self.schedule_first_sync(node);
         self.start_service(node);
         self.after_work(node);
     }

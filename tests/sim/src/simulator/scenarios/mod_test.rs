@@ -12,11 +12,13 @@ fn holds(name: &str) {
 }
 
 fn holds_in(name: &str, seeds: u64) {
+    (1..=seeds).for_each(|seed| holds_with_seed(name, seed));
+}
+
+fn holds_with_seed(name: &str, seed: u64) {
     let scenario = SCENARIOS.iter().find(|s| s.name == name).expect("it has that name");
-    for seed in 1..=seeds {
-        let Report { violations, .. } = scenario.run(seed, false);
-        assert!(violations.is_empty(), "{name}, seed {seed}: {violations:?}");
-    }
+    let Report { violations, .. } = scenario.run(seed, false);
+    assert!(violations.is_empty(), "{name}, seed {seed}: {violations:?}");
 }
 
 #[test]
@@ -208,6 +210,12 @@ fn a_snapshot_does_not_wait_for_the_regular_sync_of_a_split() {
 #[test]
 fn a_removed_parent_keeps_its_log_for_its_child() {
     holds("split-removed");
+}
+
+#[test]
+fn a_plan_without_syncs_has_no_first_sync_either() {
+    // This seed draws a moment between the split and the crash for the first sync.
+    holds_with_seed("split-removed", 1_798_814_216_660);
 }
 
 #[test]

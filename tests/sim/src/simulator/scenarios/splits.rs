@@ -5,6 +5,7 @@ use super::{ScenarioResult, expect, merges};
 use crate::simulator::clock::{MILLIS, SECONDS};
 use crate::simulator::invariants::regions::Step;
 use crate::simulator::swarm::Plan;
+use crate::simulator::sync::NO_REGULAR_SYNCS_MS;
 use crate::simulator::world::World;
 use flotilla_raftstore::{Change, Config, ReplicaId, StoreId};
 
@@ -21,7 +22,7 @@ pub(super) fn unsynced_short_log_plan(seed: u64) -> Plan {
 }
 
 fn without_syncs(plan: Plan) -> Plan {
-    let config = Config { sync_interval_ms: 3_600_000, ..plan.config.clone() };
+    let config = Config { sync_interval_ms: NO_REGULAR_SYNCS_MS, ..plan.config.clone() };
     Plan { table_bytes_max: 1 << 20, config, ..plan }
 }
 
