@@ -46,7 +46,7 @@ pub async fn execute(client: &Client, args: &Recover, out: &mut Output) -> Resul
         print_ranges(&resumptions, &plan.lost_keys(), out)?;
         if !out.json {
             if !lost.is_empty() {
-                out.line(&rejected_stores_line(turned_away, "would be turned away"))?;
+                out.line(&rejected_stores_line(turned_away, "that would be rejected"))?;
             }
             if let Some(store) = plan.not_down.first() {
                 let what = "stop it first (--force: it only seems to be there)";
@@ -60,7 +60,7 @@ pub async fn execute(client: &Client, args: &Recover, out: &mut Output) -> Resul
         admin.give_up_stores(turned_away, force).await?;
     }
     if !out.json && !lost.is_empty() {
-        out.line(&rejected_stores_line(turned_away, "turned away from now on"))?;
+        out.line(&rejected_stores_line(turned_away, "rejected from now on"))?;
     }
     let operation = format!("{:032x}", id.unwrap_or_else(rand::random));
     let failure = |error: Error| error.with_context(&format!("operation {operation}"));

@@ -241,16 +241,16 @@ async fn stores_are_rejected_only_if_a_group_is_recovered() {
     for (group, code) in [("2", 3), ("3", 3), ("4", 3), ("9", 0)] {
         let run = kv(&fake, &of(group)).await;
         assert_eq!(run.code, code, "{run:?}");
-        assert!(run.out.contains("stores turned away from now on: none"), "{run:?}");
+        assert!(run.out.contains("stores rejected from now on: none"), "{run:?}");
         assert!(fake.read(|state| state.given_up.is_empty()), "{group}");
     }
     let run = kv(&fake, &[&of("1")[..], &["--dry-run"]].concat()).await;
-    assert!(run.out.contains("stores would be turned away: 3, 4, 5"), "{run:?}");
+    assert!(run.out.contains("stores that would be rejected: 3, 4, 5"), "{run:?}");
     assert!(run.out.contains("none: its data is gone"), "{run:?}");
     assert!(run.out.contains("none: what is left is damaged"), "{run:?}");
     assert!(fake.read(|state| state.given_up.is_empty()));
     let run = kv(&fake, &of("1")).await;
-    assert!(run.code == 0 && run.out.contains("turned away from now on: 3, 4, 5"), "{run:?}");
+    assert!(run.code == 0 && run.out.contains("rejected from now on: 3, 4, 5"), "{run:?}");
     assert_eq!(fake.read(|state| state.given_up.clone()), [3, 4, 5]);
 }
 

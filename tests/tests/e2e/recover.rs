@@ -84,7 +84,7 @@ async fn a_lost_majority_is_recovered_and_stays_lost() {
     cluster.kill_store(1);
     let store = store_id(&cluster, 1);
     let kept = kv(&placement, &["admin", "group", "recover", "--lost-stores", &store]);
-    assert!(kept.code == 0 && kept.out.contains("turned away from now on: none"), "{kept:?}");
+    assert!(kept.code == 0 && kept.out.contains("rejected from now on: none"), "{kept:?}");
     let unknown = ["admin", "group", "recover", "--force", "--lost-stores", &format!("{store},99")];
     let refused = kv(&placement, &unknown);
     assert!(refused.code == 3 && refused.err.contains("there is no store 99"), "{refused:?}");
@@ -239,7 +239,7 @@ async fn a_stopped_store_is_recovered_without_the_others() {
     let states = || objects(&kv(&placement, &["--json", "stores"]));
     let lost_now = || states().iter().filter(|store| store["state"] == "lost").count();
     let kept = kv(&placement, &give_up);
-    assert!(kept.code == 0 && kept.out.contains("turned away from now on: none"), "{kept:?}");
+    assert!(kept.code == 0 && kept.out.contains("rejected from now on: none"), "{kept:?}");
     assert_eq!(lost_now(), 0);
     let gone = kv(&placement, &[&give_up[..], &["--force"]].concat());
     assert_eq!((gone.code, lost_now()), (0, 2), "{gone:?}");
