@@ -20,8 +20,8 @@ note: if this store has missed a split or a merge, its regions will serve keys t
 where another store is left, `kv admin group recover` prevents that
 note: a split at the end of a log makes groups that need a recovery too: start the store, and if \
 regions stay without a leader, stop it and run this again
-note: sequences can repeat numbers until you run `kv seq skip`, and a broker set can get an outdated \
-master
+note: sequences can repeat numbers until you run `kv seq skip --by N`, and a broker set can get an \
+outdated master
 note: `kvserver recover-cluster` has none of these limits, so use it if it can run";
 
 /// For a cluster whose programs may not know the command that raises revisions.

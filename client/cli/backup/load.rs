@@ -153,7 +153,7 @@ impl Load {
         }
         if loader.has_sequences && self.skip() == 0 {
             let note = "sequences may repeat the numbers that were taken after the dump: move them \
-                        ahead with `kv seq skip`";
+                        ahead with `kv seq skip --by N`";
             print_note(json, note);
         }
         if edited > 0 {
@@ -226,7 +226,7 @@ impl Load {
             Line::Record { .. } if !in_backup && self.skip() > 0 => {
                 return Err(
                     "--skip-sequences needs a dump from `kv dump --file`: load plain lines \
-                            without it, and then run `kv seq skip`"
+                            without it, and then run `kv seq skip --by N`"
                         .to_owned(),
                 );
             }

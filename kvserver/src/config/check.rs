@@ -10,7 +10,8 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 pub struct CheckSettings {
     /// How often the replicas of each region that this store leads are compared in the background:
     /// 1 s to 365 days. 0 turns that off. The first comparison comes one hour after the store's start,
-    /// or after this interval if it is shorter. Default: `"1d"`.
+    /// or after this interval if it is shorter. A restart does not begin this wait again.
+    /// Default: `"1d"`.
     pub interval_ms: u64,
     /// How fast this store reads data for background comparisons, at least 1 KiB per second. It reads
     /// one region at a time. Default: `"8 MiB"`.

@@ -112,7 +112,9 @@ impl Survey {
                  Each broker set in such a region elects its master again: see `kv status`.",
                 sequences::MARGIN
             ),
-            false => "Sequences can repeat numbers: run `kv seq skip` afterwards.".to_owned(),
+            false => {
+                "Sequences can repeat numbers: run `kv seq skip --by N` afterwards.".to_owned()
+            }
         });
         lines.push("The lost stores must never start again. This cannot be undone.".to_owned());
         lines.join("\n")

@@ -98,7 +98,7 @@ async fn skip_sequences(
             Ok(page) => page,
             Err(error) => {
                 // Only a region that serves detects its damage and gets repaired.
-                tracing::error!(%group, %error, "sequences are not moved: run `kv seq skip`");
+                tracing::error!(%group, %error, "sequences are not moved: run `kv seq skip --by N`");
                 break;
             }
         };

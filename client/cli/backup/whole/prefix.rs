@@ -139,7 +139,7 @@ impl PrefixRestore {
         {
             let note = format!(
                 "the sequence '{}' is at {live}, but at {saved} in the backup, so it repeats numbers: \
-                 move it ahead with `kv seq skip`",
+                 move it ahead with `kv seq skip --by N`",
                 key.escape_ascii()
             );
             print_note(json, &note);

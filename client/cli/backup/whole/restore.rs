@@ -131,7 +131,7 @@ impl Survey {
         if self.highest_sequence.is_some() {
             let note = format!(
                 "the sequences have moved ahead by {skip_sequences}: if one has given out more numbers \
-                 since the backup, run `kv seq skip`"
+                 since the backup, run `kv seq skip --by N`"
             );
             print_note(json, &note);
         }
