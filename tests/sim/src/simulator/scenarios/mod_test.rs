@@ -73,6 +73,8 @@ fn a_follower_campaigns_while_the_leader_lives() {
 #[test]
 fn a_deposed_leader_commits_nothing() {
     holds("deposed");
+    // With this seed, no old leader has an entry to commit in the first four rounds.
+    holds_with_seed("deposed", 1_798_825_345_021);
 }
 
 #[test]
@@ -174,6 +176,8 @@ fn stores_restart_from_an_older_copy() {
 #[test]
 fn contradicted_replicas_keep_their_data() {
     holds("older-parted");
+    // With this seed, the leader sends a heartbeat just before it stops.
+    holds_with_seed("older-parted", 1_798_819_424_929);
 }
 
 /// All groups have a leader, so nothing is recovered.

@@ -134,6 +134,8 @@ pub(super) fn diverged(world: &mut World) -> ScenarioResult {
     world.switch_off(copied);
     world.restore_copy_unnoticed(copied);
     world.switch_off(up_to_date);
+    // A heartbeat that is still under way would reveal the copy.
+    world.run_for(100 * MILLIS)?;
     world.switch_on(lagging);
     world.switch_on(copied);
     expect(world.violations.is_empty(), "a start failed")?;

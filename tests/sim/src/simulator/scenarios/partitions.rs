@@ -132,7 +132,11 @@ fn cut_off_leader(world: &mut World) -> Result<(usize, Vec<usize>), String> {
 /// only a follower of the new leader: that tells it applied indexes of the new term, but no term.
 pub(super) fn deposed(world: &mut World) -> ScenarioResult {
     let mut proposed = false;
-    for _ in 0..4 {
+    // A round can miss that state. So four rounds are the least, and more follow until one reaches it.
+    for round in 0..12 {
+        if round >= 4 && proposed {
+            break;
+        }
         let (old, others) = cut_off_leader(world)?;
         let resumes = world.now + LONG;
         world.nodes[old].paused_until = resumes;
