@@ -91,6 +91,36 @@ async fn one_command_retires_a_peer_but_not_one_of_the_last_three() {
     assert!(refused.code == 3 && refused.err.contains("add one first"), "{refused:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_member_of_a_running_peer_is_not_removed_in_place_of_a_dead_one() {
+    let options = Options { stores: 4, peers_max: 4, regions: 1, ..Options::default() };
+    let mut cluster = Cluster::start(options).await;
+    eventually(&cluster, "put k kept");
+    let client = cluster.client().await;
+    let members = client.admin().placement_members().await.unwrap();
+    let [running, dead] = [0, 3].map(|peer| {
+        let own = members.iter().find(|it| it.address == cluster.member_address(peer));
+        own.expect("the peer has a member").member.to_string()
+    });
+    cluster.kill_store(3);
+    let is_down = || eventually(&cluster, "placement members").contains("down");
+    wait::until(WAIT_MAX, is_down).expect("the member is down");
+    let has_replicas = async || {
+        let details = client.scheduling().overview().await.ok()?.stores;
+        let mut stores = details.into_iter().filter_map(|detail| detail.store);
+        stores.find(|it| {
+            it.address == cluster.store_address(0) && it.state == "up" && it.replicas > 0
+        })
+    };
+    wait::until_async(WAIT_MAX, has_replicas).await.expect("the running peer has a replica");
+
+    let refused = kv(&cluster.peer_addresses(), &["placement", "members", "remove", &running]);
+    let names_the_dead = refused.err.contains(&format!("member {dead} at"));
+    assert!(refused.code == 3 && names_the_dead, "{refused:?}");
+    eventually(&cluster, &format!("placement members remove {dead}"));
+    assert_eq!(eventually(&cluster, "get k"), "kept\n");
+}
+
 #[test]
 fn a_first_peer_stops_at_once_and_is_kept_from_founding_a_second_cluster() {
     let mut cluster = Cluster::new(Options::default());
