@@ -138,16 +138,25 @@ pub(super) fn without_left(world: &mut World) -> ScenarioResult {
 
 /// The frozen replica on the store of the left leader is damaged before it hears of the seal.
 pub(super) fn damaged(world: &mut World) -> ScenarioResult {
-    let right = world.split_off()?;
-    world.await_calm()?;
-    let (node, other) = (world.leader(0)?, world.follower()?);
-    world.transfer(1, node, other);
-    world.await_moment("the leaders are apart", |world| world.leader_of(1) == Some(other))?;
-    world.await_writes()?;
-    world.order_merge(1);
-    world.await_step(Step::Sealed)?;
-    world.damage(node, right);
-    world.await_step(Step::Unsealed)
+    for _ in 0..3 {
+        let right = world.split_off()?;
+        world.await_calm()?;
+        let (node, other) = (world.leader(0)?, world.follower()?);
+        world.transfer(1, node, other);
+        world.await_moment("the leaders are apart", |world| world.leader_of(1) == Some(other))?;
+        world.await_writes()?;
+        world.order_merge(1);
+        world.await_step(Step::Sealed)?;
+        let applied = |node| world.invariants.applied_index(node, right);
+        if (0..world.nodes.len()).any(|ahead| applied(ahead) > applied(node)) {
+            world.damage(node, right);
+            return world.await_step(Step::Unsealed);
+        }
+        // That store was the first to apply the seal, so this merge goes through.
+        world.await_step(Step::Merged)?;
+        world.await_calm()?;
+    }
+    Err("the store of the left leader was always the first to apply the seal".to_owned())
 }
 
 /// A freeze is proposed when the left region has left the store of the right leader.

@@ -260,6 +260,8 @@ fn a_replayed_child_invites_its_voters() {
 #[test]
 fn a_merge_does_not_wait_for_a_damaged_replica() {
     holds("merge-damaged");
+    // With this seed, the store of the left leader is the first to apply the first seal.
+    holds_with_seed("merge-damaged", 1_798_825_345_246);
 }
 
 #[test]
