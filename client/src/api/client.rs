@@ -235,7 +235,7 @@ impl Client {
         &self.inner.router
     }
 
-    /// The id of the cluster that it belongs to.
+    /// The id of the cluster that it belongs to. Empty until it has seen a region of the cluster.
     pub fn cluster_id(&self) -> &str {
         self.inner.router.context.cluster.get().map_or("", String::as_str)
     }

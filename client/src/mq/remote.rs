@@ -34,9 +34,9 @@ struct Server {
 pub(super) struct Remote {
     /// Never empty. The first is in use; one that fails goes to the back.
     servers: Mutex<VecDeque<Server>>,
-    /// Knows the stores, unless the servers are fixed.
+    /// Knows the stores and the cluster's id, unless the servers are fixed.
     cluster: Option<Client>,
-    /// Servers of other clusters refuse the calls.
+    /// The cluster that fixed servers must belong to.
     cluster_id: Option<AsciiMetadataValue>,
     credentials: Credentials,
 }
@@ -47,20 +47,25 @@ impl Remote {
         cluster_id: Option<&str>,
         credentials: Credentials,
     ) -> MqResult<Remote> {
-        let parse = |id: &str| {
-            let wrong = format!("cluster_id = {id:?}: give the id that `kv status` prints");
-            id.parse().map_err(|_| MqError::invalid(wrong))
-        };
-        let cluster_id = cluster_id.map(parse).transpose()?;
+        let cluster_id = cluster_id.map(parse_cluster_id).transpose()?;
         let servers = Mutex::new(servers(addresses, &credentials)?);
         Ok(Remote { servers, cluster: None, cluster_id, credentials })
     }
 
     pub(super) async fn discover(cluster: Client) -> MqResult<Remote> {
         let credentials = cluster.router().context.credentials.clone();
-        let fixed =
-            Remote::fixed(stores(&cluster).await?, Some(cluster.cluster_id()), credentials)?;
+        let fixed = Remote::fixed(stores(&cluster).await?, None, credentials)?;
         Ok(Remote { cluster: Some(cluster), ..fixed })
+    }
+
+    /// The id that a call names, so that servers of other clusters refuse it. A client learns its
+    /// cluster's id only when the first region exists.
+    fn cluster_id(&self) -> MqResult<Option<AsciiMetadataValue>> {
+        match self.cluster.as_ref().map(Client::cluster_id) {
+            None => Ok(self.cluster_id.clone()),
+            Some("") => Err(MqError::unavailable("the cluster has no region yet")),
+            Some(id) => parse_cluster_id(id).map(Some),
+        }
     }
 
     async fn retry(&self, call: Call) -> MqResult<MqStream<Bytes>> {
@@ -102,11 +107,12 @@ impl Remote {
     }
 
     async fn attempt(&self, channel: Channel, call: &Call) -> MqResult<MqStream<Bytes>> {
+        let cluster_id = self.cluster_id()?;
         let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         grpc.ready().await.map_err(|error| MqError::unavailable(error.to_string()))?;
         let mut request = Request::new(call.request.clone());
-        if let Some(id) = &self.cluster_id {
-            request.metadata_mut().insert("flotilla-cluster", id.clone());
+        if let Some(id) = cluster_id {
+            request.metadata_mut().insert("flotilla-cluster", id);
         }
         if background::is_active() {
             let mark = AsciiMetadataValue::from_static("1");
@@ -146,6 +152,12 @@ impl Transport for Remote {
     fn call(&self, call: Call) -> BoxFuture<'_, MqResult<MqStream<Bytes>>> {
         Box::pin(self.retry(call))
     }
+}
+
+fn parse_cluster_id(id: &str) -> MqResult<AsciiMetadataValue> {
+    id.parse().map_err(|_| {
+        MqError::invalid(format!("cluster_id = {id:?}: give the id that `kv status` prints"))
+    })
 }
 
 /// In random order, so that clients spread over them; those that are down last.

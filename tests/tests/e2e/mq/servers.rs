@@ -1,8 +1,11 @@
 //! Stores, gates and embedded services are equal.
 
 use super::harness::{Gate, PATIENCE, cluster};
+use flotilla_client::Client;
 use flotilla_client::mq::{ErrorKind, MqClient, pb};
+use flotilla_harness::cluster::{Cluster, Deployment, Options};
 use flotilla_harness::playground::kv;
+use flotilla_harness::wait;
 use flotilla_mq::{Services, Settings};
 use std::time::Duration;
 
@@ -47,4 +50,26 @@ async fn any_server_answers_and_a_client_leaves_a_dead_one() {
     let hasty = gate.mq.with_timeout(Duration::from_millis(300));
     let error = hasty.describe_server(pb::DescribeServerRequest {}).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_connects_before_the_first_region_is_served_afterwards() {
+    let mut cluster =
+        Cluster::new(Options { deployment: Deployment::Separate, ..Options::default() });
+    cluster.placement().start();
+    cluster.start_store(0);
+    let builder = Client::builder().timeout(PATIENCE);
+    let client = builder.connect(&[cluster.placement_address()]).await.unwrap();
+    let connect = async || MqClient::of(client.clone()).await;
+    let early = wait::until_async(PATIENCE, connect).await.expect("the first store is listed");
+    assert_eq!(client.cluster_id(), "", "the cluster has a region already");
+
+    let hasty = early.clone().with_timeout(Duration::from_millis(300));
+    let error = hasty.describe_server(pb::DescribeServerRequest {}).await.unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
+    assert!(error.message.contains("the cluster has no region yet"), "{error}");
+
+    (1..3).for_each(|index| cluster.start_store(index));
+    let name = answering(&early.with_timeout(PATIENCE)).await;
+    assert!(cluster.store_indexes().any(|index| cluster.store_address(index) == name));
 }
