@@ -4,7 +4,6 @@ use clap::Subcommand;
 use flotilla_client::{Address, Client, pb};
 use serde_json::json;
 
-use crate::doctor::member_address;
 use crate::failure::Failure;
 use crate::output::{Output, table};
 
@@ -58,39 +57,11 @@ pub async fn execute(
             (admin.add_placement_member(address.as_str()).await?, "added")
         }
         Some(MemberCommand::Remove { member }) => {
-            refuse_needed_peer(client, *member).await?;
             (admin.remove_placement_member(*member).await?, "removed")
         }
     };
     let object = json!({"member": member, "address": address, "change": change});
     out.result(&object, &format!("member {member} at {address} is {change}"))
-}
-
-/// The removal of a peer's member ends the peer's store too. While another server is down, that can
-/// cost regions their majority. Probably the user means that other server, and has given its store id.
-async fn refuse_needed_peer(client: &Client, member: u64) -> Result<(), Failure> {
-    let members = client.admin().placement_members().await?;
-    let Some(target) = members.iter().find(|it| it.member == member && it.state != "down") else {
-        return Ok(());
-    };
-    let details = client.scheduling().overview().await?.stores;
-    let with_replicas = details.into_iter().filter_map(|it| it.store).filter(|it| it.replicas > 0);
-    let (up, not_up): (Vec<_>, Vec<_>) = with_replicas.partition(|it| it.state == "up");
-    let is_peer = |it: &&pb::Store| member_address(&it.address).as_ref() == Some(&target.address);
-    let Some(pb::Store { store, address, .. }) = up.iter().find(is_peer) else { return Ok(()) };
-    let remedy = match (members.iter().find(|it| it.state == "down"), not_up.first()) {
-        (Some(down), _) => {
-            format!("member {} at {} is down: start or remove it first", down.member, down.address)
-        }
-        (None, Some(down)) => {
-            format!("store {} is not up: start it, or wait for its repair", down.store)
-        }
-        (None, None) => return Ok(()),
-    };
-    Err(Failure::refused(format!(
-        "member {member} is part of the running peer at {address} (store {store}), whose replicas \
-         are needed; {remedy}"
-    )))
 }
 
 fn list(members: Vec<pb::PlacementMember>, out: &mut Output) -> Result<(), Failure> {

@@ -29,6 +29,13 @@ pub struct Address(String);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Addresses(Vec<Address>);
 
+/// The address of the placement member in a store that runs with `--peers`.
+#[must_use]
+pub fn member_address(store_address: &str) -> Option<String> {
+    let (host, port) = store_address.rsplit_once(':')?;
+    Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(1)?))
+}
+
 impl Address {
     /// As text, `HOST:PORT`.
     #[must_use]

@@ -114,6 +114,8 @@ mod stamp;
 mod txn;
 mod warnings;
 
+#[doc(hidden)]
+pub use address::member_address;
 pub use address::{Address, Addresses};
 pub use api::{Client, ClientBuilder, Got, Written, admin, recover, scheduling};
 pub use api::{Deleted, Keep};

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
-use flotilla_client::Address;
+use flotilla_client::{Address, member_address};
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::planned_stop::{self, Announcer, Hook};
 use super::quorum::{Groups, LAG_MAX, Required};
 use super::status::Name;
-use super::survey::{Survey, member_address};
+use super::survey::Survey;
 use crate::common::{Common, parse_time};
 use crate::connect::Connector;
 use crate::failure::Failure;

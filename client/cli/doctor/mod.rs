@@ -34,7 +34,6 @@ use serde_json::json;
 use self::details::Details;
 use self::finding::{Finding, Severity};
 use self::survey::Survey;
-pub use self::survey::member_address;
 use crate::common::{Common, parse_time};
 use crate::connect::Connector;
 use crate::failure::Failure;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_client::{Address, Error};
+use flotilla_client::{Address, Error, member_address};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -99,12 +99,6 @@ impl Survey {
         let known = self.servers.iter().rfind(|(_, server)| server.address == address);
         self.answered_at.get(address).or(known.map(|(name, _)| name)).copied()
     }
-}
-
-/// The address of the placement member in a store that runs with `--peers`.
-pub fn member_address(store_address: &str) -> Option<String> {
-    let (host, port) = store_address.rsplit_once(':')?;
-    Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(1)?))
 }
 
 async fn ask(address: &str, deadline: Instant) -> Result<Status, PageError> {

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use flotilla_client::pb::order_request::Order;
-use flotilla_client::{Client, pb};
+use flotilla_client::{Client, member_address, pb};
 use serde_json::json;
 
 use super::wait_until_drained;
-use crate::doctor::member_address;
 use crate::failure::Failure;
 use crate::output::Output;
 

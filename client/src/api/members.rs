@@ -30,7 +30,8 @@ impl Admin<'_> {
     /// Removes a member of placement for good. Repeating that has no further effect.
     ///
     /// # Errors
-    /// As [`Admin::add_placement_member`].
+    /// As [`Admin::add_placement_member`]. The member of a running peer with replicas is refused
+    /// while another server is down, because the peer's store would exit too.
     pub async fn remove_placement_member(&self, member: u64) -> Result<pb::MemberChange> {
         let ask = |to, request| async { PlacementMembersClient::new(to).remove(request).await };
         self.client.ask_placement(Effect::Idempotent, pb::RemoveMemberRequest { member }, ask).await

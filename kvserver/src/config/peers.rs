@@ -1,6 +1,6 @@
 //! `--peers`: the settings of the placement member that runs inside a store.
 
-use flotilla_client::{Address, Addresses};
+use flotilla_client::{Address, Addresses, member_address};
 use flotilla_placement::config::{self, MEMBERS_MAX, RunArgs, Settings};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -81,9 +81,7 @@ pub(super) fn is_exported(placement: &[Addresses]) -> bool {
 }
 
 fn next_port(address: &Address) -> Result<Address, String> {
-    let (host, port) = address.as_str().rsplit_once(':').expect("an address has a port");
-    let next = port.parse::<u16>().ok().and_then(|port| port.checked_add(1));
-    let next =
-        next.ok_or_else(|| format!("{address} also needs the next port: choose a lower one"))?;
-    format!("{host}:{next}").parse()
+    member_address(address.as_str())
+        .ok_or_else(|| format!("{address} also needs the next port: choose a lower one"))?
+        .parse()
 }

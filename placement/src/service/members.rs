@@ -14,9 +14,9 @@ use crate::state::Command;
 use flotilla_client::pb::placement_members_server::PlacementMembers;
 use flotilla_client::pb::{
     AddMemberRequest, ListMembersRequest, ListMembersResponse, MemberChange, PlacementMember,
-    RemoveMemberRequest,
+    RemoveMemberRequest, Store,
 };
-use flotilla_client::settled_status;
+use flotilla_client::{member_address, settled_status};
 use flotilla_raftstore::{Change, ChangeRefusal, GroupDesc, ReplicaId, ReplicaRole, StoreId};
 use flotilla_server::access::Caller;
 use futures::future::join_all;
@@ -49,6 +49,10 @@ impl MemberState {
             (row.state, row.level) = ("down".to_owned(), 0);
         }
         row
+    }
+
+    async fn probed_members(&self) -> Vec<PlacementMember> {
+        join_all(self.member_list().into_iter().map(|row| self.probe(row))).await
     }
 
     /// Makes the changes that are due whenever this member leads; runs until it is aborted.
@@ -173,8 +177,10 @@ impl MemberState {
             // Raft takes a voter for live until an election timeout after its end.
             let stays =
                 |id| id != member && members.iter().any(|m| m.member == id && m.role.votes());
-            let voters = self.member_list().into_iter().filter(|row| stays(row.member));
-            let voters = join_all(voters.map(|row| self.probe(row))).await;
+            let rows = self.probed_members().await;
+            let stores = self.with_driver(|driver, map, now| driver.store_routes(map, now));
+            check_peer_is_spare(member, &rows, &stores)?;
+            let voters: Vec<_> = rows.iter().filter(|row| stays(row.member)).collect();
             let live = voters.iter().filter(|row| row.state != "down").count();
             if !voters.is_empty() && live * 2 <= voters.len() {
                 return Err(no_quorum(voters.len(), live));
@@ -183,6 +189,35 @@ impl MemberState {
         }
         Ok(MemberChange { member, address })
     }
+}
+
+/// The removal of a peer's member ends the peer's store too. While another server is down, that can
+/// cost regions their majority. Probably the user means that other server, and has given its store id.
+fn check_peer_is_spare(
+    member: u64,
+    members: &[PlacementMember],
+    stores: &[Store],
+) -> Result<(), Status> {
+    let Some(target) = members.iter().find(|it| it.member == member && it.state != "down") else {
+        return Ok(());
+    };
+    let with_replicas = stores.iter().filter(|it| it.replicas > 0);
+    let (up, not_up): (Vec<&Store>, Vec<&Store>) = with_replicas.partition(|it| it.state == "up");
+    let is_peer = |it: &&Store| member_address(&it.address).as_ref() == Some(&target.address);
+    let Some(Store { store, address, .. }) = up.into_iter().find(is_peer) else { return Ok(()) };
+    let remedy = match (members.iter().find(|it| it.state == "down"), not_up.first()) {
+        (Some(down), _) => {
+            format!("member {} at {} is down: start or remove it first", down.member, down.address)
+        }
+        (None, Some(down)) => {
+            format!("store {} is not up: start it, or wait for its repair", down.store)
+        }
+        (None, None) => return Ok(()),
+    };
+    Err(Status::failed_precondition(format!(
+        "member {member} is part of the running peer at {address} (store {store}), whose replicas \
+         are needed; {remedy}"
+    )))
 }
 
 fn no_quorum(voters: usize, live: usize) -> Status {
@@ -228,8 +263,7 @@ impl PlacementMembers for MembersService {
         request: Request<ListMembersRequest>,
     ) -> Result<Response<ListMembersResponse>, Status> {
         super::kv::check_cluster(self.0.cluster, &request)?;
-        let probes = self.0.member_list().into_iter().map(|row| self.0.probe(row));
-        Ok(Response::new(ListMembersResponse { members: join_all(probes).await }))
+        Ok(Response::new(ListMembersResponse { members: self.0.probed_members().await }))
     }
 
     async fn add(
@@ -250,5 +284,43 @@ impl PlacementMembers for MembersService {
         super::kv::check_cluster(self.0.cluster, &request)?;
         Caller::of(request.extensions()).set_target(|| format!("{:?}", request.get_ref()));
         self.0.remove_member(request.get_ref().member).await.map(Response::new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_peer_with_replicas_stays_while_another_server_is_down() {
+        let member = |id: u64, state: &str| PlacementMember {
+            member: id,
+            address: format!("h{id}:7101"),
+            state: state.to_owned(),
+            ..PlacementMember::default()
+        };
+        let store = |id: u64, state: &str, replicas| Store {
+            store: id,
+            address: format!("h{id}:7100"),
+            state: state.to_owned(),
+            replicas,
+            ..Store::default()
+        };
+        let refusal = |members: &[PlacementMember], stores: &[Store]| {
+            check_peer_is_spare(1, members, stores).err().map(|status| status.message().to_owned())
+        };
+        let all_up = [member(1, "up"), member(2, "up")];
+        let other_down = [member(1, "up"), member(2, "down")];
+        let needed = [store(1, "up", 1), store(3, "down", 1)];
+
+        let text = refusal(&other_down, &needed[..1]).expect("a member is down");
+        assert!(text.contains("member 2 at h2:7101 is down"), "{text}");
+        let text = refusal(&all_up, &needed).expect("a store is down");
+        assert!(text.contains("store 3 is not up"), "{text}");
+
+        assert_eq!(refusal(&all_up, &[store(1, "up", 1), store(3, "down", 0)]), None);
+        assert_eq!(refusal(&other_down, &[store(1, "up", 0)]), None, "the peer is drained");
+        assert_eq!(refusal(&other_down, &needed[1..]), None, "the member runs by itself");
+        assert_eq!(refusal(&[member(1, "down")], &needed), None, "the member is down");
     }
 }

@@ -117,6 +117,8 @@ async fn the_member_of_a_running_peer_is_not_removed_in_place_of_a_dead_one() {
     let refused = kv(&cluster.peer_addresses(), &["placement", "members", "remove", &running]);
     let names_the_dead = refused.err.contains(&format!("member {dead} at"));
     assert!(refused.code == 3 && names_the_dead, "{refused:?}");
+    let error = client.admin().remove_placement_member(running.parse().unwrap()).await.unwrap_err();
+    assert!(error.to_string().contains(&format!("member {dead} at")), "{error}");
     eventually(&cluster, &format!("placement members remove {dead}"));
     assert_eq!(eventually(&cluster, "get k"), "kept\n");
 }
