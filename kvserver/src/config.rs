@@ -343,6 +343,13 @@ pub struct ServerSettings {
     pub disk_reserve_mib: Option<u64>,
 }
 
+impl ServerSettings {
+    /// [`Self::disk_reserve_mib`] in bytes.
+    pub(crate) fn disk_reserve_bytes(&self) -> Option<u64> {
+        self.disk_reserve_mib.map(|mib| mib << 20)
+    }
+}
+
 impl Default for ServerSettings {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);

@@ -130,6 +130,23 @@ const INGEST_BATCH_BYTES: usize = 1 << 20;
 /// The size of both caches together, for an engine that is opened without one.
 pub(crate) const CACHE_BYTES: usize = 256 << 20;
 
+/// The memory and the disk space that a RocksDB database may count on.
+#[derive(Clone, Copy, Debug)]
+pub struct RocksLimits {
+    /// The size of its caches together.
+    pub cache_bytes: usize,
+    /// The free space that the store keeps, if that is not the default. Compactions must fit into it.
+    pub disk_reserve_bytes: Option<u64>,
+}
+
+impl RocksLimits {
+    /// Caches of `cache_bytes`, and the default reserve.
+    #[must_use]
+    pub fn with_caches(cache_bytes: usize) -> RocksLimits {
+        RocksLimits { cache_bytes, disk_reserve_bytes: None }
+    }
+}
+
 /// Where a key lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Column {
@@ -439,25 +456,26 @@ fn ingest_by_writing<E: Engine + ?Sized>(
     }
 }
 
-/// [`open_rocks_with_cache`] with 256 MiB of caches.
+/// [`open_rocks_with`] with 256 MiB of caches.
 pub fn open_rocks(dir: &Path, table_bytes_max: usize) -> Result<Arc<dyn Engine>, OpenError> {
-    open_rocks_with_cache(dir, table_bytes_max, CACHE_BYTES)
+    open_rocks_with(dir, table_bytes_max, RocksLimits::with_caches(CACHE_BYTES))
 }
 
 /// Opens the database in `dir`, created if it does not exist, below a memtable of up to
-/// `table_bytes_max` bytes. The block cache and the record cache get half of `cache_bytes` each.
+/// `table_bytes_max` bytes. The block cache and the record cache get half of the caches' bytes each.
 /// With a memtable of 0 bytes there is only a block cache. The same database can be opened either way.
-pub fn open_rocks_with_cache(
+pub fn open_rocks_with(
     dir: &Path,
     table_bytes_max: usize,
-    cache_bytes: usize,
+    limits: RocksLimits,
 ) -> Result<Arc<dyn Engine>, OpenError> {
     if table_bytes_max == 0 {
-        return Ok(Arc::new(RocksEngine::open_with_cache(dir, cache_bytes)?));
+        return Ok(Arc::new(RocksEngine::open_with(dir, limits)?));
     }
-    let base = RocksBase::open_with_cache(dir, cache_bytes / 2)?;
+    let cache_bytes = limits.cache_bytes / 2;
+    let base = RocksBase::open_with(dir, RocksLimits { cache_bytes, ..limits })?;
     let memtable = MemtableEngine::new(Box::new(base), table_bytes_max);
-    with_flusher(dir, memtable.with_record_cache(cache_bytes / 2))
+    with_flusher(dir, memtable.with_record_cache(cache_bytes))
 }
 
 /// Opens memory that is dumped to files in `dir`, created if it does not exist, below a memtable of

@@ -2,7 +2,7 @@
 
 use super::NodeError;
 use crate::config::{Settings, Storage, TABLE_BYTES_MIN};
-use crate::engine::{Engine, OpenError, open_memory, open_rocks_with_cache};
+use crate::engine::{Engine, OpenError, RocksLimits, open_memory, open_rocks_with};
 use crate::folder::Folder;
 use crate::kv::{KvStateMachine, salvage};
 use flotilla_raftstore::disk::file_system_bytes;
@@ -41,7 +41,11 @@ fn open_engine(
     match storage {
         Storage::Rocksdb => {
             salvage(&dir)?;
-            open_rocks_with_cache(&dir, table_bytes_max, settings.kv.cache_bytes(process_memory()))
+            let limits = RocksLimits {
+                cache_bytes: settings.kv.cache_bytes(process_memory()),
+                disk_reserve_bytes: settings.server.disk_reserve_bytes(),
+            };
+            open_rocks_with(&dir, table_bytes_max, limits)
         }
         Storage::Memory => open_memory(&dir, table_bytes_max),
     }

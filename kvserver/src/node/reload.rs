@@ -50,7 +50,7 @@ impl RunningStore {
 
     fn apply(&self, settings: &Settings, connections: &Connections) {
         connections.set_max(settings.server.connections_max);
-        self.disk.set_reserve(settings.server.disk_reserve_mib.map(|mib| mib << 20));
+        self.disk.set_reserve(settings.server.disk_reserve_bytes());
         self.store.set_snapshot_rate(settings.raft.snapshot_bytes_per_second);
         self.transport.set_snapshot_rate(settings.transport.snapshot_bytes_per_second);
         self.machine.watches().set_limits(settings.watch);

@@ -87,7 +87,7 @@ impl RunningStore {
         } else {
             builder.start()?
         };
-        let reserve = settings.server.disk_reserve_mib.map(|mib| mib << 20);
+        let reserve = settings.server.disk_reserve_bytes();
         let folders = vec![folder.log_dir(), folder.data_dir(), folder.snapshots_dir()];
         let gauge = DiskGauge::new(folders, reserve);
         let disk = DiskMonitor::start(gauge, store.clone(), Arc::clone(&machine))

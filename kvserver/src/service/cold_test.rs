@@ -1,13 +1,14 @@
 //! Calls and streams whose reads miss the caches.
 
 use super::*;
-use crate::engine::open_rocks_with_cache;
+use crate::engine::{RocksLimits, open_rocks_with};
 
 #[tokio::test]
 async fn every_kind_of_cold_read_gets_its_own_answer_with_any_cache() {
     for (cache_bytes, is_unary) in [(64 << 20, true), (64 << 20, false), (2, true), (2, false)] {
         let dir = tempfile::tempdir().unwrap();
-        let engine = open_rocks_with_cache(dir.path(), 8 << 20, cache_bytes).unwrap();
+        let limits = RocksLimits::with_caches(cache_bytes);
+        let engine = open_rocks_with(dir.path(), 8 << 20, limits).unwrap();
         let fixture = Fixture::over(Arc::clone(&engine), dir);
         let (mut reads, mut expected) = (Vec::new(), BTreeMap::new());
         for id in 0..60 {

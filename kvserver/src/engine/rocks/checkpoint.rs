@@ -29,7 +29,8 @@ use super::system_changes::{SystemChanges, packed_bytes};
 use crate::engine::memtable::{Base, GroupCheckpoint, Merged, Throttle};
 use crate::engine::{
     CACHE_BYTES, Column, Frozen, Histogram, KeyRange, OpenError, Order, PageBuilder, Pair,
-    RangeMove, RangeStats, RecordIter, RocksEngine, View, Visitor, group_of, remove_if_exists,
+    RangeMove, RangeStats, RecordIter, RocksEngine, RocksLimits, View, Visitor, group_of,
+    remove_if_exists,
 };
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId};
@@ -70,12 +71,12 @@ pub struct RocksBase {
 impl RocksBase {
     /// Opens the database in `dir`, which is created if it does not exist.
     pub fn open(dir: &Path) -> Result<RocksBase, OpenError> {
-        Self::open_with_cache(dir, CACHE_BYTES / 2)
+        Self::open_with(dir, RocksLimits::with_caches(CACHE_BYTES / 2))
     }
 
-    /// The same with a block cache of up to `cache_bytes`.
-    pub fn open_with_cache(dir: &Path, cache_bytes: usize) -> Result<RocksBase, OpenError> {
-        Self::over(RocksEngine::open_with_cache(dir, cache_bytes)?, dir)
+    /// The same within `limits`. Its only cache is the block cache.
+    pub fn open_with(dir: &Path, limits: RocksLimits) -> Result<RocksBase, OpenError> {
+        Self::over(RocksEngine::open_with(dir, limits)?, dir)
     }
 
     fn over(engine: RocksEngine, dir: &Path) -> Result<RocksBase, OpenError> {

@@ -7,7 +7,7 @@ use super::{
     DATA, DATA_KEY, FORMAT, FORMAT_KEY, FORMAT_REWRITTEN, RocksEngine, SYSTEM, checkpoint, ingest,
     is_data_family, read,
 };
-use crate::engine::{CACHE_BYTES, OpenError};
+use crate::engine::{CACHE_BYTES, OpenError, RocksLimits};
 use flotilla_raftstore::disk::file_system_bytes;
 use flotilla_raftstore::page_cache;
 use parking_lot::Mutex;
@@ -19,19 +19,19 @@ const DEFAULT: &str = "default";
 impl RocksEngine {
     /// Opens the database in `dir`, which is created when it is not there.
     pub fn open(dir: &Path) -> Result<RocksEngine, OpenError> {
-        Self::open_with_cache(dir, CACHE_BYTES / 2)
+        Self::open_with(dir, RocksLimits::with_caches(CACHE_BYTES / 2))
     }
 
-    /// The same with a block cache of up to `cache_bytes`.
-    pub fn open_with_cache(dir: &Path, cache_bytes: usize) -> Result<RocksEngine, OpenError> {
+    /// The same within `limits`. Its only cache is the block cache.
+    pub fn open_with(dir: &Path, limits: RocksLimits) -> Result<RocksEngine, OpenError> {
         let disk_bytes = file_system_bytes(dir).map_err(|e| OpenError::io(dir, e))?;
-        Self::open_for_disk(dir, cache_bytes, disk_bytes)
+        Self::open_for_disk(dir, limits, disk_bytes)
     }
 
     /// The same with levels and files that suit a disk of `disk_bytes`.
     pub(super) fn open_for_disk(
         dir: &Path,
-        cache_bytes: usize,
+        limits: RocksLimits,
         disk_bytes: u64,
     ) -> Result<RocksEngine, OpenError> {
         std::fs::create_dir_all(dir).map_err(|e| OpenError::io(dir, e))?;
@@ -50,11 +50,11 @@ impl RocksEngine {
         // This cache has few shards. The LRU cache has 64, and never keeps what is larger than a
         // shard, such as the filter of a file of two million records: every get would read and
         // check it again.
-        let cache = Cache::new_hyper_clock_cache(cache_bytes, 0);
+        let cache = Cache::new_hyper_clock_cache(limits.cache_bytes, 0);
         // A compaction that reads the damaged blocks would stop all writes before their groups are
         // dropped.
         let damaged = Self::damage(dir).is_some();
-        let base_level_bytes = base_level_bytes(disk_bytes);
+        let base_level_bytes = base_level_bytes(disk_bytes, limits.disk_reserve_bytes);
         let families = names.iter().map(|name| {
             let mut options = family_options(name, &cache, base_level_bytes)?;
             options.set_disable_auto_compactions(damaged);

@@ -59,12 +59,15 @@ fn open_files_max() -> i32 {
 ///
 /// Each compaction out of it rewrites much of the next level. A base level that holds several
 /// compactions of level 0 makes that rare. But a full disk can free space only if the base level fits
-/// into its reserve, so it takes a quarter to a half of the default reserve.
-pub(super) fn base_level_bytes(disk_bytes: u64) -> u64 {
-    (disk_bytes / 80).clamp(256 << 20, 1 << 30).min(disk_bytes / 16).max(8 << 20)
+/// into its reserve, so it takes a quarter to a half of the default reserve, and at most half of a
+/// reserve that is set. Only a small disk gets less than 256 MiB, because a smaller base level means
+/// many small files. A reserve of 0 is turned off.
+pub(super) fn base_level_bytes(disk_bytes: u64, reserve_bytes: Option<u64>) -> u64 {
+    let fitting = reserve_bytes.filter(|bytes| *bytes > 0).map_or(u64::MAX, |bytes| bytes / 2);
+    (disk_bytes / 80).min(fitting).clamp(256 << 20, 1 << 30).min(disk_bytes / 16).max(8 << 20)
 }
 
-/// About how much one compaction below the base level reads. That is less than the default reserve, so
+/// About how much one compaction below the base level reads. That is less than the reserve, so
 /// the compaction fits even if it frees nothing.
 pub(super) fn compaction_bytes_max(base_level_bytes: u64) -> u64 {
     (base_level_bytes / 2 * 3).min(COMPACTION_BYTES_MAX)
@@ -121,7 +124,7 @@ fn table_options() -> BlockBasedOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::RocksEngine;
+    use crate::engine::{RocksEngine, RocksLimits};
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
     use rocksdb::{SstFileWriter, WriteBatch};
     use std::fs::DirEntry;
@@ -174,8 +177,23 @@ mod tests {
 
     #[test]
     fn only_a_large_disk_gets_a_large_base_level() {
-        let mib = [1_u64, 20, 40, 4_000].map(|gib| base_level_bytes(gib << 30) >> 20);
+        let mib = [1_u64, 20, 40, 4_000].map(|gib| base_level_bytes(gib << 30, None) >> 20);
         assert_eq!(mib, [64, 256, 512, 1_024]);
+    }
+
+    #[test]
+    fn compactions_on_a_large_disk_fit_into_a_reserve_that_is_set() {
+        let dir = tempfile::tempdir().unwrap();
+        let base_level = |reserve_mib: u64| {
+            let disk_reserve_bytes = Some(reserve_mib << 20);
+            let limits = RocksLimits { cache_bytes: 16 << 20, disk_reserve_bytes };
+            RocksEngine::open_for_disk(dir.path(), limits, 4 << 40).unwrap().base_level_bytes
+        };
+        for reserve_mib in [512, 1_024, 1_500, 4_096] {
+            let bytes = compaction_bytes_max(base_level(reserve_mib));
+            assert!(bytes < reserve_mib << 20, "{bytes} bytes with {reserve_mib} MiB");
+        }
+        assert_eq!([0, 1].map(|reserve_mib| base_level(reserve_mib) >> 20), [1_024, 256]);
     }
 
     #[test]

@@ -26,7 +26,8 @@ fn checkpoint(base: &RocksBase, numbers: impl Iterator<Item = u64>) {
 
 /// A database whose records are all in the last level, and that starts no compaction by itself.
 fn compacted(dir: &Path) -> RocksBase {
-    let engine = RocksEngine::open_for_disk(dir, CACHE_BYTES, DISK_BYTES).unwrap();
+    let limits = RocksLimits::with_caches(CACHE_BYTES);
+    let engine = RocksEngine::open_for_disk(dir, limits, DISK_BYTES).unwrap();
     let base = RocksBase::over(engine, dir).unwrap();
     base.pause_compactions(true).unwrap();
     (0..2).for_each(|first| checkpoint(&base, (first..RECORDS).step_by(2)));

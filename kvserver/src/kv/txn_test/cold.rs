@@ -2,7 +2,7 @@
 
 use super::model::any_txn;
 use super::*;
-use crate::engine::open_rocks_with_cache;
+use crate::engine::{RocksLimits, open_rocks_with};
 use crate::kv::Urgency;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -19,7 +19,8 @@ impl Store {
         self.machine.sync().unwrap();
         let Store { machine, storage, dir } = self;
         drop(machine);
-        let engine = open_rocks_with_cache(dir.path(), TABLE_BYTES, cache_bytes).unwrap();
+        let limits = RocksLimits::with_caches(cache_bytes);
+        let engine = open_rocks_with(dir.path(), TABLE_BYTES, limits).unwrap();
         Store { machine: KvStateMachine::new(engine).unwrap(), storage, dir }
     }
 }
