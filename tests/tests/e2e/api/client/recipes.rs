@@ -70,8 +70,9 @@ async fn contenders_take_turns_with_growing_tokens(client: &Client) {
 async fn a_holder_is_told_before_the_next_one_gets_the_lock(client: &Client) {
     let first = client.lock("c").lease(2 * SECOND).watchdog(false).acquire().await.unwrap();
     let _next = client.lock("c").acquire().await.unwrap();
-    assert!(first.lost().now_or_never().is_some());
+    // `lost` starts to watch the lock's record, and so can find the session expired at any moment.
     assert_eq!(first.session().state(), SessionState::InDoubt);
+    assert!(first.lost().now_or_never().is_some());
 }
 
 /// Between two `block_on` nothing of the holder runs.
