@@ -29,8 +29,10 @@
 //!    tells that to the replicas that are left.
 
 use crate::members::GroupDesc;
-use crate::types::{GroupId, LogPosition};
+use crate::planted;
+use crate::types::{GroupId, LogPosition, ReplicaId};
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::io::Read;
 
 /// What a shard has to do for one of its groups.
@@ -129,6 +131,27 @@ pub enum Due {
     DurableOnAll(u64),
     /// When the step has been named for three election timeouts.
     Timeout,
+}
+
+/// Whether a sync must begin before its time. `applied` has the last applied index of each group, and
+/// `synced` has the indexes that the last sync has reported to the shards.
+///
+/// A sync that begins during an apply can make a freeze durable, and still report an older index. The
+/// state machine then waits for nothing, but the merge waits for the report of another sync.
+#[doc(hidden)]
+pub fn is_sync_urgent(
+    reshape: &dyn Reshape,
+    applied: &BTreeMap<GroupId, (ReplicaId, u64)>,
+    synced: &BTreeMap<GroupId, (ReplicaId, u64)>,
+) -> bool {
+    let awaits_report = |step: &MergeStep| {
+        planted!("freeze_report_awaits_regular_sync", return false);
+        let Due::DurableOnAll(needed) = step.due else { return false };
+        let reaches = |(_, index): &(ReplicaId, u64)| *index >= needed;
+        applied.get(&step.group).is_some_and(reaches)
+            && !synced.get(&step.group).is_some_and(reaches)
+    };
+    reshape.awaits_sync() || reshape.merges().steps.iter().any(awaits_report)
 }
 
 /// The part of a [`crate::StateMachine`] whose groups split and merge. Shards call it, in parallel

@@ -186,9 +186,9 @@ impl StoreBuilder {
         let (log, log_end) = task_queue(writer, self.config.inline_bytes_max);
         let worker = ApplyWorker::new(Arc::clone(&self.state_machine));
         let (destroys, destroy_queue) = unbounded();
-        let (sync_now, urgent) = bounded(1);
+        let (reshaped, reshapes) = bounded(1);
         let applier =
-            Applier { worker, unsynced: Arc::clone(unsynced), destroys, sync_now, suspended: None };
+            Applier { worker, unsynced: Arc::clone(unsynced), destroys, reshaped, suspended: None };
         let (apply, apply_end) = task_queue(applier, self.config.inline_apply_bytes_max);
         let queued = [log.waiting(), apply.waiting()];
         Gauges::register(&shell.router, queued);
@@ -237,7 +237,7 @@ impl StoreBuilder {
         let interval = Duration::from_millis(self.config.sync_interval_ms);
         let (own, unsynced) = (shell.clone(), Arc::clone(unsynced));
         let state_machine = Arc::clone(&self.state_machine);
-        let run = move || run_sync(&*state_machine, interval, &stopped, urgent, &unsynced, &own);
+        let run = move || run_sync(&*state_machine, interval, &stopped, reshapes, &unsynced, &own);
         threads.sync.push(thread("sync", run)?);
         Ok(threads)
     }

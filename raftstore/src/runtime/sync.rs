@@ -7,6 +7,7 @@
 use super::threads::{Shell, seconds_since};
 use crate::apply::StateMachine;
 use crate::message::{Applied, ApplyTask, DurableApplied, ShardMessage};
+use crate::reshape::is_sync_urgent;
 use crate::types::{GroupId, ReplicaId};
 use crossbeam::channel::{Receiver, never, select};
 use parking_lot::Mutex;
@@ -73,12 +74,13 @@ fn is_due(since: Duration, took: Duration, interval: Duration, replay: Duration)
     since >= interval && (since >= took * PAUSE_PER_SYNC || replay >= REPLAY_MAX)
 }
 
-/// The sync thread's loop. Syncs at once when that is `urgent`, and once more at its end.
+/// The sync thread's loop. Syncs at once when that is urgent, and once more at its end. A message on
+/// `reshaped` makes it check that now.
 pub(crate) fn run_sync(
     state_machine: &dyn StateMachine,
     interval: Duration,
     stop: &Receiver<()>,
-    mut urgent: Receiver<()>,
+    mut reshaped: Receiver<()>,
     unsynced: &Mutex<Unsynced>,
     shell: &Shell,
 ) {
@@ -86,22 +88,22 @@ pub(crate) fn run_sync(
     let mut took = Duration::ZERO;
     let mut end = shell.clock.now();
     loop {
-        let (mut ended, mut asked) = (false, false);
+        let mut ended = false;
         select! {
             recv(stop) -> _ => ended = true,
-            recv(urgent) -> request => match request {
-                Ok(()) => asked = true,
-                Err(_) => urgent = never(),
-            },
-            default(CHECK_INTERVAL_MAX.min(interval / CHECKS_PER_INTERVAL)) => {
-                asked = state_machine.reshape().is_some_and(|reshape| reshape.awaits_sync());
+            recv(reshaped) -> message => {
+                if message.is_err() {
+                    reshaped = never();
+                }
             }
+            default(CHECK_INTERVAL_MAX.min(interval / CHECKS_PER_INTERVAL)) => {}
         }
         let since = Duration::from_nanos(shell.clock.now().0 - end.0);
         let applied = {
             let mut unsynced = unsynced.lock();
             let due = unsynced.changed && is_due(since, took, interval, unsynced.replay);
-            if !ended && !asked && !due {
+            let is_urgent = |reshape| is_sync_urgent(reshape, &unsynced.applied, &synced);
+            if !ended && !due && !state_machine.reshape().is_some_and(is_urgent) {
                 continue;
             }
             (unsynced.changed, unsynced.replay) = (false, Duration::ZERO);

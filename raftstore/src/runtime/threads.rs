@@ -173,7 +173,7 @@ pub(crate) struct Applier {
     /// To the thread that destroys states; each with its shard.
     pub(crate) destroys: Sender<(usize, Applied)>,
     /// Wakes the sync thread.
-    pub(crate) sync_now: Sender<()>,
+    pub(crate) reshaped: Sender<()>,
     /// An apply that a shard has begun, and that needs the disk or much time.
     pub(crate) suspended: Option<RunningApply>,
 }
@@ -251,13 +251,11 @@ impl Applier {
         for (shard, applied) in applied {
             shell.router.inboxes[shard].push(ShardMessage::Applied(applied));
         }
-        if let Some(reshape) = self.worker.reshape().filter(|r| Some(r.changes()) != shapes) {
+        if self.worker.reshape().map(Reshape::changes) != shapes {
             // Any shard may own a child, and looks for news in its next round.
             shell.router.broadcast(|| ShardMessage::Applied(Vec::new()));
-            if reshape.awaits_sync() {
-                // If the queue is full, it is about to wake.
-                let _ = self.sync_now.try_send(());
-            }
+            // If the queue is full, the sync thread is about to wake.
+            let _ = self.reshaped.try_send(());
         }
         for destroy in destroys {
             // That thread ends when this queue closes, or with the process.

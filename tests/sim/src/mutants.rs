@@ -285,6 +285,12 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant_in("split-held", "held_split_discarded", "a region remembers no splits", 10),
     mutant_in("split-held", "removal_discards_split", "a removal does not wait for apply", 200),
+    mutant_in(
+        "merge-early-sync",
+        "freeze_report_awaits_regular_sync",
+        "a freeze is reported late",
+        5,
+    ),
     mutant_in("split-unsynced", "snapshot_awaits_regular_sync", "a snapshot asks for no sync", 5),
     mutant_in("stranded", "stranded_replica_asks_nobody", "a replica asks only known members", 5),
     mutant_in(

@@ -5,7 +5,7 @@ use super::world::{Work, World};
 use flotilla_kvserver::engine::Engine;
 use flotilla_kvserver::kv::SyncPoint;
 use flotilla_raftstore::message::{DurableApplied, ShardMessage};
-use flotilla_raftstore::reshape::Reshape;
+use flotilla_raftstore::reshape::is_sync_urgent;
 use flotilla_raftstore::{Fatal, GroupId, ReplicaId, StateMachine};
 use rand::Rng;
 use std::collections::BTreeMap;
@@ -22,11 +22,13 @@ pub struct Syncs {
     running: Option<BTreeMap<GroupId, (ReplicaId, u64)>>,
     /// The splits and merges that it covers.
     shapes: Option<SyncPoint>,
+    /// Applied indexes when the last finished one began.
+    synced: BTreeMap<GroupId, (ReplicaId, u64)>,
 }
 
 impl Syncs {
     pub(super) fn new(engine: Arc<dyn Engine>) -> Self {
-        Syncs { engine, begun: 0, running: None, shapes: None }
+        Syncs { engine, begun: 0, running: None, shapes: None, synced: BTreeMap::new() }
     }
 }
 
@@ -42,7 +44,8 @@ impl World {
     /// Begins a sync before its time if a merge or a snapshot waits for one.
     pub(super) fn hasten_sync(&mut self, node: usize) {
         if let Some(process) = &self.nodes[node].process
-            && process.recording.reshape().is_some_and(Reshape::awaits_sync)
+            && let Some(reshape) = process.recording.reshape()
+            && is_sync_urgent(reshape, &process.applied, &process.syncs.synced)
         {
             self.sync_now(node);
         }
@@ -86,6 +89,7 @@ impl World {
         process.state_machine().end_sync(process.syncs.shapes);
         let next = Work::SyncStart(process.syncs.begun);
         let durable = process.syncs.running.take().unwrap_or_default();
+        process.syncs.synced.clone_from(&durable);
         let mut by_shard: BTreeMap<usize, Vec<DurableApplied>> = BTreeMap::new();
         let groups = durable.len() as u64;
         for (group, (replica, index)) in durable {

@@ -48,6 +48,20 @@ pub(super) fn crashes(world: &mut World) -> ScenarioResult {
     Ok(())
 }
 
+/// A sync begins while the first store is still applying the freeze, and no regular sync comes.
+pub(super) fn early_sync(world: &mut World) -> ScenarioResult {
+    world.split_off()?;
+    world.await_calm()?;
+    world.order_merge(1);
+    world.await_step(Step::Frozen)?;
+    (0..world.nodes.len()).for_each(|node| world.sync_now(node));
+    world.await_step(Step::Merged)?;
+    // A store drops the right replica only when the merge is durable.
+    world.run_for(3 * SECONDS)?;
+    (0..world.nodes.len()).for_each(|node| world.sync_now(node));
+    world.await_calm()
+}
+
 /// A merge is rolled back because a store is down, and once more because the left region splits.
 /// The commands of both attempts come again before and during the third, which succeeds.
 pub(super) fn repeated(world: &mut World) -> ScenarioResult {

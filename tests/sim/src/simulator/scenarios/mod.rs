@@ -388,6 +388,13 @@ pub const SCENARIOS: &[Scenario] = &[
         heals: true,
     },
     Scenario {
+        name: "merge-early-sync",
+        about: "a sync makes a freeze durable, but reports an older index: the store syncs again at once",
+        plan: splits::unsynced_plan,
+        script: merges::early_sync,
+        heals: true,
+    },
+    Scenario {
         name: "merge-damaged",
         about: "a frozen replica is damaged beside the left leader: the merge is rolled back, the replica rebuilt",
         plan: shapes::plan,

@@ -258,6 +258,11 @@ fn a_replayed_child_invites_its_voters() {
 }
 
 #[test]
+fn a_merge_does_not_wait_for_a_regular_sync() {
+    holds("merge-early-sync");
+}
+
+#[test]
 fn a_merge_does_not_wait_for_a_damaged_replica() {
     holds("merge-damaged");
     // With this seed, the store of the left leader is the first to apply the first seal.
@@ -330,6 +335,8 @@ fn a_live_client_keeps_its_session() {
 #[test]
 fn lifetimes_survive_splits_merges_and_transfers() {
     holds("api-lifetimes");
+    // With this seed, a regular sync begins while a store applies a freeze.
+    holds_with_seed("api-lifetimes", 1_798_834_911_780);
 }
 
 #[test]
