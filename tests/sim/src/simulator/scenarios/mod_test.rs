@@ -225,6 +225,8 @@ fn a_plan_without_syncs_has_no_first_sync_either() {
 #[test]
 fn a_write_behind_a_split_is_refused_at_apply() {
     holds("split-writes");
+    // With this seed, every client waits for a read during the first split.
+    holds_with_seed("split-writes", 1_798_839_269_798);
 }
 
 #[test]

@@ -225,16 +225,23 @@ pub(super) fn parent_removed(world: &mut World) -> ScenarioResult {
 
 /// Writes are accepted while the split waits for the followers, and so stand behind it in the log.
 pub(super) fn writes(world: &mut World) -> ScenarioResult {
-    let leader = world.leader(0)?;
-    let followers = (0..world.nodes.len()).filter(move |node| *node != leader);
-    followers.clone().for_each(|node| world.hold(node, FIRST, true));
-    world.order_split_at(0);
-    world.run_for(500 * MILLIS)?;
-    let waiting = world.status_on(leader, FIRST).map_or(0, |status| status.waiting_proposals);
-    expect(waiting > 1 && world.regions.len() == 1, "no write waits behind the split")?;
-    followers.for_each(|node| world.hold(node, FIRST, false));
-    world.await_step(Step::Born)?;
-    world.await_calm()
+    // By chance every client can wait for a read. The child is then split in the same way.
+    for region in 0..3 {
+        let (leader, group) = (world.leader(region)?, world.regions[region].group);
+        let followers = (0..world.nodes.len()).filter(move |node| *node != leader);
+        followers.clone().for_each(|node| world.hold(node, group, true));
+        world.order_split_at(region as u64);
+        world.run_for(500 * MILLIS)?;
+        let waiting = world.status_on(leader, group).map_or(0, |status| status.waiting_proposals);
+        expect(world.regions.len() == region + 1, "the split did not wait for the followers")?;
+        followers.for_each(|node| world.hold(node, group, false));
+        world.await_step(Step::Born)?;
+        world.await_calm()?;
+        if waiting > 1 {
+            return Ok(());
+        }
+    }
+    Err("no write waits behind the split".to_owned())
 }
 
 /// A store has fetched a snapshot of the whole parent, and gets the child before it installs that.
