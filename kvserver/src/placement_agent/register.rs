@@ -171,6 +171,8 @@ pub async fn confirm_start(
             let new = folder.identity().member.is_none();
             if new {
                 tracing::warn!(reason, new, "waiting for placement to confirm this start");
+                // The reason names each address, with its error.
+                context.report_waiting(&format!("waiting for placement at {reason}"));
             } else {
                 tracing::warn!(reason, new, "{COPY_WAITS}");
                 context.report_waiting(COPY_WAITS);

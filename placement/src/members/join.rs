@@ -60,11 +60,10 @@ impl Newcomer {
         let expected_by = self.expected_by.lock().clone();
         let caller = expected_by.filter(|(at, _)| at.elapsed() < DOWN_AFTER).map(|(_, from)| from);
         let answers = greet_all(&self.own, self.own.seeds.iter().chain(&caller)).await;
+        if self.bootstrap == Bootstrap::Never && !self.own.recovers {
+            expect_member(&answers)?;
+        }
         match choose(&self.own, &answers)? {
-            None if self.bootstrap == Bootstrap::Never && !self.own.recovers => Err(
-                "no listed member has a cluster, and --bootstrap is never: list a running member"
-                    .to_owned(),
-            ),
             None => Ok(None),
             Some(address) => {
                 self.join_at(address).await.map(Some).map_err(|why| format!("{address}: {why}"))
@@ -95,6 +94,19 @@ async fn greet_all(own: &Greeting, addresses: impl Iterator<Item = &String>) -> 
     let ask = async |address: &str| greet(channel(address)?, own.clone()).await;
     let others = addresses.filter(|address| **address != own.address);
     join_all(others.map(|address| async { (address.clone(), ask(address).await) })).await
+}
+
+/// For a newcomer that must not found a cluster. The error says what to wait for.
+fn expect_member(answers: &[Answer]) -> Result<(), String> {
+    if answers.iter().any(|(_, answer)| answer.as_ref().is_ok_and(|other| other.member != 0)) {
+        return Ok(());
+    }
+    let failure = |(at, answer): &Answer| Some(format!(" ({at}: {})", answer.as_ref().err()?));
+    let failure = answers.iter().find_map(failure).unwrap_or_default();
+    Err(format!(
+        "no listed member answers with a cluster{failure}, and --bootstrap is never: start a \
+         member, or list a running one"
+    ))
 }
 
 /// The address at which to join; `None`: found the cluster. The error says what to wait for.
@@ -190,6 +202,15 @@ mod tests {
             let found = choice(b, c);
             assert!(found.starts_with(expected), "{found}");
         }
+    }
+
+    #[test]
+    fn a_newcomer_that_must_not_found_says_so_until_a_member_answers() {
+        let beside_silent = |b| [("b".into(), Ok(b)), ("c".into(), Err("silent".into()))];
+        let why = expect_member(&beside_silent(newcomer("b"))).unwrap_err();
+        assert!(why.contains("(c: silent), and --bootstrap is never"), "{why}");
+        assert!(expect_member(&[]).is_err());
+        assert_eq!(expect_member(&beside_silent(member("b", 1))), Ok(()));
     }
 
     #[test]

@@ -140,6 +140,7 @@ fn a_first_peer_stops_at_once_and_is_kept_from_founding_a_second_cluster() {
     std::fs::remove_dir_all(cluster.store_dir(0)).unwrap();
     cluster.store(0).set_flag("--bootstrap", "never");
     cluster.start_store(0);
-    let waits = || cluster.process(0).log().contains("--bootstrap is never");
+    let waits =
+        || http::get(&first, "/readyz").is_ok_and(|page| page.1.contains("--bootstrap is never"));
     wait::until(WAIT_MAX, waits).expect("the peer creates no cluster");
 }

@@ -53,7 +53,7 @@ async fn it_answers_says_what_it_waits_for_and_outlives_its_log_and_hang_ups() {
     let mut store = Store::start(&dir.path().join("store"));
     let waiting = format!("waiting for placement at {}", store.placement);
     assert_eq!(store.says("/healthz", &waiting).0, 503);
-    assert_eq!(store.says("/readyz", "waiting").0, 503);
+    assert_eq!(store.says("/readyz", "Connection refused").0, 503);
     assert_eq!(store.says("/livez", "").0, 200);
     store.says("/status", "\"phase\": \"waiting\"");
     store.child.signal(Signal::HUP);
