@@ -7,9 +7,12 @@
 //! third thread samples its metrics.
 
 use crate::PROGRAM;
+use crate::config::{Settings, Storage};
+use crate::engine::reserve_bytes_min;
 use crate::kv::{KvStateMachine, Urgency};
 use crate::metrics::RocksMetrics;
 use flotilla_placement::disk_metrics::{self, DiskMetrics};
+use flotilla_raftstore::disk::file_system_bytes;
 use flotilla_raftstore::{DiskGauge, Shortage, Store};
 use prometheus::{IntGauge, Registry};
 use std::io;
@@ -107,6 +110,21 @@ impl Drop for DiskMonitor {
             // A panic of the thread was printed when it happened.
             let _ = thread.join();
         }
+    }
+}
+
+/// Logs a warning if RocksDB's compactions do not fit into a reserve of `mib`. Their size comes from
+/// the settings of the `start`.
+pub(crate) fn check_reserve(storage: Storage, start: &Settings, mib: Option<u64>) {
+    let Some(mib @ 1..) = mib else { return };
+    let Ok(disk_bytes) = file_system_bytes(&start.dir) else { return };
+    let needed = reserve_bytes_min(disk_bytes, start.server.disk_reserve_bytes());
+    let needed_mib = needed.div_ceil(1 << 20);
+    if storage == Storage::Rocksdb && mib < needed_mib {
+        tracing::warn!(
+            "server.disk_reserve_mib = {mib} is too small for a compaction, so deletes may not \
+             free space on a full disk: set it to at least {needed_mib}"
+        );
     }
 }
 

@@ -36,7 +36,7 @@ pub use memtable::MemtableEngine;
 pub(crate) use misses::ATTEMPTS_MAX;
 pub use misses::{Extent, Miss, Misses, Views};
 pub use moves::RangeMove;
-pub(crate) use rocks::COMPACTION_BYTES_MAX;
+pub(crate) use rocks::{COMPACTION_BYTES_MAX, reserve_bytes_min};
 pub use rocks::{RocksBase, RocksEngine};
 
 use bytes::Bytes;

@@ -5,6 +5,7 @@
 
 use super::running::RunningStore;
 use crate::config::{RunArgs, Settings};
+use crate::disk::check_reserve;
 use flotilla_server::connections::Connections;
 use flotilla_server::reload::{self, Common};
 use std::convert::Infallible;
@@ -50,6 +51,7 @@ impl RunningStore {
 
     fn apply(&self, settings: &Settings, connections: &Connections) {
         connections.set_max(settings.server.connections_max);
+        check_reserve(self.identity.storage, &self.settings, settings.server.disk_reserve_mib);
         self.disk.set_reserve(settings.server.disk_reserve_bytes());
         self.store.set_snapshot_rate(settings.raft.snapshot_bytes_per_second);
         self.transport.set_snapshot_rate(settings.transport.snapshot_bytes_per_second);

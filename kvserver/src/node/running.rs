@@ -6,7 +6,7 @@ use super::{Embedded, NodeError};
 use crate::PROGRAM;
 use crate::config::Settings;
 use crate::directory::Directory;
-use crate::disk::DiskMonitor;
+use crate::disk::{DiskMonitor, check_reserve};
 use crate::folder::{Folder, Identity, Member};
 use crate::kv::KvStateMachine;
 use crate::metrics::{Metrics, SessionMetrics};
@@ -87,6 +87,7 @@ impl RunningStore {
         } else {
             builder.start()?
         };
+        check_reserve(folder.identity().storage, &settings, settings.server.disk_reserve_mib);
         let reserve = settings.server.disk_reserve_bytes();
         let folders = vec![folder.log_dir(), folder.data_dir(), folder.snapshots_dir()];
         let gauge = DiskGauge::new(folders, reserve);

@@ -124,6 +124,7 @@ async fn servers_report_their_requests_and_reload_their_settings() {
     let store_file = cluster.dir().join("stores.toml");
     slow_requests_are_logged(&kv, &store, cluster.store(0), &store_file).await;
     limits_change_and_a_bad_file_changes_nothing(&kv, &store, cluster.store(0), &store_file).await;
+    a_reserve_below_a_compaction_is_logged(&store, cluster.store(0), &store_file).await;
 
     let text = "memory_budget_mib = 200\nleader_settle_ms = 1";
     placement.reload(cluster.placement(), &file, text, "ok").await;
@@ -233,4 +234,15 @@ async fn limits_change_and_a_bad_file_changes_nothing(
     logged(process, &["settings are reloaded", "server.disk_reserve_mib"]).await;
     store.wait_for("flotilla_disk_full", |is_full| is_full == 0).await;
     kv.put("g", "1").await.unwrap();
+}
+
+async fn a_reserve_below_a_compaction_is_logged(store: &Metrics, process: &Process, file: &Path) {
+    let warnings = |process: &Process| process.log().matches("too small for a compaction").count();
+    for (mib, expected) in [(0, 0), (2_048, 0), (1, 1)] {
+        let settings = format!("{SETTINGS}[server]\ndisk_reserve_mib = {mib}");
+        store.reload(process, file, &settings, "ok").await;
+        store.wait_for("flotilla_disk_reserve_bytes", |bytes| bytes == mib * MIB).await;
+        wait::until(PATIENCE, || warnings(process) == expected).unwrap();
+    }
+    logged(process, &["server.disk_reserve_mib = 1 ", "set it to at least"]).await;
 }

@@ -27,7 +27,7 @@ mod read;
 mod system_changes;
 
 pub use checkpoint::RocksBase;
-pub(crate) use options::COMPACTION_BYTES_MAX;
+pub(crate) use options::{COMPACTION_BYTES_MAX, reserve_bytes_min};
 
 use crate::engine::memtable::{IdleDetector, Throttle};
 use crate::engine::{

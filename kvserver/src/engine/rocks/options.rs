@@ -73,6 +73,11 @@ pub(super) fn compaction_bytes_max(base_level_bytes: u64) -> u64 {
     (base_level_bytes / 2 * 3).min(COMPACTION_BYTES_MAX)
 }
 
+/// The smallest reserve into which the compactions fit, if the database was opened with these sizes.
+pub(crate) fn reserve_bytes_min(disk_bytes: u64, reserve_bytes: Option<u64>) -> u64 {
+    compaction_bytes_max(base_level_bytes(disk_bytes, reserve_bytes))
+}
+
 pub(super) fn family_options(
     name: &str,
     cache: &Cache,
