@@ -319,6 +319,13 @@ fn a_removed_replica_is_altered_until_its_state_is_destroyed() {
     assert_eq!(run_named(Some("altered-replica"), 28, false).violations, [""; 0]);
 }
 
+/// In this seed the shard has the successor before the log has it.
+#[cfg(feature = "mutants")]
+#[test]
+fn the_successor_of_an_altered_replica_may_serve() {
+    holds_with_seed("altered-replica", 1_798_847_499_710);
+}
+
 #[test]
 fn an_expiry_of_an_earlier_term_does_nothing() {
     holds("api-terms");

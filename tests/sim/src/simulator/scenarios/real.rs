@@ -10,8 +10,10 @@ use bytes::BytesMut;
 use flotilla_kvserver::engine::{Change, Column, Engine, GroupChanges};
 use flotilla_kvserver::kv::record::Record;
 use flotilla_kvserver::kv::stamp;
-use flotilla_raftstore::{GroupId, Role};
+use flotilla_raftstore::{GroupId, ReplicaId, Role};
 use rand::Rng;
+
+const WRONG_KEY: &[u8] = b"wrong";
 
 /// The faults of `regions`, and those of the clients and their connections. In a third of the seeds
 /// the stores stay healthy, so that the clients get more done between their own faults.
@@ -87,7 +89,7 @@ pub(super) fn altered_replica(world: &mut World) -> ScenarioResult {
     let programs = &mut Programs::new(world, &[]);
     let (nodes, group) = (world.shuffled(), world.regions[0].group);
     let (altered, absent) = (nodes[0], nodes[1]);
-    alter(&mut world.nodes[altered], group)?;
+    let replica = alter(&mut world.nodes[altered], group)?;
     world.crash(absent, false, 10 * SECONDS);
     programs.run_for(world, 5 * SECONDS)?;
     comparisons::expect_state(programs, world, altered, "undecided")?;
@@ -98,20 +100,28 @@ pub(super) fn altered_replica(world: &mut World) -> ScenarioResult {
         (0..3).for_each(|node| world.crash(node, true, 100 * MILLIS));
     }
     programs.run_for(world, 200 * MILLIS)?;
-    let serves = world.status_on(altered, group).is_some_and(|it| it.role != Role::Quarantined);
-    expect(!(serves && world.nodes[altered].is_altered(group)), "the altered replica serves")?;
+    // The replica may already have a successor, which must not have the record.
+    if let Some(status) = world.status_on(altered, group).filter(|it| it.role != Role::Quarantined)
+    {
+        expect(status.replica != replica, "the altered replica serves")?;
+        let record = world.nodes[altered].engine.view(group).get(Column::Data, WRONG_KEY);
+        expect(matches!(record, Ok(None)), "the successor has the altered record")?;
+    }
     programs.run_for(world, 60 * SECONDS)?;
     comparisons::expect_state(programs, world, altered, "equal")
 }
 
-fn alter(node: &mut Node, group: GroupId) -> ScenarioResult {
+/// Returns the replica that has the wrong record.
+fn alter(node: &mut Node, group: GroupId) -> Result<ReplicaId, String> {
     let mut record = BytesMut::new();
     Record::put(&mut record, 1, b"wrong");
-    let change = Change { column: Column::Data, key: "wrong".into(), value: Some(record.freeze()) };
+    let change =
+        Change { column: Column::Data, key: WRONG_KEY.into(), value: Some(record.freeze()) };
     node.engine
         .write(&[GroupChanges { group, changes: vec![change] }])
         .map_err(|e| e.to_string())?;
     node.engine.make_group_durable(group);
-    node.altered.insert(group, node.log.replica(group).ok_or("it has no replica")?);
-    Ok(())
+    let replica = node.log.replica(group).ok_or("it has no replica")?;
+    node.altered.insert(group, replica);
+    Ok(replica)
 }
