@@ -50,7 +50,7 @@ bench-full: dist ## every row three times, with the programs of dist: median, pa
 
 build-peers: prepare
 	@scripts/deps-peers '$(BIN)/peers'
-	cargo build $(RELEASE_FLAGS) --workspace --bins --features flotilla-benches/peers
+	cargo build $(SOME_PROGRAMS) --bins --features flotilla-benches/peers
 
 bench-api: build-peers ## transactions, watches, scans and sessions, beside etcd (6 minutes)
 	$(BIN)/bench api $(API_FLAGS)
