@@ -63,7 +63,7 @@ bench-mq: build ## the metadata services of message queues; `bench mq --help` ha
 bench-rocketmq: rocketmq build ## beside RocketMQ's name server and controller (12 minutes)
 	$(BIN)/bench mq rocketmq
 
-bench-credentials: rocketmq build ## what a send costs with the jar, beside RocketMQ's own users (3 minutes)
+bench-credentials: rocketmq build ## what a send costs with the jar, beside RocketMQ's own users (3 to 8 minutes)
 	$(BIN)/bench mq credentials
 
 bench-oxia: build ## Oxia's Java client through the gate, beside the KV API (3 minutes)
