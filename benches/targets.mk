@@ -95,7 +95,7 @@ bench-failover-peers: build ## the same beside etcd, which it builds with Go (45
 	@scripts/deps-peers '$(BIN)/peers'
 	$(BIN)/bench failover --etcd '$(BIN)/peers/etcd' $(FAILOVER_FLAGS)
 
-bench-sick: build faults-python java ## errors and waits of clients while one machine is sick, beside etcd; needs root (10 minutes)
+bench-sick: build faults-python java ## errors and waits of clients while one machine is sick, beside etcd; needs root (20 minutes)
 	@scripts/tool nft nftables && scripts/tool strace strace
 	@scripts/deps-peers '$(BIN)/peers'
 	$(BIN)/faults --table --required --members 3 --deployments peers --etcd '$(BIN)/peers/etcd'

@@ -72,8 +72,12 @@ impl Table<'_> {
             drop((drivers, cluster));
             failures.extend(judge(sickness, &report).err().map(|error| error.to_string()));
             print_row(sickness, &name(&deployment), report);
-            // The callers of etcd never dial its sick member.
-            if let Some(program) = self.etcd.filter(|_| sickness != Sickness::ClientCut) {
+            // The callers of etcd never dial its sick member, and send no large packets.
+            let spares_etcd = matches!(
+                sickness,
+                Sickness::ClientCut | Sickness::LowMtu | Sickness::LowMtuIn | Sickness::LowMtuOut
+            );
+            if let Some(program) = self.etcd.filter(|_| !spares_etcd) {
                 let directory = directory.join("etcd");
                 let report = etcd::observe(self.network, program, &directory, sickness).await?;
                 print_row(sickness, "etcd", report);
