@@ -21,8 +21,19 @@ export GIT_CEILING_DIRECTORIES := $(CURDIR)/..
 # With CDPATH, `cd scripts/..` can lead a script into another project.
 unexport CDPATH
 ROCKSDB_VERSION := $(shell sed -n '/^name = "librocksdb-sys"/{n;s/.*"\(.*\)"/\1/p}' Cargo.lock)
-export ROCKSDB_LIB_DIR ?= $(CARGO_TARGET_DIR)/rocksdb/$(ROCKSDB_VERSION)
+SHARED_ROCKSDB := $(CARGO_TARGET_DIR)/rocksdb/$(ROCKSDB_VERSION)
+export ROCKSDB_LIB_DIR ?= $(SHARED_ROCKSDB)
+ifeq ($(ROCKSDB_LIB_DIR),$(SHARED_ROCKSDB))
+# The linker takes the library that scripts/rocksdb has chosen.
+unexport ROCKSDB_STATIC
+else
 export ROCKSDB_STATIC := 1
+override ROCKSDB := source
+endif
+# Cargo keeps the results of each wrapper's path apart, so all clones use one copy of scripts/rustc-wrapper.
+WRAPPER := $(CARGO_TARGET_DIR)/rustc-wrapper
+export RUSTC_WORKSPACE_WRAPPER = $(shell [ ! -e '$(WRAPPER)' ] || echo '$(WRAPPER)')
+unexport QUICK_BUILD
 # jemalloc would compile with full debug information.
 export CFLAGS ?= -g0
 BIN := $(CARGO_TARGET_DIR)/release
@@ -39,7 +50,6 @@ RELEASE_FLAGS := --release --locked
 SOME_PROGRAMS := $(RELEASE_FLAGS) --workspace --example counter
 # Test code has the planted bugs compiled in. A bug is active only on a thread that plants it.
 TEST_FLAGS := --locked --workspace --features flotilla-sim/mutants
-LINT_FLAGS := -D warnings
 
 ## P: for check: P=raftstore; also base, placement, server, kvserver, mq, client, sim, history, harness, benches
 P ?=
@@ -52,7 +62,9 @@ PREFIX ?= $(or $(CARGO_HOME),$(HOME)/.cargo)
 ## PGO: for dist and package: PGO=yes, also optimise kvserver with a profile of the benchmarks; needs llvm-profdata
 PGO ?= no
 ## RELEASE: for released and bench-compare: RELEASE=0.1, the earlier version
-RELEASE ?= 0.3
+RELEASE ?= 0.4
+## ROCKSDB: ROCKSDB=source, compile RocksDB even if a prebuilt library is available
+ROCKSDB ?= auto
 ## SEEDS: for sim and hunt: SEEDS=1..200
 SEEDS ?= 1..200
 ## SCENARIO: for sim and hunt: SCENARIO=ring, one course of events instead of a mix
@@ -74,8 +86,8 @@ FAULTS_FLAGS ?= --operations 10000000
 
 # ---- Build and run
 
-.PHONY: deps deps-build test-runner announce prepare build install dist demo rocketmq demo-rocketmq
-.PHONY: pulsar demo-pulsar claim jar jar-if-java released released-0.1 released-0.2 clean
+.PHONY: deps deps-build test-runner announce prepare prepare-source build install dist demo rocketmq demo-rocketmq
+.PHONY: pulsar demo-pulsar claim jar jar-if-java released released-0.1 released-0.2 released-0.3 clean
 
 deps: test-runner ## install what the build and the tests need (without root: print the command)
 	@scripts/deps --tests
@@ -88,29 +100,34 @@ deps-build:
 
 claim:
 	@scripts/claim '$(CARGO_TARGET_DIR)' $(MAKE_PID)
+	@install --compare scripts/rustc-wrapper '$(WRAPPER)'
 
 prepare announce: deps-build claim
-	@scripts/rocksdb '$(ROCKSDB_LIB_DIR)'
+	@scripts/rocksdb '$(ROCKSDB_LIB_DIR)' '$(ROCKSDB)'
+
+# For programs that leave the build directory, where the prebuilt RocksDB is.
+prepare-source: deps-build claim
+	@scripts/rocksdb '$(ROCKSDB_LIB_DIR)' source
 
 build: prepare ## build all programs
 	cargo build $(RELEASE_FLAGS) --workspace --bins --examples
 
 PROGRAMS := kvserver placement kv mqgate
 
-install: prepare ## install kvserver, placement, kv and mqgate into PREFIX/bin (default ~/.cargo/bin)
+install: prepare-source ## install kvserver, placement, kv and mqgate into PREFIX/bin (default ~/.cargo/bin)
 	cargo build $(SOME_PROGRAMS) $(PROGRAMS:%=--bin %)
 	install -D --target-directory '$(PREFIX)/bin' $(PROGRAMS:%='$(BIN)/%')
 
 # The packages with debug symbols have line tables.
 dist: export CARGO_PROFILE_RELEASE_DEBUG := line-tables-only
-dist: prepare ## build the programs to deploy, with link-time optimisation: up to a tenth faster
+dist: prepare-source ## build the programs to deploy, with link-time optimisation: up to a tenth faster
 	@[[ '$(PGO)' =~ ^(yes|no)$$ ]] || { echo 'dist: PGO must be yes or no' >&2; exit 2; }
 	@scripts/dist '$(DIST)'
 	@[ '$(PGO)' = no ] || scripts/pgo '$(DIST)'
 
 demo: prepare ## run a cluster on real metadata, and kill a store (2 minutes after the build)
-	scripts/quick-build $(SOME_PROGRAMS) --target-dir '$(CARGO_TARGET_DIR)/demo' \
-	  --bin kvserver --bin placement --bin kv --bin demo
+	QUICK_BUILD=yes CARGO_BUILD_BUILD_DIR='$(CARGO_TARGET_DIR)' cargo build $(SOME_PROGRAMS) \
+	  --target-dir '$(CARGO_TARGET_DIR)/demo' --bin kvserver --bin placement --bin kv --bin demo
 	@$(CARGO_TARGET_DIR)/demo/release/demo
 
 rocketmq: claim ## fetch RocketMQ 5.5.0 and 4.9.7 into the build directory; needs Java and Maven
@@ -141,10 +158,10 @@ pulsar: claim ## fetch Pulsar 5.0.1 into the build directory; needs Maven and a 
 demo-pulsar: pulsar build ## run Pulsar's brokers, bookie and clients on Flotilla, with kills (about 3 minutes)
 	@$(BIN)/bench demo-pulsar
 
-released: prepare ## build the programs of the earlier version RELEASE, once a machine
+released: prepare ## build the programs of the earlier version RELEASE for tests, without optimisation
 	@scripts/released $(RELEASE) '$(CARGO_TARGET_DIR)/released/$(RELEASE)'
 
-released-0.1 released-0.2:
+released-0.1 released-0.2 released-0.3:
 	@$(MAKE) --no-print-directory released RELEASE=$(@:released-%=%)
 
 clean: ## remove the build directory, with the build of RocksDB
@@ -164,15 +181,20 @@ check: test-runner prepare ## after an edit: clippy and the unit tests of one cr
 	cargo clippy $(CHECK_FLAGS) --all-targets -- -D warnings
 	scripts/test-env cargo nextest run $(CHECK_FLAGS) --lib --bins --test-threads $(TEST_SLOTS) --no-tests warn $(T)
 
-# A newer Rust has new lints. They must not fail a user's tests.
-test: LINT_FLAGS := $(if $(CI),$(LINT_FLAGS),--cap-lints warn)
+# `make test` needs no Python, so it times its steps without scripts/steps.py.
+TEST_STEPS := $(addprefix timed-,test-runner prepare fmt seams $(if $(CI),clippy) test-code doc-tests main-tests)
+STEP_START := $(shell date +%s)
+.PHONY: $(TEST_STEPS)
+$(TEST_STEPS): timed-%: %
+	@echo "==> $* took $$(($$(date +%s) - $(STEP_START))) s"$(eval STEP_START := $(shell date +%s))
+
 test test-system: export FLOTILLA_SKIPS := fail
-test: test-runner fmt seams clippy test-code doc-tests main-tests ## lints, unit tests, simulations and the main end-to-end tests
+test: $(TEST_STEPS) ## unit tests, simulations and the main end-to-end tests; with CI set, also clippy
 	@echo 'make test: all passed'
 
 test-system: deps claim ## the other end-to-end tests, Python, Java, the browser and earlier releases; needs root
 	@scripts/steps.py '$(REPORTS)' 'lint-scripts licences prepare' \
-	  'released released-0.2 build test-code crates doc | test-peers java' \
+	  'released build test-code crates doc | test-peers java' \
 	  'system-tests' 'python | sweep-short java-tests' 'counts'
 	@echo 'make test-system: all passed'
 
@@ -181,11 +203,13 @@ hunt: prepare ## simulate fresh seeds of every scenario for HUNT_SECONDS, with o
 	$(DEV_BIN)/sim --scenario $(or $(SCENARIO),all) --threads $(TEST_SLOTS) \
 	  $(if $(filter file,$(origin SEEDS)),--seconds $(HUNT_SECONDS),--seeds $(SEEDS))
 
+RELEASES := released-0.1 released-0.2 released-0.3 released
+
 test-long: deps claim ## what is too long for every push: planted bugs, long sweeps, power cuts
-	@scripts/steps.py '$(REPORTS)' 'prepare' \
-	  'released-0.1 build | test-code test-peers-long' \
+	@scripts/steps.py '$(REPORTS)' 'prepare-source prepare' \
+	  'build test-peers-long | test-code $(RELEASES)' \
 	  'unit-long | placement-kills powercuts log-set | idle: mutants jar-if-java' \
-	  'sweep sweep-scenarios sweep-clients model-check | python-long'
+	  'sweep sweep-scenarios sweep-clients model-check | python-long' 'sick-machines'
 	@echo 'make test-long: all passed'
 
 fmt: deps-build ## check the formatting
@@ -200,17 +224,22 @@ lint-scripts: ## lint the shell scripts; `make python` lints the Python ones
 licences: ## check that every Rust dependency has a permissive licence
 	@scripts/licences.py
 
+# CI runs each of these once, so it has no use for incremental state.
+ONCE := $(if $(CI),CARGO_INCREMENTAL=0)
+
 clippy: prepare ## lint all Rust code; warnings are errors
-	cargo clippy $(TEST_FLAGS) --all-targets -- $(LINT_FLAGS)
+	$(ONCE) cargo clippy $(TEST_FLAGS) --all-targets -- -D warnings
 
 crates: prepare ## check the dependencies of the client library, placement and the MQ services
-	@scripts/crates
+	@$(ONCE) scripts/crates
 
 doc: prepare ## build the API documentation; warnings are errors
-	RUSTDOCFLAGS=-Dwarnings cargo doc $(TEST_FLAGS) --no-deps
+	$(ONCE) RUSTDOCFLAGS=-Dwarnings cargo doc $(TEST_FLAGS) --no-deps
 
+# Rustdoc links without the wrapper.
 doc-tests: prepare
-	scripts/test-env cargo test $(TEST_FLAGS) --doc
+	RUSTDOCFLAGS="$${RUSTDOCFLAGS:-} $$(xargs -a '$(ROCKSDB_LIB_DIR)/link-flags' 2>/dev/null || true)" \
+	  scripts/test-env cargo test $(TEST_FLAGS) --doc
 
 test-code: test-runner prepare
 	cargo build $(TEST_FLAGS) --bins --examples --tests
@@ -231,15 +260,15 @@ NEXTEST = scripts/test-env scripts/nextest '$(REPORTS)' $(1) $(TEST_FLAGS) --tes
 main-tests: test-code ## run the Rust tests of `make test`, or those that T names
 	@FLOTILLA_BIN='$(DEV_BIN)' $(call NEXTEST,main)
 
-system-tests: deps released released-0.2 build test-peers ## run the Rust tests of `make test-system`, or those that T names
+system-tests: deps released build test-peers ## run the Rust tests of `make test-system`, or those that T names
 	@$(call NEXTEST,system)
 
 unit: rust-tests $(if $(T),,doc-tests) ## run the Rust tests of both with release programs, or those that T names
 
-rust-tests: deps released released-0.2 build test-peers
+rust-tests: deps released build test-peers
 	@$(call NEXTEST,default)
 
-unit-long: deps released-0.1 build test-peers-long ## run the Rust tests of `make test-long`
+unit-long: deps $(RELEASES) build test-peers-long ## run the Rust tests of `make test-long`
 	@$(call NEXTEST,long)
 
 SUITE_HAS_JAVA := $(findstring java,$(or $(SUITE_LANGUAGES),java))
@@ -253,7 +282,7 @@ python: $(if $(SUITE_HAS_JAVA),deps java,deps-without-java) build ## check the P
 .PHONY: protos go-example python-long deps-without-java
 
 python-long: test-peers ## run the long cases of the clients' suite, Java 8, and the Go example
-	@$(MAKE) --no-print-directory python PYTEST_FLAGS='tests/suite/long_cases.py tests/java_8.py tests/go_example.py'
+	@$(MAKE) --no-print-directory python PYTEST_FLAGS='tests/suite/long_cases.py tests/java_8.py tests/go_example.py tests/older_releases.py'
 
 protos: ## write the client protocol under flotilla/…, with options for Go and Java; GO_PREFIX is Go's import path
 	@scripts/protos '$(CARGO_TARGET_DIR)/protos' '$(GO_PREFIX)'
@@ -321,6 +350,11 @@ faults: build faults-python java prometheus ## check 10 million operations under
 	@mkdir -p '$(REPORTS)'
 	$(BIN)/faults --alerts packaging/helm/flotilla/monitoring/alerts.yml $(FAULTS_FLAGS) | tee '$(REPORTS)/faults.log'
 	@sed -n 's/^faults: not run: /faults\t/p' '$(REPORTS)/faults.log' >'$(REPORTS)/faults.skipped'
+
+.PHONY: sick-machines
+sick-machines: build faults-python java ## fail if a sick machine costs an error, a lock, or a wait of over 3 s; needs root
+	@scripts/tool nft nftables && scripts/tool strace strace
+	$(BIN)/faults --table --check --required --members 3 --deployments peers
 
 examples: build ## run a replicated counter and a commit log of three processes each, with kill -9
 	$(E2E) examples::

@@ -100,8 +100,9 @@ bench-sick: build faults-python java ## errors and waits of clients while one ma
 	@scripts/deps-peers '$(BIN)/peers'
 	$(BIN)/faults --table --required --members 3 --deployments peers --etcd '$(BIN)/peers/etcd'
 
-bench-compare: released build ## these servers and those of the earlier release in turns, 15 pairs a row (12 minutes)
-	$(BIN)/bench compare --old '$(CARGO_TARGET_DIR)/released/$(RELEASE)' $(COMPARE_FLAGS)
+bench-compare: build ## these servers and those of the earlier release in turns, 15 pairs a row (12 minutes)
+	@scripts/released $(RELEASE) '$(CARGO_TARGET_DIR)/compared/$(RELEASE)' --optimised
+	$(BIN)/bench compare --old '$(CARGO_TARGET_DIR)/compared/$(RELEASE)' $(COMPARE_FLAGS)
 
 bench-report: build ## the figures of docs/internals/performance.md and the README, from what bench-full, bench-peers or both left
 	@rows=(); for file in '$(BENCH_OUT)'/{full/full,peers/peers}.jsonl; do \

@@ -14,8 +14,8 @@ PACKAGING_SCRIPTS := packaging/build packaging/tests/run packaging/settings/befo
 package: dist ## build a tarball and a .deb from the programs of `make dist`, into dist/
 	@packaging/build '$(DIST)' '$(PACKAGE_OUT)'
 
-test-packages: released ## test the output of `make package`: units, Helm chart, upgrade from 0.3; needs root
+test-packages: released ## test the output of `make package`: units, Helm chart, upgrade from 0.4; needs root
 	@packaging/tests/run '$(PACKAGE_OUT)' '$(CARGO_TARGET_DIR)/kubernetes'
 	@rm -rf '$(UNPACKED)' && mkdir '$(UNPACKED)'
 	@tar -xf '$(PACKAGE_OUT)'/flotilla-[0-9]*.tar.gz -C '$(UNPACKED)' --strip-components=1
-	FLOTILLA_BIN='$(UNPACKED)/bin' FLOTILLA_RELEASED='$(CARGO_TARGET_DIR)/released' $(E2E) upgrade::from_0_3
+	FLOTILLA_BIN='$(UNPACKED)/bin' FLOTILLA_RELEASED='$(CARGO_TARGET_DIR)/released' $(E2E) upgrade::from_0_4
