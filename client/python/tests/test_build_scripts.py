@@ -4,47 +4,13 @@ import os
 import re
 import shutil
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from build_machine import LONG_AGO, ROOT, Machine, write_program
 from cluster import PATIENCE, until
-
-ROOT = Path(__file__).parents[3]
-LONG_AGO = (1e9, 1e9)
-# Like cargo, the mock compiles by modification times, and splits CXX at spaces. The "program" is a
-# copy of main.rs. If HOLD is set, the mock creates that file and waits until it is removed.
-CARGO = r"""#!/usr/bin/env bash
-set -euo pipefail
-trap 'exit 130' INT # Otherwise bash continues if Ctrl-C comes just as a command exits.
-if [ -n "${HOLD:-}" ]; then
-  echo $$ >"$HOLD.new" && mv "$HOLD.new" "$HOLD"
-  for _ in {1..1200}; do [ -e "$HOLD" ] && sleep 0.05; done
-fi
-if [[ $* = *librocksdb-sys* ]]; then
-  out=$CARGO_TARGET_DIR/librocksdb-sys
-  mkdir -p "$out"
-  echo truncated >"$out/librocksdb.a"
-  echo "{\"out_dir\":\"$out\"}"
-  [ -z "${FAIL:-}" ] || exit 101
-  $CXX complete >"$out/librocksdb.a"
-elif [ "$1" = build ]; then
-  [ "$CARGO_TARGET_DIR/program" -nt main.rs ] || cp main.rs "$CARGO_TARGET_DIR/program"
-  git -C benches describe "${DESCRIBE_FLAGS[@]}" >"$CARGO_TARGET_DIR/commit" || true
-else
-  [[ $1 != *test ]] || env >"$CARGO_TARGET_DIR/environment"
-  [ -z "${FAIL:-}" ] || exit 101
-fi
-"""
-
-
-def write_program(path: Path, text: str) -> None:
-    path.parent.mkdir(exist_ok=True)
-    path.write_text(text)
-    path.chmod(0o755)
 
 
 def is_running(pid: int) -> bool:
@@ -52,86 +18,6 @@ def is_running(pid: int) -> bool:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
     except OSError:
         return False
-
-
-class Machine:
-    """Clones that share one build directory."""
-
-    def __init__(self, root: Path, cleanup: ExitStack) -> None:
-        self.root = root
-        self.target = root / "target"
-        self.hold = root / "hold"
-        self._cleanup = cleanup
-        # The flags that the macro `commit!` gives to `git describe`.
-        macro = (ROOT / "raftstore/base/src/version.rs").read_text()
-        flags = " ".join(re.findall(r'"--[^"]+"', macro))
-        write_program(root / "bin/cargo", CARGO.replace('"${DESCRIBE_FLAGS[@]}"', flags))
-        (root / "bin/python3").symlink_to(Path(sys.executable).resolve())
-        self._environment = {
-            "PATH": f"{root / 'bin'}:{os.environ['PATH']}",
-            "HOME": str(root),
-            "CARGO_TARGET_DIR": str(self.target),
-            "CXX": "echo",
-        }
-
-    def unpack(self, name: str, source: str = "") -> Path:
-        """A tree as from a source archive: it has no .git, and its files are old."""
-        tree = self.root / name
-        shutil.copytree(ROOT / "scripts", tree / "scripts")
-        for directory in ("benches", "packaging"):
-            (tree / directory).mkdir()
-        for file in ("Makefile", "Cargo.lock", "benches/targets.mk", "packaging/targets.mk"):
-            shutil.copy(ROOT / file, tree / file)
-        for installer in ("deps", "deps-nextest"):
-            write_program(tree / "scripts" / installer, "#!/bin/sh\n")
-        (tree / "main.rs").write_text(source or name)
-        os.utime(tree / "main.rs", LONG_AGO)
-        return tree
-
-    def start(self, tree: Path, *command: str, **variables: str) -> subprocess.Popen[str]:
-        """Starts a command in a process group of its own, as an interactive shell does."""
-        process = subprocess.Popen(
-            ["env", "--default-signal=INT", *command],
-            cwd=tree,
-            env=self._environment | variables,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            start_new_session=True,
-        )
-
-        def stop() -> None:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-
-        self._cleanup.enter_context(process)
-        self._cleanup.callback(stop)
-        return process
-
-    def start_held(self, tree: Path, *command: str) -> subprocess.Popen[str]:
-        """Returns when the command has called cargo, which waits until `hold` is removed."""
-        process = self.start(tree, *command, HOLD=str(self.hold))
-        until(self.hold.exists)
-        return process
-
-    def run(self, tree: Path, *command: str, fails: bool = False, **variables: str) -> str:
-        process = self.start(tree, *command, **variables)
-        output = process.communicate(timeout=PATIENCE)[0]
-        assert (process.returncode != 0) == fails, output
-        return output
-
-    def commit(self, tree: Path) -> str:
-        git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
-        for command in (["init"], ["add", "."], ["commit", "--allow-empty", "--message", "test"]):
-            self.run(tree, *git, *command)
-        return self.run(tree, "git", "rev-parse", "--short=12", "HEAD").strip()
-
-    def build(self, tree: Path, result: str = "program") -> str:
-        self.run(tree, "make", "build")
-        return (self.target / result).read_text().strip()
-
-    def rocksdb(self) -> list[str]:
-        return [file.read_text().strip() for file in self.target.glob("rocksdb/*/librocksdb.a")]
 
 
 @pytest.fixture
@@ -261,9 +147,9 @@ def test_the_summary_has_every_skipped_test_and_no_old_result(machine: Machine) 
     assert "may skip no test" in output
 
 
-def test_lints_fail_make_test_only_in_ci(machine: Machine) -> None:
+def test_make_test_runs_clippy_only_in_ci(machine: Machine) -> None:
     tree = machine.unpack("clone")
-    assert "-- --cap-lints warn" in machine.run(tree, "make", "--dry-run", "test")
+    assert "cargo clippy" not in machine.run(tree, "make", "--dry-run", "test")
     assert "-- -D warnings" in machine.run(tree, "make", "--dry-run", "test", CI="true")
 
 
@@ -285,7 +171,7 @@ def test_an_interrupted_run_fails_and_leaves_no_process(
     output = make.communicate(timeout=PATIENCE / 4)[0]
     assert make.returncode != 0
     assert "make seams" not in output
-    assert not is_running(cargo)
+    until(lambda: not is_running(cargo))
 
 
 def unpack_for_tests(machine: Machine) -> Path:
@@ -332,3 +218,11 @@ def test_parallel_make_passes_after_the_build_directory_is_deleted(machine: Mach
     shutil.rmtree(machine.target)
     assert "all passed" in machine.run(tree, "make", "-j8", "test")
     assert machine.rocksdb() == ["complete"]
+
+
+def test_make_test_prints_the_time_of_each_step(machine: Machine) -> None:
+    tree = unpack_for_tests(machine)
+    write_program(tree / "scripts/seams", "#!/bin/sh\nsleep 1\n")
+    times = dict(re.findall(r"==> (\S+) took (\d+) s", machine.run(tree, "make", "test")))
+    assert {"prepare", "fmt", "test-code", "doc-tests", "main-tests"} < times.keys()
+    assert int(times["seams"]) >= 1
