@@ -194,8 +194,8 @@ test: $(TEST_STEPS) ## unit tests, simulations and the main end-to-end tests; wi
 
 test-system: deps claim ## the other end-to-end tests, Python, Java, the browser and earlier releases; needs root
 	@scripts/steps.py '$(REPORTS)' 'lint-scripts licences prepare' \
-	  'released build test-code crates doc | test-peers java' \
-	  'system-tests' 'python | sweep-short java-tests' 'counts'
+	  'test-code released | build | test-peers java' \
+	  'system-tests | python java-tests | idle: sweep-short crates doc' 'counts'
 	@echo 'make test-system: all passed'
 
 hunt: prepare ## simulate fresh seeds of every scenario for HUNT_SECONDS, with overflow checks
