@@ -75,12 +75,12 @@ impl RegionArgs {
         out: &mut Output,
     ) -> Result<(), Failure> {
         let scheduling = client.scheduling().force(self.force);
-        let ids = scheduling.submit(self.order(common)?).await?;
-        if ids.is_empty() {
-            let object = serde_json::json!({"operator": null, "state": "done"});
-            return out.result(&object, "nothing to do: it is so already");
-        }
+        let order = self.order(common)?;
         if self.no_wait {
+            let ids = scheduling.submit(order).await?;
+            if ids.is_empty() {
+                return nothing_to_do(out);
+            }
             return ids.iter().try_for_each(|id| {
                 let object = serde_json::json!({"operator": id, "state": "running"});
                 out.result(&object, &format!("operator {id} has started: see `kv operators`"))
@@ -92,7 +92,11 @@ impl RegionArgs {
                 progress.show(&describe(running, &running.detail));
             }
         };
-        for done in scheduling.wait(&ids, show).await? {
+        let operators = scheduling.complete(order, show).await?;
+        if operators.is_empty() {
+            return nothing_to_do(out);
+        }
+        for done in operators {
             let mut line = describe(&done, "done");
             if !done.new_regions.is_empty() {
                 let new: Vec<String> = done.new_regions.iter().map(u64::to_string).collect();
@@ -121,6 +125,11 @@ impl RegionArgs {
             }
         })
     }
+}
+
+fn nothing_to_do(out: &mut Output) -> Result<(), Failure> {
+    let object = serde_json::json!({"operator": null, "state": "done"});
+    out.result(&object, "nothing to do: it is so already")
 }
 
 fn describe(operator: &pb::Operator, step: &str) -> String {

@@ -12,6 +12,7 @@ mod clear;
 mod client;
 mod many;
 mod members;
+mod order_goal;
 mod pipeline;
 mod placement;
 pub mod recover;

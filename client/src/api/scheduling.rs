@@ -12,8 +12,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::client::Client;
+use super::order_goal::Goal;
 use super::placement::Effect;
 use crate::connection::{Channel, MESSAGE_BYTES_MAX};
 use crate::pb::error::Kind;
@@ -28,13 +30,17 @@ pub use crate::pb::KeyGroup;
 /// Pauses between two looks at running operators double from the first to the second.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
+/// How long a lost order may show no result. Placement gives a split or a merge the same time.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a new replica of a lost order may catch up, also as in placement.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Requests to placement, which one of the client's addresses must lead to.
 ///
 /// # Errors
 /// An order that cannot be, or is dangerous, ends as [`Refusal::Refused`] with the reason. One whose
-/// operator was cancelled, timed out, or was lost with placement's leader ends as
-/// [`Error::Unknown`], since a store may have begun with it: the routes tell.
+/// operator was cancelled or timed out ends as [`Error::Unknown`], since a store may have begun with
+/// it: the routes tell. [`complete`](Self::complete) describes a change of placement's leader.
 #[derive(Clone, Copy)]
 pub struct Scheduling<'a> {
     client: &'a Client,
@@ -128,12 +134,21 @@ impl Scheduling<'_> {
     }
 
     /// Waits until all of these operators are done, and shows them to `progress` meanwhile. The
-    /// client's timeout holds for each look at them; they have deadlines of their own.
+    /// client's timeout holds for each look at them; they have deadlines of their own. A new
+    /// placement leader does not know the ids, which gives [`Error::Unknown`].
     pub async fn wait(
         &self,
         ids: &[u64],
-        mut progress: impl FnMut(&[pb::Operator]),
+        progress: impl FnMut(&[pb::Operator]),
     ) -> Result<Vec<pb::Operator>> {
+        self.wait_unless_lost(ids, progress).await?.ok_or_else(lost)
+    }
+
+    async fn wait_unless_lost(
+        &self,
+        ids: &[u64],
+        mut progress: impl FnMut(&[pb::Operator]),
+    ) -> Result<Option<Vec<pb::Operator>>> {
         let (mut running, mut done) = (ids.to_vec(), Vec::new());
         let mut pause = POLL_INTERVAL_MIN;
         while !running.is_empty() {
@@ -143,8 +158,7 @@ impl Scheduling<'_> {
                 Error::unknown(format!("the order was taken; since then: {}", error.message()))
             })?;
             if operators.len() < running.len() {
-                let lost = "placement has a new leader, which does not know the order";
-                return Err(Error::unknown(format!("{lost}: see `kv regions`")));
+                return Ok(None);
             }
             progress(&operators);
             running.clear();
@@ -165,18 +179,121 @@ impl Scheduling<'_> {
             }
         }
         done.sort_by_key(|operator| operator.id);
-        Ok(done)
+        Ok(Some(done))
     }
 
-    /// Gives any order and waits, within the client's timeout, until it is done. Returns the ids of
-    /// new regions.
+    /// Gives any order and waits for its operators, as [`submit`](Self::submit) and
+    /// [`wait`](Self::wait) do, but also through changes of placement's leader.
+    ///
+    /// If placement loses the order, this looks for its result in the routes, and gives the order
+    /// again. A split into parts is never given again, because it could split the region twice.
+    pub async fn complete(
+        &self,
+        order: Order,
+        progress: impl FnMut(&[pb::Operator]),
+    ) -> Result<Vec<pb::Operator>> {
+        let (goal, ids) = self.begin(order).await?;
+        self.finish(goal, ids, progress).await
+    }
+
+    /// Submits an order. There are no ids if the answer is lost and the order can be repeated.
+    async fn begin(&self, order: Order) -> Result<(Goal, Option<Vec<u64>>)> {
+        let compares = matches!(order, Order::SplitAt(_) | Order::Merge(_) | Order::MoveReplica(_));
+        let repeats = compares || matches!(order, Order::TransferLeader(_));
+        let before = if compares { self.regions_for(&order).await } else { Vec::new() };
+        let ids = match self.submit(order.clone()).await {
+            Err(Error::Unknown { .. }) if repeats => None,
+            ids => Some(ids?),
+        };
+        let id = ids.iter().flatten().next().copied().unwrap_or_default();
+        Ok((Goal { order, before, operator: pb::Operator { id, ..Default::default() } }, ids))
+    }
+
+    async fn finish(
+        &self,
+        mut goal: Goal,
+        ids: Option<Vec<u64>>,
+        mut progress: impl FnMut(&[pb::Operator]),
+    ) -> Result<Vec<pb::Operator>> {
+        let remember = |operators: &[pb::Operator]| {
+            goal.operator = operators.first().cloned().unwrap_or_default();
+            progress(operators);
+        };
+        if let Some(ids) = ids
+            && let Some(done) = self.wait_unless_lost(&ids, remember).await?
+        {
+            return Ok(done);
+        }
+        // A refusal of the repeated order says nothing about the lost one.
+        self.resume(&goal, progress).await.map_err(|error| {
+            Error::unknown(format!("the order may have begun; since then: {}", error.message()))
+        })
+    }
+
+    /// Continues an order that placement has lost.
+    async fn resume(
+        &self,
+        goal: &Goal,
+        mut progress: impl FnMut(&[pb::Operator]),
+    ) -> Result<Vec<pb::Operator>> {
+        let is_split_at = matches!(goal.order, Order::SplitAt(_));
+        let mut repeats = !matches!(goal.order, Order::SplitInto(_));
+        let (began, mut progressed, mut error) = (Instant::now(), Instant::now(), lost());
+        while progressed.elapsed() < RESUME_TIMEOUT {
+            let regions = self.regions_for(&goal.order).await;
+            // Placement must see a split at keys again, so that it keeps all of these borders.
+            if !(is_split_at && repeats)
+                && let Some(done) = goal.reached(&regions)
+            {
+                return Ok(vec![done]);
+            }
+            if repeats {
+                if goal.is_catching_up(&regions) && began.elapsed() < CATCH_UP_TIMEOUT {
+                    progressed = Instant::now();
+                }
+                match self.submit(goal.order.clone()).await {
+                    Ok(ids) => {
+                        match self.wait_unless_lost(&ids, &mut progress).await {
+                            Ok(None) => {}
+                            // Only the routes have the regions that the lost operators created.
+                            Ok(Some(_)) if is_split_at => repeats = false,
+                            Ok(Some(done)) => return Ok(done),
+                            // The lost operator has overtaken it, or somebody has cancelled it.
+                            Err(failure) => (error, repeats) = (failure, false),
+                        }
+                        progressed = Instant::now();
+                    }
+                    Err(failure @ Error::Unavailable { .. }) => return Err(failure),
+                    // Placement refuses while the stores work on the lost order.
+                    Err(failure) => error = failure,
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL_MAX).await;
+        }
+        Err(error)
+    }
+
+    /// The regions that `order` can concern. None if the routes are late: the order does not need them.
+    async fn regions_for(&self, order: &Order) -> Vec<pb::Region> {
+        let keys: &[Bytes] = if let Order::SplitAt(split) = order { &split.keys } else { &[] };
+        let start = keys.iter().min().cloned().unwrap_or_default();
+        let end = keys.iter().max().map(|key| [&key[..], &[0]].concat()).unwrap_or_default();
+        let client = self.client.with_timeout(self.client.timeout() / 4);
+        client.routes_in(start, end).await.map(|routes| routes.regions).unwrap_or_default()
+    }
+
+    /// [Completes](Self::complete) any order within the client's timeout. Returns the ids of new
+    /// regions.
     pub async fn carry_out(&self, order: Order) -> Result<Vec<u64>> {
         let timeout = self.client.timeout();
-        let deadline = tokio::time::Instant::now() + timeout;
-        let ids = self.submit(order).await?;
-        let late = |_| Error::unknown(format!("operators {ids:?} still run after {timeout:?}"));
-        let done =
-            tokio::time::timeout_at(deadline, self.wait(&ids, |_| ())).await.map_err(late)??;
+        let deadline = Instant::now() + timeout;
+        let (goal, ids) = self.begin(order).await?;
+        let finish = self.finish(goal, ids.clone(), |_| ());
+        let late = |_| match ids {
+            Some(ids) => Error::unknown(format!("operators {ids:?} still run after {timeout:?}")),
+            None => Error::unknown("placement has not answered the order: see `kv regions`"),
+        };
+        let done = tokio::time::timeout_at(deadline, finish).await.map_err(late)??;
         Ok(done.into_iter().flat_map(|operator| operator.new_regions).collect())
     }
 
@@ -220,7 +337,7 @@ impl Scheduling<'_> {
     /// Keeps the keys of `group` in one region from now on, and waits, within the client's timeout,
     /// until they are. [`Error::Unknown`] says why they are not; calling it again is always safe.
     pub async fn add_key_group(&self, group: KeyGroup) -> Result<()> {
-        let deadline = tokio::time::Instant::now() + self.client.timeout();
+        let deadline = Instant::now() + self.client.timeout();
         self.submit(Order::SetKeyGroup(group.clone())).await?;
         let mut step = "no answer in time".to_owned();
         let wait = self.wait_until_whole(&group.prefix, |next| next.clone_into(&mut step));
@@ -269,6 +386,10 @@ impl Scheduling<'_> {
     pub async fn set_limit(&self, limit: &str, value: Option<u64>) -> Result<()> {
         self.submit(Order::SetLimit(SetLimit { limit: limit.to_owned(), value })).await.map(drop)
     }
+}
+
+fn lost() -> Error {
+    Error::unknown("placement has a new leader, which does not know the order: see `kv regions`")
 }
 
 fn not_whole(why: &str) -> Error {

@@ -14,6 +14,7 @@ use flotilla_client::pb;
 use flotilla_client::pb::admin_server::AdminServer;
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::kv_server::{Kv, KvServer};
+use flotilla_client::pb::scheduling_server::SchedulingServer;
 use flotilla_client::pb::stores_server::StoresServer;
 use futures::Stream;
 use prost::Message;
@@ -24,6 +25,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::orders::{Orders, Placement};
 use crate::recover::AdminService;
 
 pub const CLUSTER: &str = "00112233445566778899aabbccddeeff";
@@ -105,6 +107,8 @@ pub struct ClusterState {
     pub given_up: Vec<u64>,
     /// Responses to the next membership changes; the last one is repeated.
     pub change_answers: VecDeque<pb::error::Kind>,
+    /// Without it the stores have no placement.
+    pub orders: Option<Orders>,
 }
 
 /// A cluster of scripted stores, which end with the test's runtime.
@@ -233,6 +237,7 @@ fn serve(store: u64, listener: TcpListener, state: Arc<Mutex<ClusterState>>) -> 
     let operators = AdminService { store, state: state.clone() };
     let admin = AdminServer::new(operators.clone());
     let stores = StoresServer::new(operators);
+    let placement = SchedulingServer::new(Placement(state.clone()));
     let service = KvServer::new(Service { store, state }).max_decoding_message_size(64 << 20);
     tokio::spawn(async move {
         let _alive = alive;
@@ -240,6 +245,7 @@ fn serve(store: u64, listener: TcpListener, state: Arc<Mutex<ClusterState>>) -> 
             .add_service(service)
             .add_service(admin)
             .add_service(stores)
+            .add_service(placement)
             .serve_with_incoming(incoming)
             .await
             .unwrap();

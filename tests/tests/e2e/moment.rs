@@ -1,13 +1,14 @@
 //! A captured moment never has a write without one that was acknowledged before it, whatever happens
 //! to regions and stores meanwhile.
 
+use crate::upgrade::old_programs;
 use bytes::Bytes;
 use flotilla_client::backup::{Moment, is_moment_lost};
 use flotilla_client::pb::backup_client::BackupClient;
 use flotilla_client::{Client, Op, lazy_channel, pb};
 use flotilla_harness::cluster::{Cluster, Options};
-use flotilla_harness::process::{Process, released};
-use flotilla_harness::{http, not_run, wait};
+use flotilla_harness::process::Process;
+use flotilla_harness::{http, wait};
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -288,12 +289,8 @@ async fn moments_keep_the_order_of_writes_with_peers_in_memory() {
 }
 
 #[tokio::test]
-async fn stores_of_version_0_2_give_no_moment_and_know_no_backup() {
-    let Some(programs) = released("0.2") else {
-        return not_run(
-            "the programs of version 0.2 are not built (`make released-0.2` builds them)",
-        );
-    };
+async fn stores_of_version_0_2_give_no_moment_and_know_no_backup_long() {
+    let Some(programs) = old_programs("0.2") else { return };
     let release = Some(&*Box::leak(programs.into_boxed_path()));
     let cluster = Cluster::start(Options { stores: 1, regions: 1, release, ..Options::default() });
     let cluster = cluster.await;
@@ -301,4 +298,21 @@ async fn stores_of_version_0_2_give_no_moment_and_know_no_backup() {
     let error = client.capture_moment().await.unwrap_err();
     assert!(error.message().contains("needs version 0.3"), "{error}");
     assert_eq!(client.last_backup().await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stores_of_version_0_4_give_a_moment_and_know_their_last_backup() {
+    let Some(programs) = old_programs("0.4") else { return };
+    let release = Some(&*Box::leak(programs.into_boxed_path()));
+    let cluster = Cluster::start(Options { stores: 1, regions: 2, release, ..Options::default() });
+    let cluster = cluster.await;
+    let client = cluster.client().await;
+    let writers = Writers::start(&client);
+    wait::until(WAIT_MAX, || writers.counts().iter().all(|count| *count >= 10)).unwrap();
+    writers.capture(&client).await.0.release().await;
+    drop(writers);
+
+    assert_eq!(client.last_backup().await.unwrap(), None);
+    cluster.kv(&["backup", cluster.dir().join("backup").to_str().unwrap()]);
+    assert!(client.last_backup().await.unwrap().is_some());
 }

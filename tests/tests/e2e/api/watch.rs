@@ -132,7 +132,7 @@ async fn watchers_see_every_change_once_through_failures_and_reshaping() {
     cluster.start_store(index);
     cluster.wait_ready(index).await;
     for child in children {
-        insist(async || super::ensure_merged(&client, child).await).await;
+        insist(async || client.scheduling().merge(child).await).await;
         all_go_on("a merge").await;
     }
     let (_, index) = leader(&cluster, &client).await;
@@ -419,7 +419,7 @@ async fn scans_and_snapshots_go_on_through_splits_and_merges() {
     assert_eq!(values, ["", ""]);
     assert_eq!(snapshot.page().await.unwrap().unwrap().records.len(), 2);
     for child in children {
-        insist(async || super::ensure_merged(&client, child).await).await;
+        insist(async || client.scheduling().merge(child).await).await;
     }
     for key in ["a", "c"] {
         client.put(key, "new").await.unwrap();

@@ -81,6 +81,33 @@ async fn region_ids_never_repeat_over_leader_changes() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn orders_outlast_the_leader_that_took_them() {
+    let mut cluster =
+        Cluster::start(Options { stores: 1, regions: 1, ..Options::separate() }).await;
+    let client = cluster.client().await.with_timeout(WAIT_MAX);
+    let right = client.scheduling().split_at(["m"]).await.unwrap()[0];
+    let address = cluster.placement_address();
+    for (order, regions) in [(format!("merge {right}"), 1), ("split --at a,b".to_owned(), 3)] {
+        let line = format!("--timeout 60s region {order}");
+        // The operator cannot end while the store is frozen.
+        cluster.process(0).pause();
+        let address = address.clone();
+        let run = std::thread::spawn(move || kv(&address, &Vec::from_iter(line.split(' '))));
+        while !run.is_finished() && !cluster.kv(&["--json", "operators"]).contains("running") {
+            sleep(Duration::from_millis(20)).await;
+        }
+        cluster.placement().kill();
+        cluster.placement().start();
+        cluster.process(0).resume();
+        let run = run.join().unwrap();
+        assert!(run.code == 0 && run.out.contains("done"), "{run:?}");
+        assert_eq!(client.routes().await.unwrap().regions.len(), regions);
+    }
+    let never = kv(&address, &["region", "merge", "999"]);
+    assert!(never.code == 3 && never.err.contains("there is no region 999"), "{never:?}");
+}
+
 /// `PLACEMENT_KILLS=24` makes it two minutes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_data_request_fails_while_leaders_are_killed_or_all_members_are_down() {
