@@ -6,6 +6,7 @@ use tonic::{Code, Status};
 use crate::{Error, KvError, Refusal};
 
 const KIND_METADATA: &str = "flotilla-kind";
+const TRANSIENT_METADATA: &str = "flotilla-transient";
 /// A status travels in a header, of which gRPC libraries take 8 KiB, and a byte may become three.
 const STATUS_BYTES_MAX: usize = 2_000;
 
@@ -21,6 +22,17 @@ pub struct MqError {
     pub kind: ErrorKind,
     /// For people.
     pub message: String,
+    pub(super) is_transient: bool,
+}
+
+impl MqError {
+    /// Marks a refusal that only says that a third party was silent during this attempt. Clients
+    /// repeat the call while they have time, and then return the refusal.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn transient(self) -> Self {
+        MqError { is_transient: true, ..self }
+    }
 }
 
 macro_rules! kinds {
@@ -39,7 +51,7 @@ macro_rules! kinds {
         impl MqError {
             $($(#[$doc])*
             pub fn $name(message: impl Into<String>) -> Self {
-                MqError { kind: ErrorKind::$kind, message: message.into() }
+                MqError { kind: ErrorKind::$kind, message: message.into(), is_transient: false }
             })*
         }
     };
@@ -85,7 +97,7 @@ impl From<Error> for MqError {
             Error::NotApplied { .. } | Error::Unavailable { .. } => ErrorKind::Unavailable,
             Error::Unknown { .. } => ErrorKind::Unknown,
         };
-        MqError { kind, message: error.message().to_owned() }
+        MqError { kind, message: error.message().to_owned(), is_transient: false }
     }
 }
 
@@ -99,10 +111,13 @@ impl From<KvError> for MqError {
 }
 
 impl From<MqError> for Status {
-    fn from(MqError { kind, mut message }: MqError) -> Self {
+    fn from(MqError { kind, mut message, is_transient }: MqError) -> Self {
         message.truncate(message.floor_char_boundary(STATUS_BYTES_MAX));
         let mut status = Status::new(KINDS[kind as usize].2, message);
         status.metadata_mut().insert(KIND_METADATA, MetadataValue::from_static(kind.name()));
+        if is_transient {
+            status.metadata_mut().insert(TRANSIENT_METADATA, MetadataValue::from_static("1"));
+        }
         status
     }
 }
@@ -112,7 +127,8 @@ impl From<Status> for MqError {
         let named = status.metadata().get(KIND_METADATA);
         if let Some((kind, ..)) = KINDS.iter().find(|kind| named.is_some_and(|name| name == kind.1))
         {
-            return MqError { kind: *kind, message: status.message().to_owned() };
+            let is_transient = status.metadata().contains_key(TRANSIENT_METADATA);
+            return MqError { kind: *kind, message: status.message().to_owned(), is_transient };
         }
         let message = crate::connection::describe(&status);
         match status.code() {

@@ -80,6 +80,11 @@ impl Remote {
                 Ok(Err(error)) => error,
                 Err(_) => MqError::unknown("no answer in time"),
             };
+            // A shortened attempt could turn the refusal into an unknown outcome.
+            if error.is_transient && Instant::now() + PAUSE + patience < deadline {
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            }
             match error.kind {
                 ErrorKind::Unknown => uncertain = call.effect != Effect::Read,
                 ErrorKind::Unavailable => {}

@@ -53,6 +53,10 @@ _KINDS: dict[str, type[errors.FlotillaError]] = {
 }
 
 
+class _TransientRefusalError(Exception):
+    """A third party was silent during one attempt. The call is repeated while there is time."""
+
+
 class Effect(Enum):
     """What follows when the answer to a call is lost."""
 
@@ -233,6 +237,8 @@ class Calls:
                     send = channel.unary_unary(method.path, None, method.response.FromString)
                     return send(request, timeout=patience, metadata=self._router.metadata())
             except grpc.RpcError as failure:
+                if "flotilla-transient" in trailers(failure):
+                    raise _TransientRefusalError(str(method.error(failure))) from None
                 raise method.error(failure) from None
 
         return self._retry(method.effect, attempt, timeout)
@@ -270,6 +276,14 @@ class Calls:
             server = self._servers[0]
             try:
                 return attempt(server, min(patience, deadline.left()))
+            except _TransientRefusalError as error:
+                # A shortened attempt could turn the refusal into an unknown outcome.
+                if deadline.left() > _PAUSE_SECONDS + patience:
+                    time.sleep(_PAUSE_SECONDS)
+                    continue
+                if in_doubt:
+                    raise errors.UnknownOutcomeError(f"no answer, and then: {error}") from None
+                raise errors.RefusedError(str(error)) from None
             except errors.UnknownOutcomeError as error:
                 in_doubt, why = True, str(error)
             except errors.NotAppliedError as error:

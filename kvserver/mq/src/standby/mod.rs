@@ -23,7 +23,8 @@ use prometheus::{IntCounter, IntGaugeVec, Opts};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A call has to tell that the primary is silent before its caller gives this server up.
+/// An attempt has to tell that the primary is silent before its caller gives this server up. The
+/// caller's timeout decides how many attempts the primary gets.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A call competes with the follower, which saves its progress in the same record.
@@ -159,10 +160,10 @@ impl Standbys {
             Role::Standby => {
                 let probe = async { self.connect(&old, PROBE_TIMEOUT).await?.epoch().await };
                 let epoch = probe.await.map_err(|error| {
-                    MqError::refused(format!(
-                        "{}; --force promotes without it, and loses what is not copied",
-                        of_primary(error).message
-                    ))
+                    let mut error = of_primary(error);
+                    error.kind = ErrorKind::Refused;
+                    error.message += "; --force promotes without it, and loses what is not copied";
+                    error
                 })?;
                 Ok(Some(ClusterRole { role: Role::Promoting, epoch, ..old }))
             }
@@ -218,11 +219,11 @@ impl Jobs for Standbys {
     }
 }
 
-/// The primary's silence is not this server's, so the caller should not try another.
+/// The primary's silence is not this server's, so the caller repeats the call here.
 fn of_primary(error: MqError) -> MqError {
     match error.kind {
         ErrorKind::Unavailable => {
-            MqError::refused(format!("the primary does not answer: {}", error.message))
+            MqError::refused(format!("the primary does not answer: {}", error.message)).transient()
         }
         _ => error,
     }

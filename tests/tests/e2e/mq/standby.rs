@@ -24,16 +24,13 @@ impl Site {
         Site { gate: Gate::start(&cluster, &[]).await, cluster, kv }
     }
 
-    fn standby(&self, words: &[&str]) -> Kv {
-        let first = ["--timeout", "30s", "mq", "--servers", &self.gate.address, "standby"];
+    fn standby(&self, timeout: &str, words: &[&str]) -> Kv {
+        let first = ["--timeout", timeout, "mq", "--servers", &self.gate.address, "standby"];
         kv(&self.cluster.placement_address(), &[&first, words].concat())
     }
 
-    /// The probe of the primary is short, and may fail on a loaded machine.
-    async fn order(&self, words: &[&str], answer: &str) {
-        let answered =
-            async || Some(self.standby(words)).filter(|run| !run.err.contains("does not answer"));
-        let Kv { out, err, .. } = eventually("the primary answers", answered).await;
+    fn order(&self, words: &[&str], answer: &str) {
+        let Kv { out, err, .. } = self.standby("30s", words);
         assert!(out.contains(answer) || err.contains(answer), "{words:?}: {out}{err}");
     }
 
@@ -97,9 +94,9 @@ async fn a_standby_follows_through_failures_and_is_promoted() {
     let (mut a, mut b) =
         tokio::join!(Site::start("/mq/default/m"), Site::start("/mq/default/kv/n/2"));
     let primary = a.cluster.placement_address();
-    b.order(&["follow", &primary], "has no queue cluster").await;
-    a.order(&["follow", &primary], "this Flotilla cluster").await;
-    b.order(&["promote"], "never been a standby").await;
+    b.order(&["follow", &primary], "has no queue cluster");
+    a.order(&["follow", &primary], "this Flotilla cluster");
+    b.order(&["promote"], "never been a standby");
     put_topic(&a.gate.mq, "orders").await.unwrap();
     a.gate
         .mq
@@ -109,8 +106,8 @@ async fn a_standby_follows_through_failures_and_is_promoted() {
     commit(&a.gate.mq, 1).await.unwrap();
     a.kv.put_list((0..2_500).map(|n| (format!("/mq/default/kv/n/{n}/b"), "v"))).await.unwrap();
     put_topic(&b.gate.mq, "own").await.unwrap();
-    b.order(&["follow", &primary], "--overwrite").await;
-    b.order(&["follow", &primary, "--overwrite"], "standby").await;
+    b.order(&["follow", &primary], "--overwrite");
+    b.order(&["follow", &primary, "--overwrite"], "standby");
     b.caught_up(&a).await;
     assert_eq!(put_topic(&b.gate.mq, "own").await.unwrap_err().kind, ErrorKind::Fenced);
     assert_eq!(commit(&b.gate.mq, 9).await.unwrap_err().kind, ErrorKind::Fenced);
@@ -122,9 +119,25 @@ async fn a_standby_follows_through_failures_and_is_promoted() {
     assert!(b.exports_its_lag());
     promotion_loses_nothing(&a, &b).await;
     eventually("the metric is gone", async || (!b.exports_its_lag()).then_some(())).await;
-    a.order(&["follow", &b.cluster.placement_address(), "--overwrite"], "standby").await;
+    a.order(&["follow", &b.cluster.placement_address(), "--overwrite"], "standby");
     a.caught_up(&b).await;
     forced_promotion_fences_later(&mut b, &mut a).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn orders_wait_for_a_primary_that_is_silent_for_longer_than_a_probe() {
+    let (primary, standby) = tokio::join!(Site::start("m"), Site::start("m"));
+    put_topic(&primary.gate.mq, "orders").await.unwrap();
+    standby.status("it answers", |_| true).await;
+    let (address, store) = (primary.cluster.placement_address(), primary.cluster.process(0));
+    for (words, answer) in [(&["follow", &address][..], "standby,"), (&["promote"], "primary,")] {
+        store.pause();
+        std::thread::scope(|scope| {
+            scope.spawn(|| standby.order(words, answer));
+            std::thread::sleep(Duration::from_secs(3));
+            store.resume();
+        });
+    }
 }
 
 async fn resumes_and_copies_anew(primary: &Site, standby: &mut Site) {
@@ -155,15 +168,13 @@ async fn promotion_loses_nothing(primary: &Site, standby: &Site) {
         }
         acknowledged
     });
-    standby.order(&["promote"], "primary, epoch 1").await;
+    standby.order(&["promote"], "primary, epoch 1");
     assert_eq!(commit(&primary.gate.mq, 0).await.unwrap_err().kind, ErrorKind::Fenced);
     assert!(standby.offset().await >= consumer.await.unwrap());
     commit(&standby.gate.mq, 20_000).await.unwrap();
-    standby.order(&["promote"], "primary, epoch 1").await;
-    standby
-        .order(&["follow", &primary.cluster.placement_address(), "--overwrite"], "demoted")
-        .await;
-    primary.order(&["promote"], "follow that first").await;
+    standby.order(&["promote"], "primary, epoch 1");
+    standby.order(&["follow", &primary.cluster.placement_address(), "--overwrite"], "demoted");
+    primary.order(&["promote"], "follow that first");
 }
 
 async fn forced_promotion_fences_later(primary: &mut Site, standby: &mut Site) {
@@ -173,10 +184,10 @@ async fn forced_promotion_fences_later(primary: &mut Site, standby: &mut Site) {
     copier.process.pause();
     commit(&primary.gate.mq, 20_001).await.unwrap();
     primary.cluster.kill_store(0);
-    let refused = standby.standby(&["promote"]);
+    let refused = standby.standby("12s", &["promote"]);
     assert!(refused.code == 3 && refused.err.contains("--force"), "{}", refused.err);
     standby.status("the lag grows", |status| status.lag_ms > Some(1_000)).await;
-    standby.order(&["promote", "--force"], "not fenced yet").await;
+    standby.order(&["promote", "--force"], "not fenced yet");
     commit(&standby.gate.mq, 30_000).await.unwrap();
     copier.process.resume();
 

@@ -131,12 +131,7 @@ async fn jobs_wait_after_a_restore_and_resume_after_a_restart() {
     let old = User { dir: primary.dir.clone(), ..old };
     let has = |user: &User, part| user.run("kv scan --prefix /mq --keys-only").out.contains(part);
     primary.ok("kv mq topic put first-topic --queues 1 --cluster prod");
-    // The primary has one second to answer the standby. Otherwise the command changes nothing.
-    until(|| {
-        let said = old.run(&format!("kv mq standby follow {} --cluster prod", primary.placement));
-        assert!(said.code == 0 || said.err.contains("the primary does not answer"), "{said:?}");
-        said.code == 0
-    });
+    old.ok(&format!("kv mq standby follow {} --cluster prod", primary.placement));
     until(|| has(&old, "first-topic"));
     old.ok("kv put /flotilla-restore mine && kv seq next ids && kv backup b");
     drop(old_cluster);

@@ -101,20 +101,10 @@ async fn a_standby_takes_over(site: &Site) {
     let settings = format!("[mq]\nprimary_tls_ca = {ca:?}\nprimary_token_file = {token:?}").leak();
     let standby = Cluster::start(Options { stores: 1, settings, ..Options::default() }).await;
     let person = Person { address: standby.store_address(0), flags: "--json".to_owned() };
-    // The primary has one second to answer the standby. Otherwise the command changes nothing.
-    let order = |words: &str| {
-        let attempt = || {
-            let done = person.run_within("60s", &format!("mq standby {words} --cluster prod"));
-            assert!(done.code == 0 || done.err.contains("the primary does not answer"), "{done:?}");
-            if done.code == 0 { Ok(done.out) } else { Err(done.err) }
-        };
-        wait::until(WAIT_MAX, attempt).unwrap()
-    };
-    order(&format!("follow {}", site.store(0)));
+    person.gets(&format!("mq standby follow {} --cluster prod", site.store(0)), 0, "");
     let is_copied = || person.run_within("60s", "mq topic get orders --cluster prod").code == 0;
     wait::until(WAIT_MAX, is_copied).unwrap();
-    let promoted = order("promote");
-    assert!(promoted.contains("primary"), "{promoted}");
+    person.gets("mq standby promote --cluster prod", 0, "primary");
     Person::certified(site, "users/root").gets("mq standby status --cluster prod", 0, "demoted");
 }
 

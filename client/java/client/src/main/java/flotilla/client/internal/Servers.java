@@ -6,6 +6,7 @@ import com.google.protobuf.Descriptors.FieldDescriptor;
 import com.google.protobuf.Message;
 import flotilla.client.BusyException;
 import flotilla.client.FlotillaException;
+import flotilla.client.RefusedException;
 import flotilla.client.UnavailableException;
 import flotilla.client.UnknownOutcomeException;
 import io.grpc.CallOptions;
@@ -111,6 +112,7 @@ public final class Servers {
         private long attemptMs;
         private int failures;
         private boolean inDoubt;
+        private Attempt last;
 
         Retries(IdempotencyLevel effect, long deadline) {
             this.effect = effect;
@@ -120,13 +122,19 @@ public final class Servers {
         }
 
         <T> CompletableFuture<T> run(Function<Attempt, CompletableFuture<T>> send) {
-            CompletableFuture<T> result = core.loop.retry(this::mayRepeat, () -> choose(deadline)
-                .thenCompose(server -> send.apply(new Attempt(server, effect, Math.min(attemptMs, deadline - Loop.now())))));
+            CompletableFuture<T> result = core.loop.retry(this::mayRepeat, () -> choose(deadline).thenCompose(server -> {
+                last = new Attempt(server, effect, Math.min(attemptMs, deadline - Loop.now()));
+                return send.apply(last);
+            }));
             return Futures.recover(result, error -> inDoubt, error ->
                 Futures.failed(new UnknownOutcomeException("the call may or may not be applied: " + error.getMessage())));
         }
 
         private boolean mayRepeat(Throwable error) {
+            if (error instanceof RefusedException && last != null && last.isTransient) {
+                // A shortened attempt could turn the refusal into an unknown outcome.
+                return Loop.now() + ANSWER_MS + attemptMs < deadline;
+            }
             inDoubt |= error instanceof UnknownOutcomeException;
             if (++failures % Math.max(order.size(), 1) == 0) {
                 attemptMs = Math.min(2 * attemptMs, Loop.NEVER);
@@ -141,6 +149,8 @@ public final class Servers {
         final ManagedChannel channel;
         final Metadata headers;
         final long timeoutMs;
+        /** It was refused only because a third party was silent. */
+        boolean isTransient;
         private final String server;
         private final IdempotencyLevel effect;
         private volatile boolean sent;
@@ -168,6 +178,7 @@ public final class Servers {
         }
 
         FlotillaException explain(Throwable failure) {
+            isTransient = !Rpc.trailer(failure, "flotilla-transient").isEmpty();
             boolean harmless = !sent || effect == IdempotencyLevel.NO_SIDE_EFFECTS;
             FlotillaException error = ServiceErrors.of(server, failure, harmless);
             if (Rpc.code(failure) == Status.Code.DEADLINE_EXCEEDED) {
