@@ -5,16 +5,18 @@ mod timed;
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use flotilla_benches::cases::calls::{self, Verb};
-use flotilla_benches::cases::{client, frames};
+use flotilla_benches::cases::client;
+use flotilla_benches::cases::frames::{self, Requests};
 use flotilla_client::Rpc;
 use timed::time;
 
 fn forms(criterion: &mut Criterion) {
-    for one_request in [true, false] {
-        time(criterion, frames::encode_requests(one_request));
-        time(criterion, frames::decode_requests(one_request));
+    for requests in [Requests::Batched, Requests::Single, Requests::Stamped] {
+        time(criterion, frames::encode_requests(requests));
+        time(criterion, frames::decode_requests(requests));
     }
     time(criterion, frames::commands());
+    time(criterion, frames::stamped_commands());
     time(criterion, frames::envelopes());
     time(criterion, client::route());
     time(criterion, client::pack());

@@ -1,6 +1,6 @@
-//! The KV state machine: 24 groups with one command of 100 puts each, as one batch.
+//! The KV state machine: 24 groups with 100 stamped puts each, as one batch.
 
-use super::Case;
+use super::{Case, stamps};
 use crate::keys::spread_key;
 use bytes::Bytes;
 use flotilla_client::pb;
@@ -51,7 +51,7 @@ fn keys_by_group(keys: u64) -> Vec<Vec<Bytes>> {
     groups
 }
 
-fn batch(keys: &[Vec<Bytes>], round: u64) -> Vec<GroupApply> {
+fn batch(keys: &[Vec<Bytes>], round: u64, command_puts: u64) -> Vec<GroupApply> {
     let value = Bytes::from_static(b"sixteen bytes...");
     let apply = |(number, keys): (usize, &Vec<Bytes>)| {
         let group = number as u64 + 1;
@@ -59,20 +59,34 @@ fn batch(keys: &[Vec<Bytes>], round: u64) -> Vec<GroupApply> {
         let mixed = |i: u64| (round * PUTS + i).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         let at = |i: u64| keys[(mixed(i) % keys.len() as u64) as usize].clone();
         let put = |i| pb::Write { key: at(i), value: Some(value.clone()), update: None };
-        let writes = pb::WriteBatch { writes: (0..PUTS).map(put).collect() };
-        let batch = Bytes::from(writes.encode_to_vec());
+        let command = |first: u64| {
+            let end = first + command_puts;
+            let writes = pb::WriteBatch { writes: (first..end).map(put).collect() };
+            let batch = Bytes::from(writes.encode_to_vec());
+            let stamp = stamps::numbered((round - 1) * PUTS + end);
+            stamp::encode_write(stamp, &Command { region: group, epoch: EPOCH, batch })
+        };
+        let commands = (0..PUTS).step_by(command_puts as usize).map(command).collect();
         let position = LogPosition { index: round, term: 1 };
-        let stamp = pb::Stamp { writer: 1, number: round, fences: 0 };
-        let command = stamp::encode_write(stamp, &Command { region: group, epoch: EPOCH, batch });
-        let entries = vec![ApplyEntry { position, commands: vec![command], members: None }];
+        let entries = vec![ApplyEntry { position, commands, members: None }];
         GroupApply { answer: true, ..GroupApply::new(GroupId(group), entries, position) }
     };
     keys.iter().enumerate().map(apply).collect()
 }
 
+/// Only a stamped write leaves a receipt. A stamp's number is the revision of its last put.
+fn assert_receipt(state_machine: &KvStateMachine) {
+    let revision = state_machine.revision(GroupId(1)).expect("the group exists");
+    let (stamp, after) = (Some(stamps::numbered(revision)), revision - 1);
+    let settle =
+        pb::Settle { stamp, region: 1, version: EPOCH.version, after, ..Default::default() };
+    assert_eq!(state_machine.receipts().verdict(&settle, None), stamp::Verdict::Applied(revision));
+}
+
 fn case(
     name: &str,
     keys: u64,
+    command_puts: u64,
     open: impl FnOnce(&std::path::Path) -> Arc<dyn Engine>,
 ) -> Case<Vec<GroupApply>> {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -88,12 +102,13 @@ fn case(
         GROUPS * PUTS,
         move || {
             round += 1;
-            batch(&keys, round)
+            batch(&keys, round, command_puts)
         },
         move |mut batch| {
             // Moved into the closure, so that the folder is removed after the engine is closed.
             let _ = &dir;
             state_machine.apply(&mut batch).expect("the engine writes");
+            assert_receipt(&state_machine);
         },
     )
 }
@@ -105,19 +120,25 @@ pub(super) fn open_in_memory(dir: &std::path::Path) -> Arc<dyn Engine> {
 /// A table over an engine in memory, few keys.
 #[must_use]
 pub fn memory() -> Case<Vec<GroupApply>> {
-    case("memory", FEW_KEYS, open_in_memory)
+    case("memory", FEW_KEYS, PUTS, open_in_memory)
+}
+
+/// The same with a command for each put, so that each put leaves a receipt.
+#[must_use]
+pub fn single_puts() -> Case<Vec<GroupApply>> {
+    case("memory, a stamped command a put", FEW_KEYS, 1, open_in_memory)
 }
 
 /// A table over an engine in memory, 1 M keys.
 #[must_use]
 pub fn memory_large() -> Case<Vec<GroupApply>> {
-    case("memory, 1 M keys", KEYS, open_in_memory)
+    case("memory, 1 M keys", KEYS, PUTS, open_in_memory)
 }
 
 /// A table of at most `table_bytes` over RocksDB, 1 M keys.
 #[must_use]
 pub fn rocksdb(name: &str, table_bytes_max: usize) -> Case<Vec<GroupApply>> {
-    case(&format!("{name}, 1 M keys"), KEYS, |dir| {
+    case(&format!("{name}, 1 M keys"), KEYS, PUTS, |dir| {
         open_rocks(dir, table_bytes_max).expect("an empty engine opens")
     })
 }

@@ -42,12 +42,20 @@ pub fn route() -> Case<()> {
     Case::new("client/route", OPS, || (), run)
 }
 
-/// 100 puts over 24 regions: routed, packed into one frame, answered.
+/// 100 stamped puts over 24 regions: routed, packed into one frame, answered.
 #[must_use]
 pub fn pack() -> Case<()> {
     let mut packing = packing();
     let value = Bytes::from_static(b"sixteen bytes...");
     let puts: Vec<(Bytes, Bytes)> = (0..OPS).map(|i| (spread_key(i), value.clone())).collect();
+    // The first answers tell the client that the regions take stamps.
+    for stamped in [false, true] {
+        let frames = packing.pack(&puts);
+        for request in frames.iter().flat_map(|frame| &frame.requests) {
+            assert_eq!(request.stamp.is_some_and(|stamp| stamp.writer != 0), stamped);
+        }
+        packing.answer(&frames);
+    }
     let run = move |()| {
         let frames = packing.pack(&puts);
         assert_eq!(packing.answer(&frames), puts.len(), "every put is answered");

@@ -1,11 +1,11 @@
 //! Encoding and decoding: the client's frames, the log's commands, the frames between stores.
 
-use super::Case;
+use super::{Case, stamps};
 use crate::keys::spread_key;
 use bytes::Bytes;
 use flotilla_client::pb;
-use flotilla_kvserver::kv::Epoch;
 use flotilla_kvserver::kv::command::{self, Command};
+use flotilla_kvserver::kv::{Epoch, stamp};
 use flotilla_raftstore::commands::{pack, unpack};
 use flotilla_raftstore::transport::grpc::frame::{self, Link};
 use flotilla_raftstore::{ClusterId, Envelope, GroupId, Payload, ReplicaId, StoreId};
@@ -28,27 +28,45 @@ fn request(id: u64, writes: Bytes) -> pb::Request {
     pb::Request { id, region: 7, epoch, writes, ..Default::default() }
 }
 
-fn frame_of(one_request: bool) -> (pb::RequestFrame, &'static str) {
-    if one_request {
-        (pb::RequestFrame { requests: vec![request(1, writes(0..OPS))] }, "100 puts in a request")
-    } else {
-        let requests = (0..OPS).map(|i| request(i, writes(i..i + 1))).collect();
-        (pb::RequestFrame { requests }, "a request a put")
+/// How a frame carries its puts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Requests {
+    /// All in one request.
+    Batched,
+    /// Each in a request of its own.
+    Single,
+    /// Each in a request of its own, with a stamp.
+    Stamped,
+}
+
+fn frame_of(kind: Requests) -> (pb::RequestFrame, &'static str) {
+    let single = |i| request(i, writes(i..i + 1));
+    let stamped = |i| pb::Request { stamp: Some(stamps::numbered(i)), ..single(i) };
+    let (requests, name) = match kind {
+        Requests::Batched => (vec![request(1, writes(0..OPS))], "100 puts in a request"),
+        Requests::Single => ((0..OPS).map(single).collect(), "a request a put"),
+        Requests::Stamped => ((0..OPS).map(stamped).collect(), "a stamped request a put"),
+    };
+    let frame = pb::RequestFrame { requests };
+    let sent = pb::RequestFrame::decode(Bytes::from(frame.encode_to_vec()));
+    for request in sent.expect("it was encoded here").requests {
+        assert_eq!(request.stamp.is_some(), kind == Requests::Stamped, "{name}");
     }
+    (frame, name)
 }
 
 /// Encodes a client's frame.
 #[must_use]
-pub fn encode_requests(one_request: bool) -> Case<()> {
-    let (frame, name) = frame_of(one_request);
+pub fn encode_requests(requests: Requests) -> Case<()> {
+    let (frame, name) = frame_of(requests);
     let run = move |()| drop(black_box(frame.encode_to_vec()));
     Case::new(format!("frame/encode, {name}"), OPS, || (), run)
 }
 
 /// Decodes it at the server.
 #[must_use]
-pub fn decode_requests(one_request: bool) -> Case<()> {
-    let (frame, name) = frame_of(one_request);
+pub fn decode_requests(requests: Requests) -> Case<()> {
+    let (frame, name) = frame_of(requests);
     let bytes = Bytes::from(frame.encode_to_vec());
     let run = move |()| {
         let frame = pb::RequestFrame::decode(bytes.clone()).expect("it was encoded here");
@@ -61,21 +79,37 @@ pub fn decode_requests(one_request: bool) -> Case<()> {
 /// decoded for the apply.
 #[must_use]
 pub fn commands() -> Case<()> {
+    through_the_log("a put", Command::encode, |bytes| bytes)
+}
+
+/// The same with a stamp. The command decodes only if a stamp stands before it.
+#[must_use]
+pub fn stamped_commands() -> Case<()> {
+    let header_bytes = stamps::header_bytes();
+    let encode = |command: &Command| stamp::encode_write(stamps::numbered(1), command);
+    through_the_log("a stamped put", encode, move |bytes| bytes.slice(header_bytes..))
+}
+
+fn through_the_log(
+    what: &str,
+    encode: impl Fn(&Command) -> Bytes + 'static,
+    skip_header: impl Fn(Bytes) -> Bytes + 'static,
+) -> Case<()> {
     let batches: Vec<Bytes> = (0..OPS).map(|i| writes(i..i + 1)).collect();
     let run = move |()| {
         let log = |batch: &Bytes| {
             command::check_batch(batch).expect("a legal batch");
             let epoch = Epoch { version: 1, members: 1 };
-            Command { region: 7, epoch, batch: batch.clone() }.encode()
+            encode(&Command { region: 7, epoch, batch: batch.clone() })
         };
         let commands: Vec<Bytes> = batches.iter().map(log).collect();
         let entry = pack(commands.iter());
         for bytes in unpack(&entry).expect("it was packed here") {
-            let command = Command::decode(&bytes).expect("it was encoded here");
+            let command = Command::decode(&skip_header(bytes)).expect("it was encoded here");
             command::writes(&command.batch).for_each(|write| drop(black_box(write)));
         }
     };
-    Case::new("command/a put through the log's forms", OPS, || (), run)
+    Case::new(format!("command/{what} through the log's forms"), OPS, || (), run)
 }
 
 /// Packs and unpacks a round's appends to one follower.

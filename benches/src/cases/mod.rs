@@ -1,5 +1,5 @@
-//! The cases of the micro-benchmarks. All are timed with criterion (`benches/benches`); those that
-//! depend on neither disk nor clock are also measured in instructions (`counts`).
+//! The cases of the micro-benchmarks. Most are timed with criterion (`benches/benches`); those that
+//! depend on neither disk nor clock are measured in instructions (`counts`).
 //!
 //! - [`shard`]: rounds of three shards in lockstep, writes and read barriers.
 //! - [`apply`]: the KV state machine over its engines.
@@ -12,10 +12,12 @@ pub mod calls;
 pub mod client;
 pub mod frames;
 pub mod shard;
+mod stamps;
 
 use calls::Verb;
 use flotilla_client::Rpc;
 use flotilla_raftstore::ReadMode;
+use frames::Requests;
 
 /// A benchmark: a function that makes the input, and the measured function.
 pub struct Case<I> {
@@ -74,24 +76,30 @@ impl<I: 'static> From<Case<I>> for Counted {
 pub type MakeCounted = fn() -> Counted;
 
 /// All deterministic cases. They are functions because making some of them takes a while.
-pub const COUNTED: [MakeCounted; 17] = [
+pub const COUNTED: [MakeCounted; 23] = [
     || shard::writes(1, 24).into(),
     || shard::writes(24, 24).into(),
     || shard::writes(1_000, 1_000).into(),
     || shard::barriers(20, 24, ReadMode::Linearizable).into(),
     || shard::barriers(20, 24, ReadMode::Lease).into(),
     || apply::memory().into(),
-    || frames::encode_requests(true).into(),
-    || frames::encode_requests(false).into(),
-    || frames::decode_requests(true).into(),
-    || frames::decode_requests(false).into(),
+    || apply::single_puts().into(),
+    || frames::encode_requests(Requests::Batched).into(),
+    || frames::encode_requests(Requests::Single).into(),
+    || frames::encode_requests(Requests::Stamped).into(),
+    || frames::decode_requests(Requests::Batched).into(),
+    || frames::decode_requests(Requests::Single).into(),
+    || frames::decode_requests(Requests::Stamped).into(),
     || frames::commands().into(),
+    || frames::stamped_commands().into(),
     || frames::envelopes().into(),
     || client::route().into(),
     || client::pack().into(),
     || calls::one_by_one(Verb::Put, Rpc::Unary).into(),
     || calls::one_by_one(Verb::Get, Rpc::Unary).into(),
     || calls::one_by_one(Verb::Put, Rpc::Stream).into(),
+    || calls::stamped_puts(Rpc::Unary).into(),
+    || calls::stamped_puts(Rpc::Stream).into(),
     // Not streamed gets: their count differs by 8 % between runs on a busy machine.
 ];
 

@@ -34,7 +34,7 @@ pub struct Cli {
     /// Operations in flight
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u16).range(1..=8_192))]
     in_flight: u16,
-    /// Compare with the gates of the programs in this directory, and not with the KV API
+    /// Compare with the gates of the optimised build in this directory, and not with the KV API
     #[arg(long, value_name = "DIR")]
     against: Option<PathBuf>,
 }

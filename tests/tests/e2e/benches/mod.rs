@@ -1,5 +1,6 @@
 //! The benchmark programs, and RocketMQ's and Pulsar's own programs against the gates.
 
+mod counts;
 mod interrupt;
 mod pulsar_programs;
 mod restored;

@@ -3,11 +3,11 @@
 //!
 //! Times are noisy on a shared machine, while instruction counts hardly differ. Each case
 //! runs twice under valgrind, each time in a new process: with all inputs prepared but no run, and
-//! with all runs. The difference is the cost of the runs.
+//! with all runs. The difference is the cost of the runs. Each core counts one case at a time.
 //!
 //! 1. `counts update` writes the table. `counts check` compares with it, and fails when a count has
 //!    grown by more than the tolerance. Counts of another compiler or processor family are only
-//!    shown.
+//!    shown; with `CI` set, they fail the check.
 //! 2. `counts run CASE RUNS` is the process that valgrind runs.
 
 mod table;
@@ -18,6 +18,8 @@ use flotilla_benches::{Error, files};
 use flotilla_harness::programs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 use table::{Line, Verdict};
 
 /// Runs of a case that are counted.
@@ -34,6 +36,8 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Fail when a count is higher than in the table.
+    ///
+    /// With the variable CI set, also fail when the table is of another compiler or processor family.
     Check {
         /// The table.
         #[arg(long, default_value = "docs/internals/instructions.md")]
@@ -93,11 +97,30 @@ fn check(path: &Path, tolerance: f64) -> Result<(), Error> {
     let text = std::fs::read_to_string(path)
         .map_err(Error::system(format!("cannot read {}", path.display())))?;
     let kept = table::read(&text).map_err(Error::Cluster)?;
+    let compiler = compiler();
+    let mismatch = (kept.compiler != compiler)
+        .then(|| format!("the table is of {}, this is {compiler}", kept.compiler));
+    let is_ci = std::env::var_os("CI").is_some_and(|value| !value.is_empty());
+    if is_ci && let Some(mismatch) = &mismatch {
+        return Err(Error::Cluster(format!(
+            "cannot compare, and CI is set: {mismatch}. Use the table's compiler and processor \
+             family, or run `make counts-update` with these and commit {}",
+            path.display()
+        )));
+    }
     let verdicts = table::compare(&kept.lines, &count_all()?, tolerance);
     verdicts.iter().for_each(|verdict| println!("{verdict}"));
-    if kept.compiler != compiler() {
-        println!("not compared: the table is of {}, this is {}", kept.compiler, compiler());
+    if let Some(mismatch) = mismatch {
+        println!("not compared: {mismatch}");
         return Ok(());
+    }
+    for verdict in &verdicts {
+        if let Verdict::New { now } = verdict {
+            let (path, name) = (path.display(), &now.name);
+            eprintln!(
+                "cannot compare: {path} has no row for `{name}`; `make counts-update` adds it"
+            );
+        }
     }
     let grown = verdicts.iter().filter(|verdict| verdict.is_failure()).count();
     if verdicts.iter().any(|verdict| matches!(verdict, Verdict::Shrunk { .. })) {
@@ -114,17 +137,30 @@ fn check(path: &Path, tolerance: f64) -> Result<(), Error> {
 }
 
 fn count_all() -> Result<Vec<Line>, Error> {
-    let mut lines = Vec::new();
-    for (number, make) in COUNTED.into_iter().enumerate() {
-        let Counted { name, operations, .. } = make();
-        eprintln!("counting {name}");
-        let (without, with) = (instructions(number, 0)?, instructions(number, RUNS)?);
-        let counted = with.checked_sub(without).ok_or_else(|| {
-            Error::Cluster(format!("{name}: {without} instructions without runs, {with} with"))
-        })?;
-        lines.push(Line { name, count: counted / (RUNS as u64 * operations) });
-    }
-    Ok(lines)
+    let next = AtomicUsize::new(0);
+    let work = || {
+        let cases = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        let stop_all = |_: &Error| next.store(COUNTED.len(), Ordering::Relaxed);
+        let cases = cases.take_while(|case| *case < COUNTED.len());
+        Vec::from_iter(cases.map(|case| (case, count(case).inspect_err(stop_all))))
+    };
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    let mut lines: Vec<_> = thread::scope(|scope| {
+        let workers: Vec<_> = (0..cores.min(COUNTED.len())).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().expect("no case panics")).collect()
+    });
+    lines.sort_by_key(|(case, _)| *case);
+    lines.into_iter().map(|(_, line)| line).collect()
+}
+
+fn count(case: usize) -> Result<Line, Error> {
+    let Counted { name, operations, .. } = COUNTED[case]();
+    eprintln!("counting {name}");
+    let (without, with) = (instructions(case, 0)?, instructions(case, RUNS)?);
+    let counted = with.checked_sub(without).ok_or_else(|| {
+        Error::Cluster(format!("{name}: {without} instructions without runs, {with} with"))
+    })?;
+    Ok(Line { name, count: counted / (RUNS as u64 * operations) })
 }
 
 /// Instructions of a process with `runs` runs.
@@ -135,7 +171,7 @@ fn instructions(case: usize, runs: usize) -> Result<u64, Error> {
         .args(["counts", "run", &case.to_string(), &runs.to_string()])
         .stdin(Stdio::null())
         .output()
-        .map_err(Error::system("cannot start valgrind"))?;
+        .map_err(Error::system("cannot start valgrind (install the package `valgrind`)"))?;
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     // `==PID== Collected : 123456`
     let collected = text.lines().find_map(|line| line.split_once("Collected : "));

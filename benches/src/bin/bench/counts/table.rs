@@ -36,7 +36,13 @@ pub fn write(lines: &[Line], compiler: &str) -> String {
          `make counts` and `make test-system` compare the current code with this table, and fail if a count is more\n\
          than 3 % higher. If the increase is intended, run `make counts-update`, which rewrites this page,\n\
          and give the reason in the commit message. With another compiler or processor family, the counts are\n\
-         only shown and not checked.\n\n\
+         only shown and not checked; if `CI` is set and not empty, the check fails instead. It always fails if a row\n\
+         or valgrind is missing.\n\n\
+         A client stamps its puts, so that it can settle one whose answer is lost. The rows that say `stamped` have\n\
+         stamps, and so do `apply/memory` and `client/pack`. These cases fail if their puts are not stamped.\n\
+         The `call/put` rows use a store that takes no stamps, and have 512 puts in flight. The `call/stamped put` rows\n\
+         have fewer, so that no put times out under valgrind. Fewer puts then share a log entry, so the difference\n\
+         between these rows is not the cost of a stamp.\n\n\
          {COMPILER}{compiler}.\n\n\
          {table}"
     )
