@@ -45,6 +45,10 @@ pub struct Options {
     /// Run no rounds. Print the errors and waits of clients for each of --sicknesses
     #[arg(long, conflicts_with = "faults")]
     table: bool,
+    /// Also fail if a put or get waits over 3 s in two runs of a row. Only a row with such a wait
+    /// runs again. The rows of etcd are not judged
+    #[arg(long, requires = "table")]
+    check: bool,
     /// The program etcd, which then gets the same faults
     #[arg(long, value_name = "FILE", requires = "table")]
     etcd: Option<PathBuf>,
@@ -143,7 +147,8 @@ pub async fn run(options: &Options, directory: &Path) -> Result<()> {
         let reads =
             if options.lease_reads { Consistency::Lease } else { Consistency::Linearizable };
         let (network, etcd) = (&mut network, etcd.as_deref());
-        let mut table = Table { network, members, installed, etcd, directory, reads };
+        let wait_max = options.check.then_some(sick::WAIT_MAX);
+        let mut table = Table { network, members, installed, etcd, directory, reads, wait_max };
         for &deployment in or_all(&options.deployments) {
             table.print(deployment, or_all(&options.sicknesses)).await?;
         }

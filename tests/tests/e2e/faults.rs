@@ -37,3 +37,10 @@ fn peers_survive_a_partition() {
 fn stores_and_placement_survive_a_kill() {
     assert_passes("--deployments placement --faults kill");
 }
+
+#[test]
+fn only_the_table_has_waits_to_check() {
+    let output = command("faults").arg("--check").output().unwrap();
+    assert_eq!(output.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("--table"));
+}

@@ -17,7 +17,7 @@ const RECOVERED: Duration = Duration::from_secs(3);
 pub(super) const FLOOD_BYTES: usize = 63 << 10;
 
 /// What one kind of call has met.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Noticed {
     pub errors: Vec<String>,
     pub longest: Duration,

@@ -2,7 +2,7 @@
 
 use super::callers::{FLOOD_BYTES, Recorder, Report};
 use super::sickness::{Sickness, Victims};
-use super::{MAIN_CALLS, post};
+use super::{HTTP_CALLS, JAVA_CALLS, LARGE_CALLS, MAIN_CALLS, PYTHON_CALLS, post};
 use crate::faults::cluster::{Cluster, Deployment, store_address, store_on};
 use crate::faults::driver::{Driver, Reply, Request};
 use crate::faults::languages::{Drivers, Language};
@@ -20,10 +20,10 @@ use tokio::task::JoinSet;
 const PREFIX: &str = "sick/";
 /// A new process needs more CPU time than a call.
 const STATUS_PAUSE: Duration = Duration::from_millis(100);
-const HTTP_CALLS: [(&str, &str); 3] = [
-    ("/v1/put", r#"{"key":"sick/http","value":"v"}"#),
-    ("/v1/get", r#"{"key":"sick/http"}"#),
-    ("/v1/txn", r#"{"then":[{"op":"add","key":"sick/http-counter"}]}"#),
+const HTTP_REQUESTS: [(&str, &str, &str); 3] = [
+    (HTTP_CALLS, "/v1/put", r#"{"key":"sick/http","value":"v"}"#),
+    (HTTP_CALLS, "/v1/get", r#"{"key":"sick/http"}"#),
+    ("HTTP transactions", "/v1/txn", r#"{"then":[{"op":"add","key":"sick/http-counter"}]}"#),
 ];
 
 /// Makes the largest minority of a region's replicas sick, with its leader, and heals them.
@@ -56,10 +56,10 @@ pub(super) async fn observe(
         }
     });
     if cluster.deployment != Deployment::Secure {
-        for (path, body) in HTTP_CALLS {
+        for (kind, path, body) in HTTP_REQUESTS {
             let (own, door) = (recorder.clone(), store_address(healthy[0]));
             callers.spawn(async move {
-                while own.call("HTTP", async { post(&door, path, body).await.map(drop) }).await {}
+                while own.call(kind, async { post(&door, path, body).await.map(drop) }).await {}
             });
         }
     }
@@ -117,8 +117,11 @@ async fn start_callers(
     let mut callers = JoinSet::new();
     for (language, [plain, transactions, watch, snapshot]) in [
         (Language::Rust, [MAIN_CALLS, "transactions", "watch", "snapshot"]),
-        (Language::Python, ["Python", "Python", "Python watch", "Python snapshot"]),
-        (Language::Java, ["Java", "Java", "Java watch", "Java snapshot"]),
+        (
+            Language::Python,
+            [PYTHON_CALLS, "Python transactions", "Python watch", "Python snapshot"],
+        ),
+        (Language::Java, [JAVA_CALLS, "Java transactions", "Java watch", "Java snapshot"]),
     ] {
         for (kind, request) in [
             (plain, Request::Put("sick/put", 1)),
@@ -144,7 +147,11 @@ async fn start_callers(
         );
     }
     let (large, own) = (client.clone(), recorder.clone());
-    callers.spawn(async move { while own.call("large values", put_and_get(&large)).await {} });
+    callers.spawn(async move {
+        while own.call(LARGE_CALLS, put_large(&large)).await
+            && own.call(LARGE_CALLS, get_large(&large)).await
+        {}
+    });
     let (guard, own) = (client.lock("sick/lock").acquire().await?, recorder.clone());
     callers.spawn(async move {
         while own.call("lock", check_lock(&client, &guard)).await {}
@@ -164,8 +171,12 @@ async fn run_status(addresses: String, variables: Vec<(&'static str, PathBuf)>) 
 }
 
 /// The value takes several packets.
-async fn put_and_get(client: &Client) -> Result<()> {
+async fn put_large(client: &Client) -> Result<()> {
     client.put("sick/value", vec![0; 4 << 10]).await?;
+    Ok(())
+}
+
+async fn get_large(client: &Client) -> Result<()> {
     Ok(require(client.get("sick/value").await?.value.is_some(), "the value is lost")?)
 }
 
