@@ -46,9 +46,10 @@ class Values(unittest.TestCase):
     def test_helm_accepts_the_chart(self) -> None:
         run("helm", "lint", "--strict", CHART, "--set=image.repository=flotilla")
 
-    def test_the_values_of_version_0_3_are_accepted(self) -> None:
-        values = Path(__file__).parents[2] / "tests/fixtures/0.3/values.yaml"
-        run("helm", "template", CHART, f"--values={values}", "--set=image.repository=flotilla")
+    def test_the_values_of_each_release_are_accepted(self) -> None:
+        for version in ("0.3", "0.4"):
+            values = Path(__file__).parents[2] / f"tests/fixtures/{version}/values.yaml"
+            run("helm", "template", CHART, f"--values={values}", "--set=image.repository=flotilla")
 
     def test_the_node_name_reaches_every_caller(self) -> None:
         values = "image.repository=a,tls.secretName=t,monitoring.prometheus=true,restore.path=b"

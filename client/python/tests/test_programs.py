@@ -1,5 +1,6 @@
 """The programs as an administrator meets them: settings, key files, second starts, going back."""
 
+import itertools
 import os
 import re
 import shlex
@@ -9,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from cluster import PATIENCE, Cluster, program, until
+from cluster import FEATURE_LEVEL, PATIENCE, Cluster, program, until
 
 ROOT = Path(__file__).parents[3]
 # A playground with one store uses its base port, and the port 10 above it.
@@ -27,14 +28,18 @@ def kv(port: int, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
     return run(program("kv"), "--placement", f"127.0.0.1:{port}", "--timeout", "30s", *arguments)
 
 
-@pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> int:
+def playground_port(directory: Path) -> int:
     """The first of consecutive free ports."""
-    source = Cluster(tmp_path_factory.getbasetemp(), stores=0)
+    source = Cluster(directory, stores=0)
     while True:
         ports = [int(source.reserve().rpartition(":")[2]) for _ in range(PLAYGROUND_PORTS)]
         if ports == list(range(ports[0], ports[0] + PLAYGROUND_PORTS)):
             return ports[0]
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> int:
+    return playground_port(tmp_path_factory.getbasetemp())
 
 
 def playground_flags(directory: Path, port: int) -> list[str]:
@@ -105,28 +110,39 @@ def test_the_example_of_the_readme_runs_twice_and_after_a_restart(
                 assert result.returncode == 0, result.stderr
 
 
-@pytest.mark.parametrize("version", ["0.2", "0.3"])
-def test_a_released_version_refuses_an_upgraded_cluster_and_leaves_its_data(
-    tmp_path: Path, port: int, version: str
-) -> None:
+def upgrade_and_go_back(tmp_path: Path, port: int, version: str, level: int) -> None:
+    """A version with a lower feature level must refuse the upgraded data. No data is lost."""
     old = Path(os.environ["FLOTILLA_BIN"]).parent / f"released/{version}/kvserver"
     if not old.exists():
         pytest.skip(f"the old programs are not built (`make released RELEASE={version}`)")
 
-    def count_start() -> int:
+    starts = itertools.count(1)
+
+    def count_start() -> None:
         until(lambda: kv(port, "add", "ready").returncode == 0)
-        return int(kv(port, "add", "starts").stdout.split()[-1])
+        assert int(kv(port, "add", "starts").stdout.split()[-1]) == next(starts)
 
     with playground(str(old), tmp_path, port):
-        assert count_start() == 1
+        count_start()
     with playground(program("kvserver"), tmp_path, port):
-        assert count_start() == 2
-        until(lambda: "format = 6" in (tmp_path / "store-1/identity").read_text())
-    refused = run(old, *playground_flags(tmp_path, port))
-    assert refused.returncode != 0
-    assert "use the newer version that wrote it" in refused.stderr
+        count_start()
+        identity = tmp_path / "store-1/identity"
+        until(lambda: f"format = {FEATURE_LEVEL + 1}" in identity.read_text())
+    if level < FEATURE_LEVEL:
+        refused = run(old, *playground_flags(tmp_path, port))
+        assert refused.returncode != 0
+        assert "use the newer version that wrote it" in refused.stderr
+    else:
+        with playground(str(old), tmp_path, port):
+            count_start()
     with playground(program("kvserver"), tmp_path, port):
-        assert count_start() == 3
+        count_start()
+
+
+def test_the_latest_release_opens_an_upgraded_cluster_only_at_its_own_feature_level(
+    tmp_path: Path, port: int
+) -> None:
+    upgrade_and_go_back(tmp_path, port, "0.4", level=5)
 
 
 def test_a_key_file_is_private_under_any_umask_and_keeps_its_keys(tmp_path: Path) -> None:

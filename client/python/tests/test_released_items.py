@@ -1,18 +1,21 @@
-"""The package still has every public item of version 0.3, and accepts every call to them."""
+"""The package still has every public item of each release, and accepts every call to them."""
 
 import inspect
 import json
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import flotilla
+import flotilla.aio
 import flotilla.mq
 
-RELEASED = Path(__file__).parents[3] / "tests/fixtures/0.3/python_items.json"
+FIXTURES = Path(__file__).parents[3] / "tests/fixtures"
 
 
 def public_items() -> Iterator[tuple[str, object]]:
-    for module in [flotilla, flotilla.mq]:
+    for module in [flotilla, flotilla.aio, flotilla.mq]:
         for name in module.__all__:
             path, item = f"{module.__name__}.{name}", getattr(module, name)
             yield path, item
@@ -29,6 +32,7 @@ def public_items() -> Iterator[tuple[str, object]]:
 def members(path: str, owner: type) -> Iterator[tuple[str, object]]:
     """The methods and fields of a class. An error's base classes decide what catches it."""
     protocols = ["__init__", "__enter__", "__exit__", "__iter__", "__next__", "__contains__"]
+    protocols += ["__aenter__", "__aexit__", "__aiter__", "__anext__", "__await__"]
     for base in owner.__mro__:
         if issubclass(base, Exception) and base is not owner:
             yield f"{path} is {base.__name__}", None
@@ -57,8 +61,10 @@ def accepts_old_calls(old: list[str], new: list[str]) -> bool:
     return all_are_kept and all(it in old or it.endswith("?") for it in new)
 
 
-def test_no_item_is_removed_or_changed() -> None:
-    released: dict[str, list[str]] = json.loads(RELEASED.read_text())
+@pytest.mark.parametrize("version", ["0.3", "0.4"])
+def test_no_item_is_removed_or_changed(version: str) -> None:
+    file = FIXTURES / version / "python_items.json"
+    released: dict[str, list[str]] = json.loads(file.read_text())
     present = {path: parameters(item) for path, item in public_items()}
     assert len(released) > 200
     assert released.keys() - present.keys() == set()

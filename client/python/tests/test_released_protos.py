@@ -15,6 +15,7 @@ from google.protobuf.descriptor_pb2 import (
 )
 
 ROOT = Path(__file__).parents[3]
+VERSIONS = ["0.2", "0.3", "0.4"]
 
 
 def definitions(root: Path, scratch: Path) -> Iterator[str]:
@@ -52,11 +53,36 @@ def types(
         yield from types(name, message.nested_type, message.enum_type)
 
 
-@pytest.mark.parametrize("version", ["0.2", "0.3"])
-def test_no_definition_is_removed_or_changed(tmp_path: Path, version: str) -> None:
-    released = set((ROOT / f"tests/fixtures/{version}/protos").read_text().splitlines())
-    assert len(released) > 1000
-    assert released - set(definitions(ROOT, tmp_path)) == set()
+def released(version: str) -> set[str]:
+    return set((ROOT / f"tests/fixtures/{version}/protos").read_text().splitlines())
+
+
+@pytest.fixture(scope="module")
+def present(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
+    return set(definitions(ROOT, tmp_path_factory.mktemp("protos")))
+
+
+def added_methods(old: set[str], new: set[str]) -> set[str]:
+    """The methods that `new` adds to the services of `old`."""
+    services = {line.split("/")[0] for line in old if "/" in line}
+    return {line.split()[0] for line in new - old if line.split("/")[0] in services}
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_no_definition_is_removed_or_changed(present: set[str], version: str) -> None:
+    assert len(released(version)) > 1000
+    assert released(version) - present == set()
+
+
+def test_no_released_service_gains_a_method(present: set[str]) -> None:
+    """Each method is required in the Rust trait of its service, so a new one breaks programs."""
+    assert added_methods(released(VERSIONS[-1]), present) == set(), "put new calls in a new service"
+
+
+def test_a_new_method_is_found_and_a_new_service_is_allowed() -> None:
+    added = added_methods(released("0.3"), released("0.4"))
+    assert "flotilla.kv.v1.Backup/ListRecent" in added
+    assert "flotilla.kv.v1.BackupControl/Coordinate" not in added
 
 
 def test_the_published_files_define_the_same_protocol(tmp_path: Path) -> None:

@@ -1,10 +1,10 @@
 //! `kv backup`, `kv restore` and `kv admin check` across both engines and both kinds of placement,
 //! without TLS and roles.
 
+use crate::upgrade::old_programs;
 use flotilla_harness::cluster::{Cluster, Options};
-use flotilla_harness::not_run;
 use flotilla_harness::playground::{Kv, Playground, kv};
-use flotilla_harness::process::{Process, released};
+use flotilla_harness::process::Process;
 use flotilla_harness::wait;
 use flotilla_kvserver::engine::{self, Change, Column, GroupChanges};
 use flotilla_raftstore::GroupId;
@@ -97,12 +97,8 @@ fn a_backup_moves_from_rocksdb_to_peers_in_memory_and_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_into_version_0_2_is_refused() {
-    let Some(programs) = released("0.2") else {
-        return not_run(
-            "the programs of version 0.2 are not built (`make released-0.2` builds them)",
-        );
-    };
+async fn a_restore_into_version_0_2_is_refused_long() {
+    let Some(programs) = old_programs("0.2") else { return };
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("backup").display().to_string();
     let options = Options { stores: 1, regions: 1, ..Options::default() };
@@ -113,4 +109,27 @@ async fn a_restore_into_version_0_2_is_refused() {
     let target = Cluster::start(Options { release, ..options }).await;
     let said = run(&target.placement_address(), &format!("restore {dir}"));
     assert!(said.code == 3 && said.err.contains("needs version 0.3"), "{said:?}");
+}
+
+/// The upgrade guide takes this backup with the new `kv`, and goes back with it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_of_version_0_4_is_restored_into_that_version_and_this_one() {
+    let Some(programs) = old_programs("0.4") else { return };
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path().join("backup").display().to_string();
+    let old = Some(&*Box::leak(programs.into_boxed_path()));
+    let options = |release| Options { stores: 1, regions: 1, release, ..Options::default() };
+    let source = Cluster::start(options(old)).await;
+    ok(&source.placement_address(), "put app/a before");
+    wait_for(&source.placement_address(), &format!("backup {dir}"), |said| said.code == 0);
+    drop(source);
+    for release in [old, None] {
+        // `Cluster::start` writes keys, and a restore needs an empty cluster.
+        let mut target = Cluster::new(options(release));
+        target.start_stores();
+        let peer = target.peer_addresses();
+        wait_for(&peer, "get app/a", |said| said.code == 1);
+        ok(&peer, &format!("restore {dir}"));
+        assert_eq!(ok(&peer, "get app/a").trim_end(), "before");
+    }
 }

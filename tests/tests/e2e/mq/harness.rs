@@ -58,14 +58,17 @@ pub struct Gate {
 
 impl Gate {
     pub async fn start(cluster: &Cluster, flags: &[&str]) -> Gate {
+        Gate::start_at(&cluster.placement_address(), cluster.dir(), flags).await
+    }
+
+    /// Writes its log into `dir`.
+    pub async fn start_at(placement: &str, dir: &Path, flags: &[&str]) -> Gate {
         let port = free_ports(2);
         let [address, rocketmq] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
-        let placement = cluster.placement_address();
-        let args = ["--placement", &placement, "--addr", &address, "--rocketmq-addr", &rocketmq];
+        let args = ["--placement", placement, "--addr", &address, "--rocketmq-addr", &rocketmq];
         let args = args.iter().chain(flags).map(ToString::to_string).collect();
         let name = format!("gate-{port}");
-        let mut process =
-            Process::new(&name, "mqgate", args, cluster.dir().join(format!("{name}.log")));
+        let mut process = Process::new(&name, "mqgate", args, dir.join(format!("{name}.log")));
         process.start();
         let mq = MqClient::at(&[&address]).unwrap().with_timeout(PATIENCE);
         if let Err(error) = mq.describe_server(pb::DescribeServerRequest {}).await {

@@ -1,9 +1,8 @@
 //! The command lines, environment variables and settings files of each released version are accepted.
 
-use super::{V0_3, VERSIONS};
+use super::{V0_1, V0_3, VERSIONS, lines_since};
 use flotilla_harness::playground::Kv;
 use flotilla_harness::process::{command, run_within};
-use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
@@ -15,9 +14,7 @@ fn run(program: Command) -> Kv {
 /// know.
 #[test]
 fn every_subcommand_and_flag_is_accepted() {
-    let lists = VERSIONS.map(|version| version.text("command_lines"));
-    let lines: BTreeSet<&str> = lists.iter().flat_map(|list| list.lines()).collect();
-    for line in lines {
+    for line in lines_since(V0_1, "command_lines") {
         let mut words = line.split(' ');
         let mut program = command(words.next().expect("a program"));
         program.args(words).arg("--help");
@@ -32,7 +29,7 @@ fn every_subcommand_and_flag_is_accepted() {
 /// A help page is generated from the same definitions that read the environment.
 #[test]
 fn every_environment_variable_is_on_its_help_page() {
-    for line in V0_3.text("variables").lines() {
+    for line in lines_since(V0_3, "variables") {
         let (subcommand, variables) = line.split_once(": ").expect("a colon");
         let mut words = subcommand.split(' ');
         let mut program = command(words.next().expect("a program"));

@@ -1,5 +1,5 @@
 //! This version's programs continue the data directories of a released version, give the answers
-//! that it gave, and accept further writes. The clusters of version 0.2 and later share their content.
+//! that it gave, and accept further writes. The clusters of versions 0.2 and 0.3 share their content.
 
 use super::{Fixtures, V0_2, WAIT_MAX, messages};
 use flotilla_client::watch::Token;
@@ -9,8 +9,13 @@ use flotilla_harness::http;
 use flotilla_harness::playground::{Kv, kv};
 use flotilla_harness::process::{Process, free_ports, write_file};
 use flotilla_harness::wait::{require, until, until_async};
+use regex::Regex;
 use serde_json::Value;
-use std::path::PathBuf;
+use std::fs;
+use std::io::BufRead;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 use tempfile::TempDir;
 
 /// A temporary copy of the cluster in the fixture `name`.
@@ -31,6 +36,16 @@ impl Unpacked {
         version.unpack(&format!("{name}/cluster"), &data);
         let settings = write_file(dir.path(), "store.toml", &sample_key_settings());
         Unpacked { version, name, data, settings: settings.display().to_string(), dir }
+    }
+
+    /// Makes three peers take their directories for the originals, as in an upgrade.
+    pub fn mark_as_original(&self) {
+        for store in ["store-1", "store-2", "store-3"].map(|name| self.data.join(name)) {
+            record_place(&store.join("starts"), &store.join("place"));
+            for progress in ["progress", "placement/progress"].map(|name| store.join(name)) {
+                record_place(&progress, &progress);
+            }
+        }
     }
 
     /// Starts three peers on new ports, and waits until they are ready.
@@ -57,6 +72,17 @@ impl Unpacked {
         let placement = format!("127.0.0.1:{}", ports[0] + 1);
         (peers, Continued { version: self.version, name: self.name, placement })
     }
+}
+
+/// Writes the inode and creation time of `file` into `record`, as the servers do. An archive cannot
+/// keep them, and servers recognise a copy by them.
+fn record_place(record: &Path, file: &Path) {
+    let metadata = fs::metadata(file).unwrap();
+    let created = metadata.created().unwrap_or(UNIX_EPOCH).duration_since(UNIX_EPOCH).unwrap();
+    let place = format!("\"{} {}\"", metadata.ino(), created.as_nanos());
+    let text = fs::read_to_string(record).unwrap();
+    let old_place = Regex::new(r#""[0-9]+ [0-9]+""#).unwrap();
+    fs::write(record, old_place.replace(&text, place).as_bytes()).unwrap();
 }
 
 /// The secrets in the fixtures of all versions are encrypted with the sample key of version 0.2.
@@ -140,7 +166,7 @@ impl Continued {
 
     /// A later version may print more lines, for example further schedulers. A command is repeated,
     /// because placement needs some heartbeats before it knows all answers.
-    fn commands_are_answered_as_then(&self) {
+    pub fn commands_are_answered_as_then(&self) {
         for then in json_lines(&self.fixture("answers.jsonl")) {
             let command = then["kv"].as_str().unwrap();
             let words: Vec<&str> = ["--json"].into_iter().chain(command.split(' ')).collect();
@@ -154,6 +180,12 @@ impl Continued {
                 })
             });
             answered.unwrap_or_else(|error| panic!("kv {command}: {error}"));
+        }
+    }
+
+    pub fn http_requests_are_answered_as_then(&self, server: &str) {
+        for then in json_lines(&self.fixture("http.jsonl")) {
+            until(WAIT_MAX, || is_answered_as_then(server, &then)).unwrap();
         }
     }
 
@@ -178,6 +210,22 @@ impl Continued {
         self.kv(&["mq", "topic", "put", "orders", "--queues", "32"]);
         assert_eq!(self.kv(&["--json", "mq", "history", "topic", "orders"]).json().len(), 3);
     }
+}
+
+/// Sends a recorded request. The answer must have the same status, and at least the same fields.
+fn is_answered_as_then(server: &str, then: &Value) -> Result<(), String> {
+    let path = then["path"].as_str().unwrap();
+    let answer = match then.get("body") {
+        None => http::get(server, path),
+        // A watch never ends, so only its first line counts. Other answers have one line.
+        Some(body) => http::post(server, path, &[], &body.to_string(), WAIT_MAX)
+            .map(|(status, body)| (status, body.lines().next().unwrap().unwrap())),
+    };
+    let (status, text) = answer.map_err(|error| error.to_string())?;
+    let found: Value = serde_json::from_str(&text).unwrap_or_default();
+    let has = |field: &Value| found.get(field.as_str().unwrap()).is_some();
+    let has_fields = then["fields"].as_array().unwrap().iter().all(has);
+    require(then["status"] == status && has_fields, format!("{then}: {status} {text}"))
 }
 
 pub(super) fn metrics_keep_their_names(version: Fixtures, servers: &[String]) {

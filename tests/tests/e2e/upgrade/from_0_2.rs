@@ -1,13 +1,15 @@
 //! Upgrades both deployments from version 0.2.
 
-use super::rolling;
+use super::rolling::{self, Release};
+
+const RELEASE: Release = Release { version: "0.2", feature_level: 3 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_placement_members_three_stores_and_a_gate_are_upgraded_under_load() {
-    rolling::upgrade_separate_servers("0.2").await;
+async fn three_placement_members_three_stores_and_a_gate_are_upgraded_under_load_long() {
+    rolling::upgrade_separate_servers(RELEASE).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_peers_are_upgraded_under_load() {
-    rolling::upgrade_peers("0.2").await;
+async fn three_peers_are_upgraded_under_load_long() {
+    rolling::upgrade_peers(RELEASE).await;
 }

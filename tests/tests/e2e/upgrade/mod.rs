@@ -1,8 +1,11 @@
 //! Rolling upgrades under load, from the programs of each released version.
+//!
+//! `make test-system` starts only the latest release. The others belong to `make test-long`.
 
 mod from_0_1;
 mod from_0_2;
 mod from_0_3;
+mod from_0_4;
 mod rolling;
 
 use flotilla_harness::not_run;
@@ -14,7 +17,7 @@ use std::path::PathBuf;
 const FORMAT: u32 = FEATURE_LEVEL + 1;
 
 /// The directory with the programs of `version`. Without them the test is reported as not run.
-fn old_programs(version: &str) -> Option<PathBuf> {
+pub(crate) fn old_programs(version: &str) -> Option<PathBuf> {
     let programs = released(version);
     if programs.is_none() {
         let advice = format!("`make released RELEASE={version}` builds them");

@@ -4,6 +4,9 @@
 //! `kv store can-stop` alone decides when the next store or placement member stops, and no request
 //! may fail. To upgrade to packaged programs, set `FLOTILLA_BIN` to their directory, and
 //! `FLOTILLA_RELEASED` to the directory `released` that `make released` has filled.
+//!
+//! If the upgrade raises the feature level, it is final: the old programs must be refused. Otherwise
+//! the whole cluster must be able to go back, under the same load.
 
 use super::{FORMAT, old_programs};
 use flotilla_client::mq::MqClient;
@@ -11,13 +14,13 @@ use flotilla_client::watch::{Keys, Watcher};
 use flotilla_client::{Client, Session};
 use flotilla_harness::cluster::replica_contents;
 use flotilla_harness::http;
-use flotilla_harness::playground::Kv;
+use flotilla_harness::playground::{Kv, kv};
 use flotilla_harness::process::{Process, command, free_address, free_ports, run_within};
 use flotilla_harness::wait::{require, until, until_async};
 use flotilla_raftstore::FEATURE_LEVEL;
 use flotilla_tests::load::RegisterWorkload;
 use serde_json::Value;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,10 +38,17 @@ const COUNTER: &str = "counter";
 const COUNTER_PAUSE: Duration = Duration::from_millis(10);
 const SESSION_TTL: Duration = Duration::from_secs(30);
 
-pub(super) async fn upgrade_separate_servers(version: &str) {
+/// The version that an upgrade starts from.
+#[derive(Clone, Copy)]
+pub(super) struct Release {
+    pub version: &'static str,
+    pub feature_level: u32,
+}
+
+pub(super) async fn upgrade_separate_servers(release: Release) {
     let members = [(); 3].map(|()| free_address());
     let stores = [(); 3].map(|()| free_address());
-    let Some(mut cluster) = MixedCluster::new(version, &members, &stores) else { return };
+    let Some(mut cluster) = MixedCluster::new(release, &members, &stores) else { return };
     let list = members.join(",");
     for address in &members {
         cluster.add("placement", address, &["--members", &list, "--regions", "1"]);
@@ -51,11 +61,11 @@ pub(super) async fn upgrade_separate_servers(version: &str) {
     upgrade_under_load(cluster).await;
 }
 
-pub(super) async fn upgrade_peers(version: &str) {
+pub(super) async fn upgrade_peers(release: Release) {
     let ports = [(); 3].map(|()| free_ports(2));
     let stores = ports.map(|port| format!("127.0.0.1:{port}"));
     let members = ports.map(|port| format!("127.0.0.1:{}", port + 1));
-    let Some(mut cluster) = MixedCluster::new(version, &members, &stores) else { return };
+    let Some(mut cluster) = MixedCluster::new(release, &members, &stores) else { return };
     for address in &stores {
         cluster.add("kvserver", address, &["--peers", &stores.join(",")]);
     }
@@ -72,22 +82,25 @@ async fn upgrade_under_load(mut cluster: MixedCluster) {
     load.check_progress(&cluster).await;
 
     // The first server returns to the old version once, which is allowed until all run this version.
-    let rollback = [(0, None), (0, Some(cluster.old_programs.clone()))];
+    let old_programs = cluster.old_programs.clone();
+    let rollback = [(0, None), (0, Some(&*old_programs))];
     let upgrades = (0..cluster.servers.len()).map(|index| (index, None));
     for (index, programs) in rollback.into_iter().chain(upgrades) {
-        cluster.wait_until_stoppable(index);
-        let (address, server) = &mut cluster.servers[index];
-        load.registers.rotate_keys();
-        assert!(server.terminate().success(), "{}", server.log_tail());
-        server.set_release(programs.as_deref());
-        server.start();
-        until(WAIT_MAX, || matches!(http::get(address, "/readyz"), Ok((200, _)))).unwrap();
-        load.check_progress(&cluster).await;
+        cluster.restart(index, programs, &mut load).await;
     }
 
     cluster.wait_for_feature_level(FEATURE_LEVEL);
+    cluster.wait_until_doctor_finds_only(env!("CARGO_PKG_VERSION"));
     load.check_progress(&cluster).await;
-    cluster.an_old_store_cannot_join();
+    let is_final = cluster.release.feature_level < FEATURE_LEVEL;
+    if is_final {
+        cluster.an_old_store_cannot_join();
+    } else {
+        for index in (0..cluster.servers.len()).rev() {
+            cluster.restart(index, Some(&old_programs), &mut load).await;
+        }
+        cluster.wait_until_doctor_finds_only(cluster.release.version);
+    }
     load.stop_and_check(&cluster, &client).await;
     let replicas_are_equal = async || {
         let mut contents = Vec::new();
@@ -98,7 +111,9 @@ async fn upgrade_under_load(mut cluster: MixedCluster) {
     };
     // The MQ services write in the background, so one comparison can see different moments.
     until_async(WAIT_MAX, replicas_are_equal).await.unwrap();
-    cluster.old_programs_refuse_the_directories();
+    if is_final {
+        cluster.old_programs_refuse_the_directories();
+    }
 }
 
 /// The processes of a cluster. Each starts as the old version.
@@ -109,18 +124,20 @@ struct MixedCluster {
     stores: Vec<String>,
     /// The server that receives the MQ calls.
     mq_server: String,
+    release: Release,
     old_programs: PathBuf,
     dir: TempDir,
 }
 
 impl MixedCluster {
-    fn new(version: &str, members: &[String], stores: &[String]) -> Option<MixedCluster> {
-        let old_programs = old_programs(version)?;
+    fn new(release: Release, members: &[String], stores: &[String]) -> Option<MixedCluster> {
+        let old_programs = old_programs(release.version)?;
         Some(MixedCluster {
             servers: Vec::new(),
             placement: members.join(","),
             stores: stores.to_vec(),
             mq_server: stores[0].clone(),
+            release,
             old_programs,
             dir: tempfile::tempdir().unwrap(),
         })
@@ -142,6 +159,18 @@ impl MixedCluster {
         process.set_release(Some(&self.old_programs));
         process.start();
         process
+    }
+
+    /// Restarts a server with `programs`, or else with this version.
+    async fn restart(&mut self, index: usize, programs: Option<&Path>, load: &mut Load) {
+        self.wait_until_stoppable(index);
+        let (address, server) = &mut self.servers[index];
+        load.registers.rotate_keys();
+        assert!(server.terminate().success(), "{}", server.log_tail());
+        server.set_release(programs);
+        server.start();
+        until(WAIT_MAX, || matches!(http::get(address, "/readyz"), Ok((200, _)))).unwrap();
+        load.check_progress(self).await;
     }
 
     /// A gate is in no Raft group, so it can always stop.
@@ -178,6 +207,23 @@ impl MixedCluster {
             });
             has_risen.unwrap();
         }
+    }
+
+    /// The last step of the upgrade guide: all servers run `version`, at its feature level.
+    fn wait_until_doctor_finds_only(&self, version: &str) {
+        let has_version =
+            |server: &Value| server["version"].as_str().is_some_and(|it| it.starts_with(version));
+        let found = until(WAIT_MAX, || {
+            let said = kv(&self.placement, &["doctor", "--json"]);
+            let report: Value = serde_json::from_str(&said.out).map_err(|_| format!("{said:?}"))?;
+            let [servers, findings] =
+                ["servers", "findings"].map(|name| report[name].as_array().unwrap());
+            let is_complete = servers.len() >= self.stores.len()
+                && servers.iter().all(has_version)
+                && findings.iter().all(|finding| finding["check"].as_str().unwrap() != "versions");
+            require(is_complete, said.out)
+        });
+        found.unwrap();
     }
 
     fn an_old_store_cannot_join(&self) {

@@ -1,8 +1,16 @@
-//! Version 0.3: its data directories, its backups, the names that it offered and its libraries.
+//! Version 0.3: its data directories, its backups and its libraries.
 
 mod api;
-mod names;
 mod peers;
-mod playground;
 
-use super::V0_3;
+use super::{V0_3, playground};
+
+#[test]
+fn the_playground_is_continued() {
+    playground::continue_directories(V0_3, |_| ());
+}
+
+#[test]
+fn the_backup_is_restored_into_a_new_cluster() {
+    playground::restore_backup(V0_3, |_| ());
+}

@@ -106,3 +106,42 @@ fn protocol() {
     use pb::users_client::UsersClient;
     use pb::users_server::{Users, UsersServer};
 }
+
+/// A server with exactly the methods of version 0.3.
+fn backup_server() {
+    use tonic::{Request, Response, Status};
+    type Answer<T> = std::result::Result<Response<T>, Status>;
+    struct Store;
+
+    #[tonic::async_trait]
+    impl pb::backup_server::Backup for Store {
+        async fn prepare(&self, _: Request<pb::MomentRequest>) -> Answer<pb::MomentRegions> {
+            Ok(Response::new(Default::default()))
+        }
+        async fn arm(&self, _: Request<pb::MomentRequest>) -> Answer<pb::MomentResponse> {
+            Ok(Response::new(Default::default()))
+        }
+        async fn pause(&self, _: Request<pb::MomentRequest>) -> Answer<pb::MomentResponse> {
+            Ok(Response::new(Default::default()))
+        }
+        async fn capture(&self, _: Request<pb::MomentRequest>) -> Answer<pb::MomentRegions> {
+            Ok(Response::new(Default::default()))
+        }
+        async fn renew(&self, _: Request<pb::MomentRequest>) -> Answer<pb::MomentResponse> {
+            Ok(Response::new(Default::default()))
+        }
+        async fn release(&self, _: Request<pb::MomentRequest>) -> Answer<pb::MomentResponse> {
+            Ok(Response::new(Default::default()))
+        }
+        async fn read(&self, _: Request<pb::BackupReadRequest>) -> Answer<pb::BackupPage> {
+            Ok(Response::new(Default::default()))
+        }
+        async fn report(&self, _: Request<pb::LastBackup>) -> Answer<pb::LastBackup> {
+            Ok(Response::new(Default::default()))
+        }
+        async fn get_last(&self, _: Request<pb::LastBackupRequest>) -> Answer<pb::LastBackup> {
+            Ok(Response::new(Default::default()))
+        }
+    }
+    pb::backup_server::BackupServer::new(Store);
+}

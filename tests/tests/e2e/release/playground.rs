@@ -1,39 +1,37 @@
-//! This version opens a secure playground of version 0.3, and restores a `kv backup` of it.
+//! This version opens a secure playground of a release, and restores a `kv backup` of it. Each
+//! playground has all that the one of version 0.3 has.
 
-use super::V0_3;
-use crate::release::WAIT_MAX;
-use crate::release::continued::{Unpacked, sample_key_settings};
+use super::continued::{Unpacked, sample_key_settings};
+use super::{Fixtures, WAIT_MAX};
 use flotilla_harness::playground::{Kv, Playground};
 use flotilla_harness::process::{run_within, write_file};
 use flotilla_harness::wait::{require, until};
 use serde_json::{Value, json};
-use std::path::Path;
 use std::process::Command;
 
 /// The digests that version 0.3 gave for the records below `fix/` and `/mq/`, and for the Oxia keys.
 const RECORDS_SHA256: &str = "e16f35ab67af85bebb312162ef2702beb87ade2067bbc4e7d1929b5dbae7eac2";
 const LEDGERS_SHA256: &str = "6c81efc7c95d912ef11d615e60d34459d36cb1bfd3599f02b375d7b1c28da572";
 
-#[test]
-fn the_directories_are_continued() {
-    let unpacked = Unpacked::new(V0_3, "playground");
-    check_content(&Playground::start(
-        &unpacked.data,
-        &["--secure", "--config", &unpacked.settings],
-    ));
+/// `check_additions` checks the content that the playground of version 0.3 lacks.
+pub(super) fn continue_directories(version: Fixtures, check_additions: fn(&Playground)) {
+    let unpacked = Unpacked::new(version, "playground");
+    let cluster = Playground::start(&unpacked.data, &["--secure", "--config", &unpacked.settings]);
+    check_content(&cluster);
+    check_additions(&cluster);
 }
 
-#[test]
-fn the_backup_is_restored_into_a_new_cluster() {
+pub(super) fn restore_backup(version: Fixtures, check_additions: fn(&Playground)) {
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
-    V0_3.unpack("playground/backup", &backup);
+    version.unpack("playground/backup", &backup);
     let settings = write_file(dir.path(), "store.toml", &sample_key_settings());
     let flags = ["--secure", "--stores=1", "--regions=1", "--config", settings.to_str().unwrap()];
     let cluster = Playground::start(&dir.path().join("cluster"), &flags);
     kv(&cluster, &["backup", "verify", backup.to_str().unwrap()]);
     kv(&cluster, &["restore", backup.to_str().unwrap()]);
     check_content(&cluster);
+    check_additions(&cluster);
 }
 
 fn check_content(cluster: &Playground) {
@@ -44,7 +42,7 @@ fn check_content(cluster: &Playground) {
     };
     let records = run("dump").json().into_iter().filter(is_sample);
     let records = records.map(|record| json!([record["key_b64"], record["value_b64"]]).to_string());
-    assert_eq!(sorted_digest(records.collect(), dir.path()), RECORDS_SHA256);
+    assert_eq!(sorted_digest(records.collect()), RECORDS_SHA256);
 
     let lasting = run("--json get lasting --details").json().remove(0);
     assert!(lasting["value"] == "yes" && !lasting["session"].is_null(), "{lasting}");
@@ -55,7 +53,7 @@ fn check_content(cluster: &Playground) {
     assert!(run("--json auth user list").out.contains("write:billing/"));
 
     let ledgers = run("oxia ls /ledgers").out.lines().map(str::to_owned).collect();
-    assert_eq!(sorted_digest(ledgers, dir.path()), LEDGERS_SHA256);
+    assert_eq!(sorted_digest(ledgers), LEDGERS_SHA256);
     assert_eq!(run("oxia get /ledgers/L7").out, "ledger 7\n");
 
     // The servers answer from a cache of the MQ users, which follows a restore with a delay.
@@ -68,16 +66,21 @@ fn check_content(cluster: &Playground) {
     is_allowed.unwrap();
 }
 
-fn kv(cluster: &Playground, words: &[&str]) -> Kv {
+pub(super) fn kv(cluster: &Playground, words: &[&str]) -> Kv {
     let said = cluster.kv(&[&["--timeout", "30s"], words].concat());
     assert_eq!(said.code, 0, "{words:?}: {}", said.err);
     said
 }
 
 /// What `sort | sha256sum` prints for these lines.
-fn sorted_digest(mut lines: Vec<String>, scratch: &Path) -> String {
+fn sorted_digest(mut lines: Vec<String>) -> String {
     lines.sort();
+    digest(&(lines.join("\n") + "\n"))
+}
+
+pub(super) fn digest(text: &str) -> String {
+    let dir = tempfile::tempdir().unwrap();
     let mut sha256sum = Command::new("sha256sum");
-    sha256sum.arg(write_file(scratch, "lines", &(lines.join("\n") + "\n")));
+    sha256sum.arg(write_file(dir.path(), "text", text));
     Kv::from(run_within(sha256sum, WAIT_MAX)).out[..64].to_owned()
 }

@@ -1,7 +1,7 @@
-//! The metrics, `make` targets, chart values and gate settings of version 0.3 keep their names.
+//! The metrics, `make` targets, chart values and gate settings of each release keep their names.
 
-use super::V0_3;
-use crate::release::continued::metrics_keep_their_names;
+use super::continued::metrics_keep_their_names;
+use super::{V0_3, V0_4, lines_since};
 use clap::{Args, Command, FromArgMatches};
 use flotilla_client::authority::Authority;
 use flotilla_harness::cluster::{Cluster, Options};
@@ -24,37 +24,55 @@ async fn every_metric_is_exported() {
     let options = Options { stores: 1, regions: 1, settings, ..Options::separate() };
     let cluster = Cluster::start(options).await;
     cluster.kv(&["mq", "server"]);
-    metrics_keep_their_names(V0_3, &[cluster.store_address(0), cluster.placement_address()]);
+    let servers = [cluster.store_address(0), cluster.placement_address()];
+    V0_3.and_later().for_each(|version| metrics_keep_their_names(version, &servers));
 }
 
 #[test]
 fn every_setting_of_a_gate_is_accepted() {
-    let file = format!("--gate-config={}", V0_3.path("mqgate.toml").display());
-    let words = ["mqgate", "--placement=127.0.0.1:1", "--addr=127.0.0.1:2", &file];
-    let matches = GateArgs::augment_args(Command::new("mqgate")).try_get_matches_from(words);
-    GateArgs::from_arg_matches(&matches.unwrap()).unwrap().reloadable().unwrap();
+    for version in V0_3.and_later() {
+        let file = format!("--gate-config={}", version.path("mqgate.toml").display());
+        let words = ["mqgate", "--placement=127.0.0.1:1", "--addr=127.0.0.1:2", &file];
+        let matches = GateArgs::augment_args(Command::new("mqgate")).try_get_matches_from(words);
+        GateArgs::from_arg_matches(&matches.unwrap()).unwrap().reloadable().unwrap();
+    }
+}
+
+/// The Makefile and the files that it includes.
+fn makefiles() -> String {
+    let makefile = read("Makefile");
+    let included = makefile.lines().filter_map(|line| line.strip_prefix("include "));
+    included.map(read).collect::<String>() + &makefile
+}
+
+#[test]
+fn every_make_variable_is_documented() {
+    let text = makefiles();
+    for variable in lines_since(V0_4, "make_variables") {
+        assert!(text.contains(&format!("## {variable}: ")), "{variable} is gone");
+    }
 }
 
 #[test]
 fn every_make_target_has_a_rule() {
-    let makefile = read("Makefile");
-    let included = makefile.lines().filter_map(|line| line.strip_prefix("include "));
-    let text = included.map(read).collect::<String>() + &makefile;
+    let text = makefiles();
     let rules = text.lines().filter(|line| line.starts_with(char::is_lowercase));
     let rules = rules.filter_map(|line| line.split_once(':'));
     let targets: BTreeSet<&str> = rules.flat_map(|(targets, _)| targets.split(' ')).collect();
-    for target in V0_3.text("make_targets").lines() {
-        assert!(targets.contains(target), "`make {target}` is gone");
+    for target in lines_since(V0_3, "make_targets") {
+        assert!(targets.contains(target.as_str()), "`make {target}` is gone");
     }
 }
 
 /// `make test-packages` also gives these values to Helm.
 #[test]
 fn every_value_of_the_chart_exists() {
-    let released = yaml_paths(&V0_3.text("values.yaml"));
-    assert!(released.contains("tls.keys.ca"), "{released:?}");
-    let missing = &released - &yaml_paths(&read("packaging/helm/flotilla/values.yaml"));
-    assert!(missing.is_empty(), "{missing:?}");
+    for version in V0_3.and_later() {
+        let released = yaml_paths(&version.text("values.yaml"));
+        assert!(released.contains("tls.keys.ca"), "{released:?}");
+        let missing = &released - &yaml_paths(&read("packaging/helm/flotilla/values.yaml"));
+        assert!(missing.is_empty(), "{version:?}: {missing:?}");
+    }
 }
 
 /// The dotted path of each key in a YAML file that is indented by two spaces.
