@@ -185,7 +185,7 @@ async fn three_members_grow_under_load_from_a_cluster_of_0_1() {
     wait_stores_heard(&members.list());
     members.process(0).set_release(Some(programs));
     members.process(0).start();
-    members.wait_exit(0, 1, "format 6");
+    members.wait_exit(0, 1, "format 7");
     println!("{:?}", load.stop_and_check(&client).await);
 }
 
