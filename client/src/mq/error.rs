@@ -9,6 +9,8 @@ const KIND_METADATA: &str = "flotilla-kind";
 const TRANSIENT_METADATA: &str = "flotilla-transient";
 /// A status travels in a header, of which gRPC libraries take 8 KiB, and a byte may become three.
 const STATUS_BYTES_MAX: usize = 2_000;
+const NO_SUCH_SERVICE: &str =
+    "it has no such metadata service: name a store or an mqgate of this release";
 
 /// The result of a call of a metadata service.
 pub type MqResult<T> = Result<T, MqError>;
@@ -32,6 +34,12 @@ impl MqError {
     #[must_use]
     pub fn transient(self) -> Self {
         MqError { is_transient: true, ..self }
+    }
+
+    /// Whether the server does not have the method.
+    #[doc(hidden)]
+    pub fn is_unimplemented(&self) -> bool {
+        self.kind == ErrorKind::Unavailable && self.message.ends_with(NO_SUCH_SERVICE)
     }
 }
 
@@ -132,9 +140,7 @@ impl From<Status> for MqError {
         }
         let message = crate::connection::describe(&status);
         match status.code() {
-            Code::Unimplemented => MqError::unavailable(
-                "it has no such metadata service: name a store or an mqgate of this release",
-            ),
+            Code::Unimplemented => MqError::unavailable(NO_SUCH_SERVICE),
             // A server that starts names its phase.
             _ if crate::was_not_accepted(&status)
                 || status.metadata().contains_key("flotilla-phase") =>

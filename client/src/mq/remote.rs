@@ -24,6 +24,8 @@ const ATTEMPTS: u32 = 4;
 /// After each server has failed once.
 const PAUSE: Duration = Duration::from_millis(100);
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Version 0.4 lacks these. Their callers have a fallback, so a call does not wait for an upgrade.
+const OPTIONAL_SERVICES: [&str; 2] = ["/flotilla.mq.v1.BrokerChecks/", "/flotilla.mq.v1.Repairs/"];
 
 #[derive(Clone)]
 struct Server {
@@ -72,6 +74,8 @@ impl Remote {
         let deadline = Instant::now() + call.timeout;
         let patience = call.timeout / if call.effect == Effect::Write { 1 } else { ATTEMPTS };
         let (mut failures, mut uncertain) = (0, false);
+        let is_optional = OPTIONAL_SERVICES.iter().any(|service| call.path.starts_with(service));
+        let mut unimplemented = None;
         loop {
             let server = self.servers.lock()[0].clone();
             let attempt = self.attempt(server.channel, &call);
@@ -97,6 +101,12 @@ impl Remote {
             }
             failures += 1;
             let all_failed = failures % self.pass_over(&server.address) == 0;
+            if is_optional && error.is_unimplemented() {
+                unimplemented = Some(format!("{}: {}", server.address, error.message));
+            }
+            if let Some(message) = unimplemented.take_if(|_| all_failed && !uncertain) {
+                return Err(MqError::unavailable(message));
+            }
             let repeatable = !uncertain || call.effect == Effect::Idempotent;
             if all_failed && repeatable {
                 self.rediscover(deadline).await;

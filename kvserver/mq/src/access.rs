@@ -228,7 +228,9 @@ fn subjects_of(path: &str, request: &Bytes) -> MqResult<Vec<Subject>> {
         }
         ("Registry", "RenewBroker" | "UnregisterBroker") => vec![Subject::Broker(first()?)],
         ("Registry", "ListBrokerClusters" | "GetRoute")
-        | ("Servers" | "Auth" | "Imports" | "Logs" | "Metering" | "Rooms", _) => Vec::new(),
+        | ("Servers" | "Auth" | "Imports" | "Logs" | "Metering" | "Repairs" | "Rooms", _) => {
+            Vec::new()
+        }
         _ => vec![cluster(ANY_CLUSTER)],
     })
 }
@@ -275,6 +277,8 @@ fn prepare_admin_call(caller: &Caller, path: &str, request: Bytes) -> MqResult<B
         RemoveSetMembersRequest { set, ids };
         ImportClusterRequest { name_servers, cluster, dry_run };
         SetFollowingRequest { interval_ms };
+        SetFollowModeRequest { cluster, mode, interval_ms };
+        ReadBrokerJournalRequest { cluster, broker };
         ResolveDriftRequest { cluster, broker, action };
         MigrateClusterRequest { name_servers, controllers, cluster, dry_run };
         PutNameServerConfigRequest { namespace };
