@@ -8,6 +8,7 @@ use crate::release::continued::{Continued, Unpacked};
 use crate::release::{WAIT_MAX, messages};
 use flotilla_client::pb::kv_client::KvClient;
 use flotilla_client::{Client, pb};
+use flotilla_harness::playground::kv;
 use flotilla_harness::process::write_file;
 use flotilla_harness::wait::{require, until_async};
 use prost::Message;
@@ -61,15 +62,37 @@ async fn masters_are_reconciled(cluster: &Continued) {
     let flags = [file.as_str(), "--rocketmq-broker-networks=127.0.0.1"];
     let gate = Gate::start_at(&cluster.placement, dir.path(), &flags).await;
 
-    // With its old files, this master loses `audit` and gets a lower offset only through the marks.
+    // A copy of version 0.4 does not identify its message store, so only the pending change is sent.
     let old = Master::start("broker-a", "127.0.0.1", State::in_use(), &gate).await;
+    let offsets = json!({"orders@billing": {"0": 10, "1": 20}});
+    wait_for(&old, json!({"TBW102": 2, "audit": 2, "orders": 4}), offsets).await;
+
+    // Only the marks show the deletion of `audit` and the lower offset.
+    let mq = |words: &str| {
+        let line = format!("mq {words} --cluster prod --servers {}", gate.address);
+        kv(&cluster.placement, &line.split(' ').collect::<Vec<_>>())
+    };
+    let doubts =
+        mq("follow journal --json").json().into_iter().filter(|it| it["state"] == "doubtful");
+    let doubts: Vec<_> = doubts.map(|it| json!([it["name"], it["new_value"] == ""])).collect();
+    assert_eq!(
+        json!(doubts),
+        json!([["billing/orders/0", false], ["audit", true], ["defined", false]])
+    );
+    let is_held = async || require(mq("follow status").out.contains("in doubt"), "not held");
+    until_async(WAIT_MAX, is_held).await.unwrap();
+    for words in ["topic delete audit", "follow restore broker-a"] {
+        assert_eq!(mq(words).code, 0, "{words}");
+    }
     let offsets = json!({"orders@billing": {"0": 3, "1": 20}});
     wait_for(&old, json!({"TBW102": 2, "defined": 3, "orders": 4}), offsets).await;
 
+    // A registration with only one topic counts as a partial one.
     let mut state = State::default();
+    state.put_topic("TBW102", 2);
     state.put_topic("own", 1);
     let new = Master::start("broker-b", "127.0.0.1", state, &gate).await;
-    wait_for(&new, json!({"defined": 3, "orders": 4, "own": 1}), json!({})).await;
+    wait_for(&new, json!({"TBW102": 2, "defined": 3, "orders": 4, "own": 1}), json!({})).await;
 }
 
 /// Waits until the master has exactly these topics with their numbers of queues, and these offsets.

@@ -4,8 +4,8 @@
 
 use flotilla_client::auth::Grant;
 use flotilla_client::mq::{ErrorKind, MqClient, pb};
-use flotilla_client::{Client, KvError, SessionHandle, Taken, blocking};
-use flotilla_harness::cluster::{Cluster, Options};
+use flotilla_client::{Client, Credentials, KvError, SessionHandle, Taken, blocking};
+use flotilla_harness::playground::Playground;
 use flotilla_harness::wait::{until, until_async};
 use flotilla_raftstore::log::MemoryLog;
 use flotilla_raftstore::snapshot::MemorySnapshots;
@@ -25,18 +25,21 @@ const LONG: Duration = Duration::from_secs(100);
 #[test]
 fn a_program_of_the_client_runs() -> Outcome {
     let runtime = tokio::runtime::Runtime::new()?;
-    let cluster =
-        runtime.block_on(Cluster::start(Options { stores: 1, regions: 1, ..Options::default() }));
-    let addresses = [cluster.placement_address()];
+    // Users need TLS.
+    let dir = tempfile::tempdir()?;
+    let flags = ["--secure", "--stores=1", "--regions=1"];
+    let cluster = Playground::start(&dir.path().join("cluster"), &flags);
+    let root = Credentials::from_dir(cluster.tls_dir().ok_or("no TLS")?)?;
+    let (builder, addresses) = (Client::builder().credentials(root), [cluster.placement()]);
     runtime.block_on(async {
-        let client = Client::connect(&addresses).await?.with_timeout(LONG);
+        let client = builder.connect(&addresses).await?.with_timeout(LONG);
         let has_level = async || client.routes().await.is_ok_and(|it| it.feature_level >= 5);
         until_async(LONG, has_level).await.unwrap();
         worker(&client).await?;
         add_backup_user(&client).await?;
         edit_oxia(&MqClient::of(client).await?.with_timeout(LONG)).await
     })?;
-    blocking_worker(&blocking::Client::connect(&addresses)?.with_timeout(LONG))
+    blocking_worker(&builder.connect_blocking(&addresses)?.with_timeout(LONG))
 }
 
 /// Registers itself, finishes the first job, and returns the second one to the queue.
