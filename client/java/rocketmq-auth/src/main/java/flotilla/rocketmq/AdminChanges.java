@@ -31,7 +31,7 @@ import org.apache.rocketmq.remoting.protocol.subscription.SubscriptionGroupConfi
 /**
  * Remembers when administrators have last changed each topic, group and offset on this broker. A gate can then tell a
  * change that it has missed from an old file. A name begins with - if the change was a deletion, and otherwise with +.
- * kvserver/mq/src/rocketmq/follow/evidence.rs reads the names.
+ * kvserver/mq/src/rocketmq/repair/evidence.rs reads the names.
  */
 final class AdminChanges {
     private static final Logger LOG = LoggerFactory.getLogger(AdminChanges.class);
@@ -60,8 +60,18 @@ final class AdminChanges {
         }
     }
 
-    /** What a request changes. Call it only for a request that the broker has accepted. */
-    static List<String> namesIn(RemotingCommand request) {
+    /** Call it only for a request that the broker has accepted. Never throws, because the change is made already. */
+    void record(RemotingCommand request, long timeMs) {
+        Guard.run("cannot record a change, so after a restart a gate can undo it unless it has copied it", () -> {
+            List<String> names = namesIn(request);
+            if (!names.isEmpty()) {
+                add(names, timeMs);
+            }
+        });
+    }
+
+    /** What a request changes. */
+    private static List<String> namesIn(RemotingCommand request) {
         switch (request.getCode()) {
             case RequestCode.UPDATE_AND_CREATE_TOPIC:
             case RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC:
@@ -113,7 +123,7 @@ final class AdminChanges {
         return new LinkedHashMap<>(times);
     }
 
-    synchronized void add(List<String> names, long timeMs) {
+    private synchronized void add(List<String> names, long timeMs) {
         Map<String, Long> added = new LinkedHashMap<>();
         names.stream().filter(name -> name.indexOf('\n') < 0).forEach(name -> added.put(name, timeMs));
         added.forEach(this::remember);

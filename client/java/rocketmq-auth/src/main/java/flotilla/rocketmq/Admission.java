@@ -1,106 +1,105 @@
 package flotilla.rocketmq;
 
 import com.google.common.util.concurrent.ThreadFactoryBuilder;
-import io.netty.channel.ChannelHandlerContext;
-import java.util.ArrayDeque;
+import io.netty.channel.Channel;
 import java.util.Arrays;
-import java.util.Deque;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.Executors;
 import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.TimeUnit;
-import org.apache.rocketmq.broker.BrokerController;
-import org.apache.rocketmq.broker.offset.ConsumerOffsetManager;
-import org.apache.rocketmq.common.MixAll;
+import java.util.function.LongSupplier;
 import org.apache.rocketmq.logging.org.slf4j.Logger;
 import org.apache.rocketmq.logging.org.slf4j.LoggerFactory;
-import org.apache.rocketmq.remoting.netty.NettyRemotingAbstract;
 import org.apache.rocketmq.remoting.protocol.RemotingCommand;
 import org.apache.rocketmq.remoting.protocol.RequestCode;
-import org.apache.rocketmq.remoting.protocol.ResponseCode;
-import org.apache.rocketmq.store.config.MessageStoreConfig;
 
 /**
  * Makes the clients of a new master wait until a gate has reconciled it. A master is new after its start, and in each
- * master epoch. If no gate works on it, the wait ends, and the master serves its own files.
+ * master epoch. If no gate works on it, or if this class fails, the wait ends, and the master serves its own files.
  */
 final class Admission {
+    static final long WAIT_MS_MAX = 120_000;
     private static final Logger LOG = LoggerFactory.getLogger(Admission.class);
-    /** Elections and replication need these, and a gate needs the first two before it attaches. */
+    /**
+     * A gate needs the first two before it attaches. A consumer with an SQL filter does not start without the third.
+     * Elections and replication need the others.
+     */
     private static final List<Integer> EXEMPT = Arrays.asList(RequestCode.GET_BROKER_CONFIG,
-        RequestCode.GET_BROKER_RUNTIME_INFO, RequestCode.NOTIFY_BROKER_ROLE_CHANGED, RequestCode.GET_BROKER_EPOCH_CACHE,
-        RequestCode.NOTIFY_MIN_BROKER_ID_CHANGE, RequestCode.EXCHANGE_BROKER_HA_INFO, RequestCode.GET_BROKER_HA_STATUS);
-    private static final long WAIT_MS_MAX = 120_000;
-    /** A client waits 3 s, and needs some of that time for another broker. */
-    private static final long DEFER_MS = 2_000;
-    private static final long DEFERRED_BYTES_MAX = 32 << 20;
-    /** The objects around the fields and the body of a request. */
-    private static final int REQUEST_BYTES = 2 << 10;
+        RequestCode.GET_BROKER_RUNTIME_INFO, RequestCode.CHECK_CLIENT_CONFIG, RequestCode.NOTIFY_BROKER_ROLE_CHANGED,
+        RequestCode.GET_BROKER_EPOCH_CACHE, RequestCode.NOTIFY_MIN_BROKER_ID_CHANGE, RequestCode.EXCHANGE_BROKER_HA_INFO,
+        RequestCode.GET_BROKER_HA_STATUS);
     private static final long TICK_MS = 50;
     private static final int REGISTRATION_TICKS = 20;
+    private static final long NONE = -1;
 
-    private final BrokerController broker;
+    /** Each method may throw anything. */
+    interface Broker {
+        boolean isMaster();
+
+        boolean hasController();
+
+        /** 0 without a controller. */
+        long epoch();
+
+        /** The largest physical offset of the commit log. */
+        long logEnd();
+
+        boolean hasTopic(String name);
+
+        boolean hasGroup(String name);
+
+        boolean canDelayStart();
+
+        /** Skips the name servers to which the broker has not connected yet. */
+        void register();
+
+        /** A master keeps a reset until the next pull. After a failover and back, it would undo all progress since. */
+        void forgetResets();
+    }
+
+    private final Broker broker;
     private final long waitMs;
+    private final LongSupplier clockMs;
     private final ScheduledExecutorService timer = Executors.newSingleThreadScheduledExecutor(
         new ThreadFactoryBuilder().setDaemon(true).setNameFormat("flotilla-admission").build());
-    private final Deque<Deferred> deferred = new ArrayDeque<>();
-    private long deferredBytes;
-    private volatile long servedEpoch = -1;
-    private long reconciledEpoch = -1;
-    private long awaitedEpoch = -1;
+    private final DeferredRequests deferred = new DeferredRequests();
+    private volatile boolean failed;
+    private volatile long servedEpoch = NONE;
+    private long reconciledEpoch = NONE;
+    /** NONE while consumers are served. */
+    private volatile long awaitedEpoch = NONE;
     private boolean wasMaster;
     private long waitStartMs;
+    private long waitingLogEnd;
     /** By the wall clock, which stamps the messages. Consumers were last served shortly after this time, or before it. */
     private long servedMs = System.currentTimeMillis();
     private volatile long gateSeenMs;
     private volatile boolean gateSeen;
 
-    private static final class Deferred {
-        final NettyRemotingAbstract server;
-        final ChannelHandlerContext context;
-        final RemotingCommand request;
-        final long sinceMs = nowMs();
-        final long bytes;
-
-        Deferred(NettyRemotingAbstract server, ChannelHandlerContext context, RemotingCommand request) {
-            this.server = server;
-            this.context = context;
-            this.request = request;
-            bytes = REQUEST_BYTES + 2L * String.valueOf(request.getExtFields()).length()
-                + (request.getBody() == null ? 0 : request.getBody().length);
-        }
-
-        void reject() {
-            server.writeResponse(context.channel(), request, RemotingCommand.createResponseCommand(ResponseCode.SYSTEM_BUSY,
-                "the broker waits for its topics and offsets from Flotilla: try again"), null);
-        }
-    }
-
-    Admission(BrokerController broker, long waitMs) {
+    /** The clock is monotonic. */
+    Admission(Broker broker, long waitMs, LongSupplier clockMs) {
         this.broker = broker;
         this.waitMs = waitMs;
+        this.clockMs = clockMs;
     }
 
-    private static long nowMs() {
-        return TimeUnit.NANOSECONDS.toMillis(System.nanoTime());
-    }
-
-    /**
-     * Also delays the rest of the broker's start, because POP drops the unacknowledged messages of an unknown topic. A
-     * broker in controller mode cannot wait here: it sends no heartbeats yet.
-     */
+    /** Also delays the rest of the broker's start, because POP drops the unacknowledged messages of an unknown topic. */
     void start() {
-        timer.scheduleWithFixedDelay(this::tick, 0, TICK_MS, TimeUnit.MILLISECONDS);
-        MessageStoreConfig store = broker.getMessageStoreConfig();
-        if (isServing() || broker.getReplicasManager() != null || broker.isIsolated() || store.isEnableDLegerCommitLog()
-            || store.isDuplicationEnable()) {
-            return;
-        }
+        guarded(() -> {
+            timer.scheduleWithFixedDelay(this::tick, 0, TICK_MS, TimeUnit.MILLISECONDS);
+            if (broker.canDelayStart()) {
+                delayStart();
+            }
+        });
+    }
+
+    private void delayStart() {
         try {
-            for (int ticks = 0; !isServing() && !timer.isShutdown(); ticks++) {
-                // A registration skips the name servers to which the broker has not connected yet.
+            for (int ticks = 0; waits() && !timer.isShutdown(); ticks++) {
                 if (!gateSeen && ticks % REGISTRATION_TICKS == 0) {
-                    broker.registerBrokerAll(true, false, true);
+                    Guard.run("the waiting master cannot register", broker::register);
                 }
                 Thread.sleep(TICK_MS);
             }
@@ -109,111 +108,135 @@ final class Admission {
         }
     }
 
-    private long epoch() {
-        return broker.getReplicasManager() == null ? 0 : broker.getReplicasManager().getMasterEpoch();
+    private void guarded(Runnable work) {
+        if (!Guard.run("Flotilla's jar has failed, so this broker does not wait for a gate until it restarts", work)) {
+            failed = true;
+        }
     }
 
-    private boolean isMaster() {
-        return broker.getBrokerConfig().getBrokerId() == MixAll.MASTER_ID;
+    /** Also begins or ends the wait, if that is due. It takes no lock while the broker serves. */
+    boolean waits() {
+        guarded(() -> {
+            if (!failed && (awaitedEpoch != NONE || isNewMaster(broker.epoch()))) {
+                updateWait();
+            }
+        });
+        return !failed && awaitedEpoch != NONE;
     }
 
-    private boolean isServing() {
-        return !isMaster() || servedEpoch == epoch();
+    private boolean isNewMaster(long epoch) {
+        return broker.isMaster() && servedEpoch != epoch;
     }
 
-    /** If this returns true, the request is served or rejected later. */
-    boolean defers(NettyRemotingAbstract server, ChannelHandlerContext context, RemotingCommand request) {
-        if (isServing() || EXEMPT.contains(request.getCode())) {
+    private synchronized void updateWait() {
+        long now = clockMs.getAsLong();
+        long epoch = broker.epoch();
+        if (!isNewMaster(epoch)) {
+            awaitedEpoch = NONE;
+        } else if (awaitedEpoch != epoch) {
+            // If the epoch changes during a wait, no consumer was served in between.
+            if (awaitedEpoch == NONE) {
+                waitingLogEnd = broker.logEnd();
+            }
+            awaitedEpoch = epoch;
+            waitStartMs = now;
+            gateSeenMs = now;
+        } else if (now - gateSeenMs > waitMs || now - waitStartMs > WAIT_MS_MAX) {
+            servedEpoch = epoch;
+            awaitedEpoch = NONE;
+            LOG.warn("no gate has reconciled this master, so it serves its own files: see `kv mq follow status`");
+        }
+    }
+
+    /** If this returns true, the request is refused, or {@code serve} runs later. */
+    boolean defers(Channel channel, RemotingCommand request, Runnable serve) {
+        if (!waits()) {
             return false;
         }
+        boolean[] isDeferred = {false};
+        guarded(() -> {
+            if (!isExempt(request)) {
+                synchronized (this) {
+                    deferred.add(channel, request, serve, clockMs.getAsLong());
+                }
+                isDeferred[0] = true;
+            }
+        });
+        return isDeferred[0];
+    }
+
+    private boolean isExempt(RemotingCommand request) {
         // A reconciliation keeps new messages readable, so producers need not wait after a failover.
-        ClientCall call = ClientCall.of(request);
-        if (call != null && call.kind.equals(ClientCall.SEND) && broker.getTopicConfigManager().containsTopic(call.topic)) {
-            return false;
+        if (ClientCall.isSend(request)) {
+            return broker.hasTopic(ClientCall.of(request).topic);
         }
-        defer(new Deferred(server, context, request));
-        return true;
-    }
-
-    private synchronized void defer(Deferred request) {
-        if (deferredBytes + request.bytes > DEFERRED_BYTES_MAX) {
-            request.reject();
-        } else {
-            deferredBytes += request.bytes;
-            deferred.add(request);
+        switch (request.getCode()) {
+            // If one of these fails in any way, a Proxy assumes a topic without a type, or a group without order.
+            case RequestCode.GET_TOPIC_CONFIG:
+                return broker.hasTopic(ClientCall.field(request, "topic"));
+            case RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG:
+                return broker.hasGroup(ClientCall.field(request, "group"));
+            default:
+                return EXEMPT.contains(request.getCode());
         }
     }
 
     void extendWait() {
         gateSeen = true;
-        gateSeenMs = nowMs();
+        gateSeenMs = clockMs.getAsLong();
     }
 
     synchronized void admit(long gateEpoch) {
-        long epoch = epoch();
-        if (gateEpoch == epoch || broker.getReplicasManager() == null) {
-            reconciledEpoch = epoch;
-            servedEpoch = epoch;
-        }
-    }
-
-    private synchronized void tick() {
-        long wallMs = System.currentTimeMillis();
-        long now = nowMs();
-        long epoch = epoch();
-        boolean master = isMaster();
-        if (wasMaster && !master) {
-            forgetResets();
-        }
-        wasMaster = master;
-        if (!isServing()) {
-            if (awaitedEpoch != epoch) {
-                awaitedEpoch = epoch;
-                waitStartMs = now;
-                gateSeenMs = now;
-            } else if (now - gateSeenMs > waitMs || now - waitStartMs > WAIT_MS_MAX) {
-                LOG.warn("no gate has reconciled this master, so it serves its own files: see `kv mq follow status`");
+        guarded(() -> {
+            long epoch = broker.epoch();
+            if (gateEpoch == epoch || !broker.hasController()) {
+                reconciledEpoch = epoch;
                 servedEpoch = epoch;
-            }
-        }
-        boolean serving = isServing();
-        if (serving) {
-            servedMs = wallMs;
-        }
-        while (!deferred.isEmpty() && (serving || now - deferred.peek().sinceMs > DEFER_MS)) {
-            Deferred next = deferred.remove();
-            deferredBytes -= next.bytes;
-            if (serving && (next.context.channel().isActive() || next.request.isOnewayRPC())) {
-                next.server.processRequestCommand(next.context, next.request);
-            } else {
-                next.reject();
-            }
-        }
-    }
-
-    /** A master keeps a reset until the next pull. After a failover and back, it would undo all progress since. */
-    private void forgetResets() {
-        ConsumerOffsetManager offsets = broker.getConsumerOffsetManager();
-        offsets.getOffsetTable().forEach((name, queues) -> {
-            String[] topicAndGroup = name.split(ConsumerOffsetManager.TOPIC_GROUP_SEPARATOR, 2);
-            if (topicAndGroup.length == 2) {
-                queues.keySet().forEach(queue -> offsets.queryThenEraseResetOffset(topicAndGroup[0], topicAndGroup[1], queue));
+                awaitedEpoch = NONE;
             }
         });
     }
 
-    /** No consumer has received a message that is newer than this time. It is 0 while consumers are served. */
-    synchronized long waitingSinceMs() {
-        return isServing() ? 0 : servedMs;
+    /** Never throws, because that would cancel the timer. */
+    synchronized void tick() {
+        guarded(() -> {
+            long wallMs = System.currentTimeMillis();
+            boolean serving = !waits();
+            if (serving) {
+                servedMs = wallMs;
+            }
+            deferred.settle(serving, clockMs.getAsLong());
+            boolean master = failed ? wasMaster : broker.isMaster();
+            if (wasMaster && !master) {
+                Guard.run("the former master keeps its pending resets of offsets", broker::forgetResets);
+            }
+            wasMaster = master;
+        });
+    }
+
+    /**
+     * The messages that arrived during the wait are newer than {@code waitingSinceMs}, and begin at {@code waitingLogEnd}.
+     * While consumers are served, the time is 0 and the offset is absent.
+     */
+    synchronized Map<String, Object> evidence() {
+        Map<String, Object> evidence = new HashMap<>();
+        boolean waiting = waits();
+        evidence.put("waitingSinceMs", waiting ? servedMs : 0);
+        if (waiting) {
+            evidence.put("waitingLogEnd", waitingLogEnd);
+        }
+        return evidence;
     }
 
     synchronized String describe() {
-        if (!isMaster()) {
-            return "slave";
-        } else if (!isServing()) {
+        if (waits()) {
             return "waiting";
+        } else if (failed) {
+            return "alone";
+        } else if (!broker.isMaster()) {
+            return "slave";
         }
-        return reconciledEpoch == epoch() ? "admitted" : "alone";
+        return reconciledEpoch == broker.epoch() ? "admitted" : "alone";
     }
 
     void close() {

@@ -6,12 +6,14 @@ import flotilla.mq.v1.AuthOuterClass.CheckAccessRequest;
 import flotilla.shaded.com.google.protobuf.UnsafeByteOperations;
 import flotilla.shaded.io.grpc.StatusRuntimeException;
 import io.grpc.Metadata;
+import io.netty.channel.ChannelHandlerContext;
 import java.util.concurrent.CompletableFuture;
 import org.apache.commons.lang3.StringUtils;
 import org.apache.rocketmq.auth.authentication.context.DefaultAuthenticationContext;
 import org.apache.rocketmq.auth.authentication.exception.AuthenticationException;
 import org.apache.rocketmq.auth.authentication.provider.DefaultAuthenticationProvider;
 import org.apache.rocketmq.common.constant.GrpcConstants;
+import org.apache.rocketmq.remoting.protocol.RemotingCommand;
 
 /** The {@code authenticationProvider}. RocketMQ extracts the signature of a request, and Flotilla verifies it. */
 public final class Authentication extends DefaultAuthenticationProvider {
@@ -28,6 +30,13 @@ public final class Authentication extends DefaultAuthenticationProvider {
     @Override
     public CompletableFuture<Void> authenticate(DefaultAuthenticationContext context) {
         return Futures.of(() -> verify(context)).whenComplete((nothing, error) -> doAuditLog(context, error));
+    }
+
+    @Override
+    public DefaultAuthenticationContext newContext(ChannelHandlerContext connection, RemotingCommand request) {
+        DefaultAuthenticationContext context = super.newContext(connection, request);
+        context.setExtInfo(Refusals.CONNECTION, Refusals.toCloseInOutage(connection, request));
+        return context;
     }
 
     /** A Proxy applies the rules of the user in this header, and it keeps a value that the client has sent. */
@@ -72,6 +81,7 @@ public final class Authentication extends DefaultAuthenticationProvider {
         try {
             decision = flotilla.check(request);
         } catch (StatusRuntimeException error) {
+            Refusals.close(context.getExtInfo(Refusals.CONNECTION));
             throw new AuthenticationException(Futures.unchecked(error), error);
         }
         if (decision.getAllowed()) {

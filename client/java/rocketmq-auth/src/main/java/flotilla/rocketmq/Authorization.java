@@ -3,12 +3,15 @@ package flotilla.rocketmq;
 import flotilla.mq.v1.AuthOuterClass.AccessDecision;
 import flotilla.mq.v1.AuthOuterClass.CheckAccessRequest;
 import flotilla.shaded.io.grpc.StatusRuntimeException;
+import io.netty.channel.ChannelHandlerContext;
+import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import org.apache.commons.lang3.StringUtils;
 import org.apache.rocketmq.auth.authentication.model.User;
 import org.apache.rocketmq.auth.authorization.context.DefaultAuthorizationContext;
 import org.apache.rocketmq.auth.authorization.exception.AuthorizationException;
 import org.apache.rocketmq.auth.authorization.provider.DefaultAuthorizationProvider;
+import org.apache.rocketmq.remoting.protocol.RemotingCommand;
 
 /** The {@code authorizationProvider}. RocketMQ lists what a request accesses, and Flotilla applies the user's rules. */
 public final class Authorization extends DefaultAuthorizationProvider {
@@ -27,6 +30,15 @@ public final class Authorization extends DefaultAuthorizationProvider {
         return Futures.of(() -> decide(context)).whenComplete((nothing, error) -> doAuditLog(context, error));
     }
 
+    @Override
+    public List<DefaultAuthorizationContext> newContexts(ChannelHandlerContext connection, RemotingCommand request) {
+        List<DefaultAuthorizationContext> contexts = super.newContexts(connection, request);
+        if (contexts != null) {
+            contexts.forEach(context -> context.setExtInfo(Refusals.CONNECTION, Refusals.toCloseInOutage(connection, request)));
+        }
+        return contexts;
+    }
+
     private Void decide(DefaultAuthorizationContext context) {
         if (!(context.getSubject() instanceof User)) {
             throw new AuthorizationException("The request names no user.");
@@ -41,6 +53,7 @@ public final class Authorization extends DefaultAuthorizationProvider {
         try {
             decision = flotilla.check(request);
         } catch (StatusRuntimeException error) {
+            Refusals.close(context.getExtInfo(Refusals.CONNECTION));
             throw new AuthorizationException(Futures.unchecked(error), error);
         }
         if (decision.getAllowed()) {

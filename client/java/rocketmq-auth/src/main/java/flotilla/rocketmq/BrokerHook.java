@@ -41,7 +41,16 @@ public final class BrokerHook extends AbstractTransactionalMessageCheckListener 
     @Override
     public void setBrokerController(BrokerController broker) {
         hidden.setBrokerController(broker);
-        BrokerPlugin.install(broker);
+        String release = Releases.running();
+        if (!Releases.isServed(release)) {
+            Releases.decline(broker, release);
+            return;
+        }
+        try {
+            BrokerPlugin.install(broker);
+        } catch (LinkageError error) {
+            Releases.decline(broker, "a modified " + release + " (" + error + ")");
+        }
     }
 
     @Override

@@ -6,6 +6,7 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ExecutorService;
+import java.util.concurrent.TimeUnit;
 import org.apache.rocketmq.broker.BrokerController;
 import org.apache.rocketmq.broker.plugin.BrokerAttachedPlugin;
 import org.apache.rocketmq.common.Pair;
@@ -27,24 +28,34 @@ final class BrokerPlugin implements BrokerAttachedPlugin {
 
     private BrokerPlugin(BrokerController broker) {
         long waitMs = Long.parseLong(setting(broker, "flotillaReconcileWaitMs", "15000", "[1-9]\\d{3,4}", "1000 to 99999"));
-        admission = isOn(broker, RECONCILE) ? new Admission(broker, waitMs) : null;
+        admission = isOn(broker, RECONCILE) ? new Admission(new LocalBroker(broker), waitMs, BrokerPlugin::nowMs) : null;
         changes = admission == null ? null : new AdminChanges(broker.getMessageStoreConfig().getStorePathRootDir());
         gate = admission == null ? null : new GateRequests(broker, admission, changes);
         meter = isOn(broker, "flotillaMetering") ? new Meter() : null;
     }
 
+    private static long nowMs() {
+        return TimeUnit.NANOSECONDS.toMillis(System.nanoTime());
+    }
+
+    /** If this throws, the broker is unchanged. */
     static void install(BrokerController broker) {
         BrokerPlugin plugin = new BrokerPlugin(broker);
         if (plugin.admission == null && plugin.meter == null) {
             return;
         }
-        broker.getBrokerAttachedPlugins().add(plugin);
+        List<Runnable> replacements = new ArrayList<>();
         for (RemotingServer port : Arrays.asList(broker.getRemotingServer(), broker.getFastRemotingServer())) {
             NettyRemotingAbstract server = (NettyRemotingAbstract) port;
             List<Pair<NettyRequestProcessor, ExecutorService>> pairs = new ArrayList<>(server.getProcessorTable().values());
             pairs.add(port.getDefaultProcessorPair());
-            pairs.forEach(pair -> pair.setObject1(plugin.wrap(server, pair.getObject1())));
+            for (Pair<NettyRequestProcessor, ExecutorService> pair : pairs) {
+                NettyRequestProcessor wrapped = plugin.wrap(server, pair.getObject1());
+                replacements.add(() -> pair.setObject1(wrapped));
+            }
         }
+        broker.getBrokerAttachedPlugins().add(plugin);
+        replacements.forEach(Runnable::run);
     }
 
     private static boolean isOn(BrokerController broker, String name) {
@@ -68,21 +79,18 @@ final class BrokerPlugin implements BrokerAttachedPlugin {
                         return gate.serve(context.channel(), request);
                     } else if (GateRequests.isAttached(context.channel())) {
                         admission.extendWait();
-                    } else if (admission.defers(server, context, request)) {
+                    } else if (admission.defers(context.channel(), request, () -> server.processRequestCommand(context, request))) {
                         return null;
                     }
                 }
                 if (meter != null) {
-                    meter.count(request);
+                    Guard.run("a call is not metered", () -> meter.count(request));
                 }
                 long beganMs = System.currentTimeMillis();
                 RemotingCommand response = processor.processRequest(context, request);
                 boolean accepted = response == null || response.getCode() == ResponseCode.SUCCESS;
                 if (changes != null && accepted && !GateRequests.isAttached(context.channel())) {
-                    List<String> names = AdminChanges.namesIn(request);
-                    if (!names.isEmpty()) {
-                        changes.add(names, beganMs);
-                    }
+                    changes.record(request, beganMs);
                 }
                 return response;
             }
@@ -139,7 +147,11 @@ final class BrokerPlugin implements BrokerAttachedPlugin {
     public void syncMetadataReverse(String brokerAddress) {
     }
 
+    /** Begins the wait before a new master stores its delayed messages and retries. */
     @Override
     public void statusChanged(boolean isMaster) {
+        if (admission != null && isMaster) {
+            admission.waits();
+        }
     }
 }

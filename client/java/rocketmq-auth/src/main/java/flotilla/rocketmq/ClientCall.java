@@ -6,7 +6,7 @@ import org.apache.rocketmq.remoting.protocol.RequestCode;
 
 /** What a send, a pull or a POP is about. */
 final class ClientCall {
-    static final String SEND = "send";
+    private static final String SEND = "send";
 
     final String kind;
     final String topic;
@@ -37,6 +37,11 @@ final class ClientCall {
             default:
                 return null;
         }
+    }
+
+    static boolean isSend(RemotingCommand request) {
+        ClientCall call = of(request);
+        return call != null && call.kind.equals(SEND);
     }
 
     /** Empty if the request lacks it. */

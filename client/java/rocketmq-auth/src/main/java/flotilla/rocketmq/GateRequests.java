@@ -47,9 +47,8 @@ final class GateRequests {
                 admission.admit(Long.parseLong(ClientCall.field(request, "epoch")));
                 return response;
             case "changes":
-                Map<String, Object> evidence = new HashMap<>();
+                Map<String, Object> evidence = admission.evidence();
                 evidence.put("changes", changes.all());
-                evidence.put("waitingSinceMs", admission.waitingSinceMs());
                 response.setBody(RemotingSerializable.encode(evidence));
                 return response;
             case "offsets":

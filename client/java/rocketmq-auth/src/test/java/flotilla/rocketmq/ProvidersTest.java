@@ -12,6 +12,9 @@ import flotilla.mq.v1.AuthOuterClass.CheckAccessRequest;
 import flotilla.mq.v1.AuthOuterClass.UserChange;
 import flotilla.shaded.io.grpc.Status;
 import io.grpc.Metadata;
+import io.netty.channel.ChannelHandlerContext;
+import io.netty.channel.ChannelInboundHandlerAdapter;
+import io.netty.channel.embedded.EmbeddedChannel;
 import java.io.IOException;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
@@ -41,6 +44,8 @@ import org.apache.rocketmq.logging.ch.qos.logback.classic.Logger;
 import org.apache.rocketmq.logging.ch.qos.logback.classic.spi.ILoggingEvent;
 import org.apache.rocketmq.logging.ch.qos.logback.core.read.ListAppender;
 import org.apache.rocketmq.logging.org.slf4j.LoggerFactory;
+import org.apache.rocketmq.remoting.protocol.RemotingCommand;
+import org.apache.rocketmq.remoting.protocol.RequestCode;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
@@ -163,6 +168,27 @@ class ProvidersTest {
             throw Status.PERMISSION_DENIED.asRuntimeException();
         };
         assertRefused("could not check the request: PERMISSION_DENIED", publish("orders", "127.0.0.1"));
+    }
+
+    @Test
+    void anUncheckedQueryForAnOffsetLosesItsConnection() {
+        first.decide = request -> {
+            throw Status.PERMISSION_DENIED.asRuntimeException();
+        };
+        Authentication authentication = new Authentication(flotilla);
+        authentication.initialize(new AuthConfig(), null);
+        Authorization authorization = new Authorization(flotilla);
+        authorization.initialize(new AuthConfig());
+        for (int code : new int[] {RequestCode.QUERY_CONSUMER_OFFSET, RequestCode.PULL_MESSAGE}) {
+            RemotingCommand request = AdmissionTest.request(code, "AccessKey=ann", "topic=orders", "consumerGroup=g", "queueId=0");
+            for (boolean authenticates : new boolean[] {true, false}) {
+                ChannelHandlerContext connection = new EmbeddedChannel(new ChannelInboundHandlerAdapter()).pipeline().firstContext();
+                assertRefused("could not check", authenticates
+                    ? authentication.authenticate(authentication.newContext(connection, request))
+                    : authorization.authorize(authorization.newContexts(connection, request).get(0)));
+                assertEquals(code == RequestCode.PULL_MESSAGE, connection.channel().isOpen());
+            }
+        }
     }
 
     @Test

@@ -1,0 +1,42 @@
+package flotilla.rocketmq;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.Collections;
+import java.util.Properties;
+import java.util.stream.Stream;
+import org.apache.rocketmq.remoting.protocol.RequestCode;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
+
+class PluginTest {
+    @Test
+    void onlyKnownReleasesAreServed() {
+        assertTrue(Stream.of(Releases.running(), "5.3.3", "5.4.0", "5.5.1").allMatch(Releases::isServed));
+        assertTrue(Stream.of("4.9.7", "5.1.4", "5.3.2", "5.6.0", "HIGHER.VERSION").noneMatch(Releases::isServed));
+    }
+
+    @Test
+    void aBrokerWantsCredentialsIfItEnablesAProviderOfTheJar() {
+        Properties settings = new Properties();
+        settings.setProperty("authenticationEnabled", "true");
+        settings.setProperty("authorizationProvider", Authorization.class.getName());
+        assertFalse(Releases.wantsCredentials(settings));
+        settings.setProperty("authorizationEnabled", "TRUE");
+        assertTrue(Releases.wantsCredentials(settings));
+    }
+
+    @Test
+    void aChangeThatCannotBeDecodedOrWrittenFailsNoRequest(@TempDir Path store) throws IOException {
+        Files.createFile(store.resolve("config"));
+        AdminChanges changes = new AdminChanges(store.toString());
+        changes.record(AdmissionTest.request(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP), 6);
+        changes.record(AdmissionTest.request(RequestCode.UPDATE_AND_CREATE_TOPIC, "topic=orders"), 7);
+        assertEquals(Collections.singletonMap("+topic/orders", 7L), changes.all());
+    }
+}
