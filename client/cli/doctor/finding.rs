@@ -5,7 +5,7 @@ use serde::Serialize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// It needs no action, or a check was not possible.
+    /// It needs no action, it may be intended, or a check was not possible.
     Note,
     Warning,
     /// Requests fail, or data is at risk.
@@ -98,6 +98,9 @@ remedies! {
     RENEW_USER: "runbooks/README.md#a-certificate-expires", "Give the user a new certificate or token.";
     USERS_UNKNOWN: "security.md#revocation", "Bring the stores of the region of /flotilla-auth/ back, and check that this server reaches them.";
     GATE: "runbooks/README.md#a-rocketmq-gate-fails", "Start the gate. If it runs, check that it reaches the stores.";
+    HELD_SET: "runbooks/README.md#a-broker-set-is-held", "Compare the versions with `kv mq follow journal BROKER`. Then keep the broker's with `kv mq follow accept BROKER`, or send Flotilla's with `kv mq follow restore BROKER`.";
+    BROKER_SETTING: "runbooks/README.md#a-broker-can-lose-messages", "Change the setting of these brokers, unless you accept the risk.";
+    BROKER_UNREAD: "runbooks/README.md#a-broker-can-lose-messages", "Check that the gates reach the brokers, and have their credentials. Name mqgate processes with --gates.";
     TLS_FILES: "security.md#tls-errors", "Repair the files in the server's TLS directory before it restarts.";
     USE_TLS: "security.md#move-a-running-cluster-to-tls", "Unless the network is trusted, run every server in the TLS mode require.";
     BACKUP: "runbooks/README.md#the-last-backup-is-too-old", "Take a backup with `kv backup`, and check the schedule of backups.";

@@ -4,8 +4,9 @@
 //! 2. `quorum` decides which replicas count. `can_stop` needs no more than that.
 //! 3. `details` fetches metrics, clocks and placement's view.
 //! 4. `checks` turns these facts into a list of `finding`s, and `bundle` writes all into an archive.
-//!    `gates` adds the findings about `mqgate` processes.
+//!    `gates` adds the findings about `mqgate` processes, and `brokers` those about RocketMQ.
 
+mod brokers;
 mod bundle;
 pub mod can_stop;
 mod checks;
@@ -42,8 +43,9 @@ use crate::output::Output;
 
 pub const HELP: &str = "\
 It checks reachability, quorums, placement's alerts, versions, clocks, disks, certificates, the age
-of the last backup, and the comparison of replicas. Each finding says what to do, and names its
-runbook in the manual. The command changes nothing, and waits at most five times --timeout.
+of the last backup, the comparison of replicas, and RocketMQ's brokers. Each finding says what to do,
+and names its runbook in the manual. The command changes nothing, and waits at most five times
+--timeout.
 
 Exit codes: 0 no findings, or only notes; 1 warnings; 3 critical findings, or denied; 2 wrong usage;
 5 no server answers.
@@ -77,18 +79,21 @@ impl Doctor {
         out: &mut Output,
     ) -> Result<(), Failure> {
         let survey = Survey::take(common, connector, None).await?;
-        let (details, of_gates, of_ledgers) = tokio::join!(
+        let (details, of_gates, of_ledgers, of_brokers) = tokio::join!(
             Details::collect(&survey, common, connector, self.bundle.is_some()),
             gates::check(&self.gates, common.timeout),
             ledger_ids::check(common, connector),
+            brokers::check(&survey, &self.gates, common, connector),
         );
         let mut findings = checks::run(&survey, &details, self.backup_age_max);
         findings.extend(of_gates);
         let optional_checks = [
             (!self.gates.is_empty()).then_some(gates::CHECK),
             of_ledgers.is_some().then_some(ledger_ids::CHECK),
+            of_brokers.is_some().then_some(brokers::CHECK),
         ];
         findings.extend(of_ledgers.unwrap_or_default());
+        findings.extend(of_brokers.unwrap_or_default());
         let worst = findings.iter().map(|finding| finding.severity).max();
         let servers = survey.servers.iter().map(|(name, server)| {
             json!({

@@ -74,6 +74,8 @@ pub struct Status {
     pub queues: Queues,
     pub snapshot_failure: Option<String>,
     pub tls: Option<Tls>,
+    /// Present if the store is a RocketMQ gate.
+    pub rocketmq_routes: Option<serde::de::IgnoredAny>,
     /// The stores that a placement member knows.
     pub stores: Vec<Listed>,
     /// With `--peers`: the address of the placement member in the store's process.

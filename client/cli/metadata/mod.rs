@@ -9,7 +9,7 @@ use std::time::Instant;
 use flotilla_client::Client;
 use flotilla_client::escape::escape;
 use flotilla_client::rocketmq::files::{self, Files};
-use flotilla_client::rocketmq::{self, Counts, Folder, Stored, keys, passwords};
+use flotilla_client::rocketmq::{self, Counts, Folder, Kind, Stored, diff, keys, passwords};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Map, Value, json};
 
@@ -87,6 +87,7 @@ pub async fn import(
     let Folder { contents, mut notes, unread } = folder;
     let Place { cluster, broker, in_flight, .. } = &args.place;
     let broker = broker.as_deref();
+    let is_unnamed = broker.is_none() && diff::broker(&contents).is_none();
     let with_passwords = passwords_note(&passwords::in_folder(&contents), cluster);
     let config = migrate::config_of(&contents.documents);
     if !args.dry_run {
@@ -115,6 +116,7 @@ pub async fn import(
     let rocketmq::Import { broker, records, counts, removed, writes, .. } = &import;
     notes.extend_from_slice(&import.notes);
     notes.extend(with_passwords);
+    notes.extend(is_unnamed.then(|| unnamed_note(&import)).flatten());
     if !out.json {
         notes.iter().for_each(|note| print_note(false, note));
     }
@@ -160,6 +162,18 @@ pub async fn import(
         true => Ok(()),
         false => Err(Failure::Usage(format!("not all was imported: {}", unread.join("; ")))),
     }
+}
+
+/// For files that name no broker. Those of a name server need no name.
+fn unnamed_note(import: &rocketmq::Import) -> Option<String> {
+    let has = |kind: &Kind| import.counts.get(kind).is_some_and(|count| *count > 0);
+    [Kind::Topic, Kind::Group, Kind::Offset, Kind::DelayOffset].iter().any(has).then(|| {
+        format!(
+            "the files do not name their broker, so they count as those of broker {}. Each such \
+             import replaces the previous one: with more than one broker, give --broker",
+            import.broker
+        )
+    })
 }
 
 fn passwords_note(files: &[&str], cluster: &str) -> Option<String> {

@@ -1,5 +1,10 @@
 //! What all commands of `kv mq` share: the client, the output, exit codes.
 
+use std::ffi::OsStr;
+
+use clap::builder::{StringValueParser, TypedValueParser};
+use clap::parser::ValueSource;
+use clap::{Arg, Command};
 use flotilla_client::mq::{ErrorKind, MqClient, MqError, pb};
 use flotilla_client::{Address, Addresses, Error, escape};
 use serde::Serialize;
@@ -12,11 +17,47 @@ use crate::output::{Output, table};
 
 pub const CLUSTER_VARIABLE: &str = "FLOTILLA_CLUSTER";
 
+/// The value of `--cluster`, or of its variable.
+#[derive(Clone, Debug)]
+pub struct ClusterName {
+    pub name: String,
+    pub is_flag: bool,
+}
+
+#[derive(Clone)]
+pub struct ClusterNameParser;
+
+impl TypedValueParser for ClusterNameParser {
+    type Value = ClusterName;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<ClusterName, clap::Error> {
+        self.parse_ref_(command, arg, value, ValueSource::CommandLine)
+    }
+
+    fn parse_ref_(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        value: &OsStr,
+        source: ValueSource,
+    ) -> Result<ClusterName, clap::Error> {
+        let name = StringValueParser::new().parse_ref(command, arg, value)?;
+        Ok(ClusterName { name, is_flag: source == ValueSource::CommandLine })
+    }
+}
+
 pub struct Context<'a> {
     pub common: &'a Common,
     pub connector: &'a Connector<'a>,
     pub out: &'a mut Output,
     pub named_cluster: Option<&'a str>,
+    /// The same, unless only the variable names it.
+    pub cluster_flag: Option<&'a str>,
     pub servers: &'a [Addresses],
 }
 

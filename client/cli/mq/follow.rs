@@ -6,29 +6,60 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Subcommand;
 use flotilla_client::mq::{ErrorKind, MqClient, MqError, MqStream, pb};
 use futures::TryStreamExt;
+use serde_json::json;
 
 use super::context::Context;
+use super::journal;
 use crate::common::parse_timeout;
 use crate::failure::{Failure, print_note};
 
 /// The client repeats a call after a quarter of its timeout. That must outlast a silent broker.
 const BROKERS_TIMEOUT: Duration = Duration::from_secs(120);
+const INTERVAL_MS: u64 = 2_000;
+const OFF: &str = "off";
+const OBSERVE: &str = "observe";
+const REPAIR: &str = "repair";
 const LEFT_OUT: &str = "a restore leaves out users, filters, and the progress of delayed, timed, \
     transactional and unacknowledged POP messages; `kv mq audit` names anything else";
 
 #[derive(Subcommand, Debug)]
 pub enum FollowCommand {
-    /// Turn following on. From then on, changes of topics, consumer groups and offsets reach the brokers
-    #[command(after_help = "Example:\n  kv mq follow on\n\n\
-        For brokers with ACL, start the servers with --rocketmq-broker-credentials-file.")]
+    /// Turn following on. Without --observe, Flotilla repairs the brokers, and sends them your changes
+    /// of topics, consumer groups and offsets
+    #[command(
+        after_help = "Examples:\n  kv mq follow on --observe\n  kv mq follow on --cluster prod\n\n\
+        Without the flag --cluster, it applies to all queue clusters, whatever FLOTILLA_CLUSTER says.\n\
+        For brokers with ACL, start the servers with --rocketmq-broker-credentials-file."
+    )]
     On {
-        /// The pause between two reads of a master's consumer groups and offsets
-        #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_timeout)]
-        every: Duration,
+        /// Only copy, and never write to a broker. `kv mq follow journal` shows what a repair would write
+        #[arg(long)]
+        observe: bool,
+        /// The pause between two reads of a master's consumer groups and offsets, for all queue
+        /// clusters [default: 2s; with --observe or --cluster, the current pause]
+        #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
+        every: Option<Duration>,
     },
-    /// Turn following off. The catalog keeps its records
+    /// Turn following off, for all queue clusters or for that of the flag --cluster. The catalog keeps
+    /// its records
     #[command(after_help = "Example:\n  kv mq follow off")]
     Off,
+    /// Print what Flotilla has written to the masters, and what it would write
+    #[command(after_help = "\
+States:
+  confirmed    the master has applied it
+  failed       the master has rejected it
+  unconfirmed  it may have been sent
+  observed     it would have been sent without --observe
+  pending      the broker set receives it when it returns
+  doubtful     only `kv mq follow restore` sends it
+
+Example:
+  kv mq follow journal broker-a")]
+    Journal {
+        /// Only this broker set
+        broker: Option<String>,
+    },
     /// Print the setting, and the state of each broker set
     #[command(after_help = "Example:\n  kv mq follow status")]
     Status,
@@ -57,10 +88,18 @@ impl FollowCommand {
     pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
         let cluster = cx.named_cluster.unwrap_or_default().to_owned();
         let (broker, action) = match self {
-            Self::On { every } => {
-                return set(cx, every.as_millis().max(1).try_into().unwrap_or(u64::MAX)).await;
+            Self::On { observe, every } => {
+                let interval_ms =
+                    every.map(|it| it.as_millis().max(1).try_into().unwrap_or(u64::MAX));
+                return set(cx, if *observe { OBSERVE } else { REPAIR }, interval_ms).await;
             }
-            Self::Off => return set(cx, 0).await,
+            Self::Off => return set(cx, OFF, None).await,
+            Self::Journal { broker } => {
+                let broker = broker.clone().unwrap_or_default();
+                let request = pb::ReadBrokerJournalRequest { cluster, broker };
+                let writes = cx.mq().await?.read_broker_journal(request).await;
+                return journal::print(cx, writes.map_err(|it| too_old(it, "journal"))?).await;
+            }
             Self::Status => return status(cx).await,
             Self::Drift { broker } => {
                 let request =
@@ -80,10 +119,58 @@ impl FollowCommand {
     }
 }
 
-async fn set(cx: &mut Context<'_>, interval_ms: u64) -> Result<(), Failure> {
-    cx.refuse_cluster("the settings of following")?;
-    let following = cx.mq().await?.set_following(pb::SetFollowingRequest { interval_ms }).await?;
-    cx.result(&following, &setting(&following))
+async fn set(cx: &mut Context<'_>, mode: &str, interval_ms: Option<u64>) -> Result<(), Failure> {
+    let cluster = match cx.cluster_flag {
+        Some("") => return Err(Failure::Usage("--cluster must not be empty".to_owned())),
+        None if mode == OFF => return set_all(cx, 0).await,
+        None if mode == REPAIR => return set_all(cx, interval_ms.unwrap_or(INTERVAL_MS)).await,
+        flag => flag.unwrap_or_default().to_owned(),
+    };
+    let (mode, interval_ms) = (mode.to_owned(), interval_ms.unwrap_or(0));
+    let request = pb::SetFollowModeRequest { cluster, mode, interval_ms };
+    let modes = cx.mq().await?.set_follow_mode(request).await;
+    let modes = modes.map_err(|error| too_old(error, "--observe and no --cluster"))?;
+    print_setting(cx, &modes, &[])
+}
+
+/// Uses the method that servers of every version have.
+async fn set_all(cx: &mut Context<'_>, interval_ms: u64) -> Result<(), Failure> {
+    let mq = cx.mq().await?;
+    let before = modes(&mq).await?.unwrap_or_default();
+    let following = mq.set_following(pb::SetFollowingRequest { interval_ms }).await?;
+    if before.clusters.values().chain([&before.mode]).any(|mode| mode == OBSERVE) {
+        let now = match interval_ms {
+            0 => "no queue cluster is followed",
+            _ => "Flotilla now writes to the brokers of all queue clusters",
+        };
+        print_note(cx.out.json, &format!("this ends the observation: {now}"));
+    }
+    cx.result(&following, &setting(&plain_modes(&following)))
+}
+
+/// `None` from a server of version 0.4 or earlier.
+async fn modes(mq: &MqClient) -> Result<Option<pb::FollowModes>, Failure> {
+    match mq.get_follow_modes(pb::GetFollowModesRequest {}).await {
+        Err(error) if error.is_unimplemented() => Ok(None),
+        answer => Ok(Some(answer?)),
+    }
+}
+
+/// What `SetFollowing` means.
+fn plain_modes(&pb::Following { interval_ms, .. }: &pb::Following) -> pb::FollowModes {
+    let mode = if interval_ms == 0 { OFF } else { REPAIR };
+    pb::FollowModes { interval_ms, mode: mode.to_owned(), ..Default::default() }
+}
+
+fn too_old(error: MqError, feature: &str) -> Failure {
+    match error.is_unimplemented() {
+        true => Failure::refused(format!(
+            "before version 0.5, following has no {feature}: upgrade all stores and gates first. \
+             Nothing was changed ({})",
+            error.message
+        )),
+        false => error.into(),
+    }
 }
 
 /// The age of the copy of each followed broker set of the queue cluster.
@@ -98,17 +185,42 @@ fn age_of(time_ms: u64) -> Duration {
     (UNIX_EPOCH + Duration::from_millis(time_ms)).elapsed().unwrap_or_default()
 }
 
-fn setting(following: &pb::Following) -> String {
-    match following.interval_ms {
-        0 => "off".to_owned(),
-        pause => format!("on, every {:?}", Duration::from_millis(pause)),
+fn setting(modes: &pb::FollowModes) -> String {
+    let word = |mode: &str| match mode {
+        REPAIR => "on".to_owned(),
+        OBSERVE => "observing".to_owned(),
+        other => other.to_owned(),
+    };
+    let own = modes.clusters.iter().map(|(cluster, mode)| format!("{cluster}: {}; ", word(mode)));
+    let own: String = own.collect();
+    let others = if own.is_empty() { "" } else { "other queue clusters: " };
+    let line = format!("{own}{others}{}", word(&modes.mode));
+    let separator = if own.is_empty() { ',' } else { ';' };
+    match modes.interval_ms {
+        0 => line,
+        pause => format!("{line}{separator} every {:?}", Duration::from_millis(pause)),
     }
 }
 
+fn print_setting(
+    cx: &mut Context<'_>,
+    modes: &pb::FollowModes,
+    sets: &[pb::FollowedSet],
+) -> Result<(), Failure> {
+    let pb::FollowModes { interval_ms, mode, clusters } = modes;
+    let object =
+        json!({"interval_ms": interval_ms, "sets": sets, "mode": mode, "clusters": clusters});
+    cx.result(&object, &setting(modes))
+}
+
 async fn status(cx: &mut Context<'_>) -> Result<(), Failure> {
-    let mut following = cx.mq().await?.get_following(pb::GetFollowingRequest {}).await?;
+    let mq = cx.mq().await?;
+    // First, so that the client turns to a server that knows the modes.
+    let modes = modes(&mq).await?;
+    let mut following = mq.get_following(pb::GetFollowingRequest {}).await?;
+    let modes = modes.unwrap_or_else(|| plain_modes(&following));
     following.sets.retain(|set| cx.named_cluster.is_none_or(|cluster| cluster == set.cluster));
-    cx.result(&following, &setting(&following))?;
+    print_setting(cx, &modes, &following.sets)?;
     if cx.out.json || following.sets.is_empty() {
         return Ok(());
     }
@@ -120,6 +232,9 @@ async fn status(cx: &mut Context<'_>) -> Result<(), Failure> {
             () if !error.is_empty() => format!("failing: {error}"),
             () if !held.is_empty() => format!("held: {held}; see `kv mq follow drift`"),
             () if read_ms == 0 => "starting".to_owned(),
+            () if modes.clusters.get(&cluster).unwrap_or(&modes.mode) == OBSERVE => {
+                "observing".to_owned()
+            }
             () => "following".to_owned(),
         };
         [cluster, broker, address, copied, state]

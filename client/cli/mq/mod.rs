@@ -10,6 +10,7 @@ mod election;
 mod follow;
 mod history;
 mod import;
+mod journal;
 mod log;
 mod meter;
 pub mod migrate;
@@ -26,13 +27,14 @@ use crate::common::Common;
 use crate::connect::Connector;
 use crate::failure::Failure;
 use crate::output::Output;
-use context::Context;
+use context::{ClusterName, ClusterNameParser, Context};
 
 #[derive(Args, Debug)]
 pub struct MqArgs {
     /// The name of the queue cluster [default: default; listings of brokers show all]
-    #[arg(long, global = true, value_name = "NAME", env = context::CLUSTER_VARIABLE)]
-    cluster: Option<String>,
+    #[arg(long, global = true, value_name = "NAME", env = context::CLUSTER_VARIABLE,
+          value_parser = ClusterNameParser)]
+    cluster: Option<ClusterName>,
     /// Send requests only to these stores or gates, instead of any store of the cluster
     #[arg(long, global = true, value_name = "HOST:PORT[,…]", env = "FLOTILLA_MQ_SERVERS")]
     servers: Vec<Addresses>,
@@ -67,7 +69,7 @@ enum MqCommand {
     #[command(subcommand, after_help = "Example:\n  kv mq auto-import on")]
     AutoImport(import::AutoImportCommand),
     /// Keep the catalog equal to the registered RocketMQ brokers, and send its changes to them
-    #[command(subcommand, after_help = "Example:\n  kv mq follow on")]
+    #[command(subcommand, after_help = "Example:\n  kv mq follow on --observe")]
     Follow(follow::FollowCommand),
     /// Take over from RocketMQ's name servers and controller, and compare the routes
     #[command(
@@ -97,8 +99,10 @@ impl MqArgs {
         connector: &Connector<'_>,
         out: &mut Output,
     ) -> Result<(), Failure> {
-        let (named_cluster, servers) = (self.cluster.as_deref(), &self.servers);
-        let cx = &mut Context { common, connector, out, named_cluster, servers };
+        let (cluster, servers) = (self.cluster.as_ref(), &self.servers);
+        let named_cluster = cluster.map(|it| it.name.as_str());
+        let cluster_flag = cluster.filter(|it| it.is_flag).and(named_cluster);
+        let cx = &mut Context { common, connector, out, named_cluster, cluster_flag, servers };
         match &self.command {
             MqCommand::Auth(command) if command.concerns_a_cluster() => {}
             MqCommand::AutoImport(_) => cx.refuse_cluster("the settings of auto-import")?,

@@ -1,5 +1,6 @@
 //! The handle through which the metadata services are called.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use futures::StreamExt;
 use prost::Message;
 
 use super::remote::Remote;
-use super::{Call, Effect, MESSAGE_BYTES_MAX, Method, MqError, MqResult, MqStream, Transport};
+use super::{Call, Effect, MESSAGE_BYTES_MAX, Method, MqError, MqResult, MqStream, Transport, pb};
 use crate::{Client, Credentials};
 
 /// Outlasts a silent server and an election.
@@ -70,7 +71,10 @@ impl MqClient {
 
     pub(super) async fn unary<M: Method>(&self, request: M) -> MqResult<M::Response> {
         let response = self.transport.call(self.encode(request, false)?).await?.next().await;
-        decode(response.unwrap_or_else(|| Err(MqError::unknown("the call has no response"))))
+        let response: M::Response =
+            decode(response.unwrap_or_else(|| Err(MqError::unknown("the call has no response"))))?;
+        warn_of_failed_masters(M::PATH, &response);
+        Ok(response)
     }
 
     pub(super) async fn stream<M: Method>(&self, request: M) -> MqResult<MqStream<M::Response>> {
@@ -99,6 +103,18 @@ impl MqClient {
 impl std::fmt::Debug for MqClient {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("MqClient").field("timeout", &self.timeout).finish_non_exhaustive()
+    }
+}
+
+/// A change succeeds even if a master has failed, and a caller can overlook the field `brokers`.
+fn warn_of_failed_masters(method: &str, response: &dyn Any) {
+    let of_configs = response.downcast_ref::<pb::ConfigChanges>().map(|it| &it.brokers);
+    let of_offsets = response.downcast_ref::<pb::OffsetMoves>().map(|it| &it.brokers);
+    for outcome in of_configs.or(of_offsets).into_iter().flatten() {
+        let (broker, error) = (outcome.broker.as_str(), outcome.error.as_str());
+        if !error.is_empty() {
+            tracing::warn!(method, broker, error, "a master has not confirmed the change");
+        }
     }
 }
 

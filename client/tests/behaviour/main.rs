@@ -4,6 +4,7 @@ mod batching;
 mod changes;
 mod cli;
 mod clusters;
+mod failed_masters;
 mod orders;
 mod outcomes;
 mod pipeline;

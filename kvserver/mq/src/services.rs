@@ -10,6 +10,7 @@ use crate::log::Logs;
 use crate::metering::Metering;
 use crate::offsets::Offsets;
 use crate::registry;
+use crate::rocketmq::checks::BrokerChecks;
 use crate::rocketmq::controller::Controller;
 use crate::rocketmq::follow::Follow;
 use crate::rocketmq::import::Imports;
@@ -63,6 +64,10 @@ impl Services {
         Imports::start(&context, &mut methods, &registry, &catalog, &offsets);
         Migrations::start(&context, &mut methods, &registry, &election);
         crate::oxia::start(&context, &mut methods, oxia)?;
+        let methods = Arc::new_cyclic(|all| {
+            BrokerChecks::start(&context, &mut methods, &registry, &election, all);
+            methods
+        });
         let owners = crate::broker_owners::BrokerOwners(context.kv.clone());
         let access =
             Arc::new(Access { election: election.clone(), registry: registry.clone(), owners });
@@ -78,13 +83,7 @@ impl Services {
                 Some(roles),
             )?;
         }
-        Ok(Services {
-            methods: Arc::new(methods),
-            context,
-            access,
-            auth,
-            _keep_running: keep_running,
-        })
+        Ok(Services { methods, context, access, auth, _keep_running: keep_running })
     }
 
     /// Fails if the key file of the settings is not that of the cluster.

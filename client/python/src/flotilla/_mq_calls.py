@@ -5,6 +5,7 @@ It stands outside of `flotilla.mq`, which imports the generated functions that i
 
 from __future__ import annotations
 
+import logging
 import random
 import secrets
 import threading
@@ -27,6 +28,7 @@ from ._deadline import Deadline
 from ._retry import not_accepted
 from ._router import Router, trailers
 from ._txn import Executor
+from .proto import mq_pb2 as pb
 
 _R = TypeVar("_R", bound=Message)
 _T = TypeVar("_T")
@@ -210,6 +212,16 @@ def _receive(
         inbox.put(method.error(failure))
 
 
+def _warn_of_failed_masters(path: str, response: Message) -> None:
+    """A change succeeds even if a master has failed, and a caller can overlook `brokers`."""
+    if not isinstance(response, (pb.ConfigChanges, pb.OffsetMoves)):
+        return
+    for outcome in response.brokers:
+        if outcome.error:
+            text = "%s: the master of %r has not confirmed the change: %r"
+            logging.getLogger("flotilla.mq").warning(text, path, outcome.broker, outcome.error)
+
+
 class Calls:
     """Stays with one server while that answers, and then tries the others."""
 
@@ -241,7 +253,9 @@ class Calls:
                     raise _TransientRefusalError(str(method.error(failure))) from None
                 raise method.error(failure) from None
 
-        return self._retry(method.effect, attempt, timeout)
+        response = self._retry(method.effect, attempt, timeout)
+        _warn_of_failed_masters(method.path, response)
+        return response
 
     def _stream(
         self, method: Method[_R], fields: Mapping[str, object], timeout: float | None

@@ -314,6 +314,20 @@ async fn exported_files_are_newer_than_the_brokers() {
 }
 
 #[tokio::test]
+async fn an_import_warns_if_nothing_names_the_broker() {
+    let store = Store::start().await;
+    for (topic, flags, warns) in [
+        ("orders", &[][..], true),
+        ("orders", &["--broker", "default"], false),
+        ("rmq_sys_SYNC_BROKER_MEMBER_a", &[], false),
+    ] {
+        let files = Folder::from([("topics.json", json!({"topicConfigTable": {topic: {}}}))]);
+        let run = import(&store, &files, flags).await;
+        assert_eq!((run.code, run.err.contains("give --broker")), (0, warns), "{}", run.err);
+    }
+}
+
+#[tokio::test]
 async fn files_that_name_no_broker_do_not_delete_another_brokers_topics() {
     let store = Store::start().await;
     let topic =

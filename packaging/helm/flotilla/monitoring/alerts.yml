@@ -382,5 +382,5 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The masters of {{ $value }} followed broker sets of {{ $labels.job }} have lost their configuration."
-          runbook_url: docs/guides/runbooks/README.md#a-standby-or-the-copy-of-a-broker-is-behind
+          summary: "{{ $value }} followed broker sets of {{ $labels.job }} have records that are lost or in doubt."
+          runbook_url: docs/guides/runbooks/README.md#a-broker-set-is-held

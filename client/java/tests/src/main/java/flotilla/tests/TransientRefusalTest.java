@@ -47,7 +47,7 @@ class TransientRefusalTest {
         client.mq(address).call(StandbysGrpc.getPromoteStandbyMethod(), PromoteStandbyRequest.getDefaultInstance()).join();
     }
 
-    private static final class FakeKv extends KvGrpc.KvImplBase {
+    static final class FakeKv extends KvGrpc.KvImplBase {
         @Override
         public void routes(RoutesRequest request, StreamObserver<RoutesResponse> answer) {
             RoutesResponse.Builder routes = RoutesResponse.newBuilder().setCluster("00112233445566778899aabbccddeeff");

@@ -8,7 +8,10 @@ import flotilla.client.internal.Limits;
 import flotilla.client.internal.Loop;
 import flotilla.client.internal.Responses;
 import flotilla.client.internal.Servers;
+import flotilla.mq.v1.CatalogOuterClass.BrokerOutcome;
+import flotilla.mq.v1.CatalogOuterClass.ConfigChanges;
 import flotilla.mq.v1.Log.ReadLogRequest;
+import flotilla.mq.v1.OffsetsOuterClass.OffsetMoves;
 import io.grpc.MethodDescriptor;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
@@ -34,7 +37,28 @@ public final class MqClient {
         if (method.getType() != MethodDescriptor.MethodType.UNARY) {
             throw new InvalidException(method.getFullMethodName() + " has many responses: use stream");
         }
-        return core.call(timeoutMs, request.getSerializedSize(), deadline -> servers.call(method, request, deadline));
+        return core.call(timeoutMs, request.getSerializedSize(), deadline -> {
+            CompletableFuture<R> call = servers.call(method, request, deadline);
+            return call.thenApply(response -> {
+                if (response instanceof ConfigChanges) {
+                    warnOfFailedMasters(method, ((ConfigChanges) response).getBrokersList());
+                } else if (response instanceof OffsetMoves) {
+                    warnOfFailedMasters(method, ((OffsetMoves) response).getBrokersList());
+                }
+                return response;
+            });
+        });
+    }
+
+    /** A change succeeds even if a master has failed, and a caller can overlook the field {@code brokers}. */
+    private static void warnOfFailedMasters(MethodDescriptor<?, ?> method, List<BrokerOutcome> outcomes) {
+        for (BrokerOutcome outcome : outcomes) {
+            if (!outcome.getError().isEmpty()) {
+                String text = method.getFullMethodName() + ": the master of " + outcome.getBroker()
+                    + " has not confirmed the change: " + outcome.getError();
+                Loop.LOG.warning(text.replaceAll("\\p{Cc}", " "));
+            }
+        }
     }
 
     /** Calls a method with many responses, and blocks until a server has taken the call. */
