@@ -3,3 +3,4 @@
 #[cfg(feature = "mutants")]
 pub mod mutants;
 pub mod simulator;
+pub mod twins;

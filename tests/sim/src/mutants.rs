@@ -602,6 +602,21 @@ pub const MUTANTS: &[Mutant] = &[
     mutant_in("oxia", "oxia_fence_only_before_read", "a client leaves during a round's read", 100),
     mutant_in("oxia", "oxia_creation_unguarded", "a late round brings a deleted key back", 100),
     mutant_in("oxia", "oxia_gap_unreported", "a slow stream skips trimmed notifications", 100),
+    mutant_in("twins", "repair_does_nothing", "a master gets nothing back", 3_000),
+    mutant_in("twins", "repair_name_is_identity", "a namesake counts as the same store", 3_000),
+    mutant_in("twins", "repair_does_not_cap", "an offset skips new messages", 3_000),
+    mutant_in("twins", "repair_undoes_unseen_resets", "a reset during an outage is undone", 3_000),
+    mutant_in("twins", "repair_rewinds_progress", "a greater offset always goes back", 3_000),
+    mutant_in("twins", "repair_ignores_a_lost_tail", "an offset still counts lost messages", 3_000),
+    mutant_in("twins", "repair_trusts_any_age", "a restored copy counts as current", 3_000),
+    mutant_in("twins", "repair_hides_new_messages", "a queue with new messages is removed", 3_000),
+    mutant_in(
+        "twins",
+        "repair_deletes_what_is_in_use",
+        "a delete is repeated over new messages",
+        3_000,
+    ),
+    mutant_in("twins", "repair_ignores_later_changes", "a change by mqadmin is undone", 3_000),
 ];
 
 /// The result of searching for a planted bug.
@@ -652,6 +667,13 @@ mod tests {
                 violation.contains(invariant) && violation.contains("report this bug"),
                 "{violation}"
             );
+        }
+    }
+
+    #[test]
+    fn the_twins_find_every_planted_bug_of_the_repair() {
+        for mutant in MUTANTS.iter().filter(|mutant| mutant.name.starts_with("repair_")) {
+            assert!(search(*mutant).found.is_some(), "{} was not found", mutant.name);
         }
     }
 

@@ -5,7 +5,7 @@ use crate::{Error, files};
 use flotilla_harness::child::ChildProcess;
 use std::io::Write;
 use std::path::Path;
-use std::process::{ChildStdin, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 const END_OF_OUTPUT: &str = "----";
@@ -22,8 +22,17 @@ impl Admin {
     pub fn start(release: &Release, name_servers: &str, dir: &Path) -> Result<Admin, Error> {
         let mut command = release.java(dir, "Admin");
         command.env("NAMESRV_ADDR", name_servers);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(files::log(dir, "mqadmin")?);
-        let mut process = ChildProcess::spawn("mqadmin", &mut command)?;
+        Admin::spawn("mqadmin", command, dir)
+    }
+
+    /// `Reader.java`, a consumer that takes its commands in the same way.
+    pub fn reader(release: &Release, dir: &Path) -> Result<Admin, Error> {
+        Admin::spawn("reader", release.java(dir, "Reader"), dir)
+    }
+
+    fn spawn(name: &str, mut command: Command, dir: &Path) -> Result<Admin, Error> {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(files::log(dir, name)?);
+        let mut process = ChildProcess::spawn(name, &mut command)?;
         Ok(Admin { input: process.input(), output: process.lines(|_| {}), _process: process })
     }
 

@@ -1,11 +1,11 @@
 //! A server process, Flotilla's or RocketMQ's, that can be killed and started again.
 
-use super::Release;
+use super::{PATIENCE, Release};
 use crate::{Error, files};
 use flotilla_harness::child::{ChildProcess, clear_settings, signal, tie_to_parent};
 use flotilla_harness::programs;
 use rustix::process::Signal;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Dropping it kills it.
@@ -68,10 +68,39 @@ impl Server {
         files::write(&path, &format!("{old}\n{name}={value}"))
     }
 
+    /// From its next start on, its wall clock is ahead by so many hours. This needs libfaketime.
+    pub fn shift_clock(&mut self, hours: i64) -> Result<(), Error> {
+        if hours == 0 {
+            self.command.env_remove("LD_PRELOAD");
+            return Ok(());
+        }
+        self.command.env("LD_PRELOAD", Server::find_faketime()?);
+        self.command.env("FAKETIME", format!("{hours:+}h"));
+        // Without these, the timed waits of a JVM end at once or never.
+        self.command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        self.command.env("FAKETIME_FORCE_MONOTONIC_FIX", "0");
+        Ok(())
+    }
+
+    /// The library that [`Self::shift_clock`] needs.
+    pub fn find_faketime() -> Result<String, Error> {
+        let debian = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
+        let paths =
+            [&debian, "lib64", "lib"].map(|it| format!("/usr/{it}/faketime/libfaketime.so.1"));
+        let missing =
+            || Error::Cluster("libfaketime is missing: run `scripts/deps --tests`".into());
+        paths.into_iter().find(|path| Path::new(path).exists()).ok_or_else(missing)
+    }
+
+    /// The directory with the messages and the tables of a broker.
+    #[must_use]
+    pub fn store_dir(&self) -> PathBuf {
+        self.command.get_current_dir().expect("a broker has a directory").join("store")
+    }
+
     /// Deletes the topics, groups and offsets of a broker that was killed.
     pub fn delete_config(&self) -> Result<(), Error> {
-        let dir = self.command.get_current_dir().expect("a broker has a directory");
-        std::fs::remove_dir_all(dir.join("store/config"))
+        std::fs::remove_dir_all(self.store_dir().join("config"))
             .map_err(Error::system("cannot delete a broker's config"))
     }
 
@@ -79,6 +108,15 @@ impl Server {
     #[must_use]
     pub fn pid(&self) -> Option<i32> {
         self.running.as_ref().map(ChildProcess::pid)
+    }
+
+    /// Asks it to shut down, and waits for its end.
+    pub fn terminate(&mut self) -> Result<(), Error> {
+        self.signal(Signal::TERM);
+        if let Some(mut process) = self.running.take() {
+            process.wait(PATIENCE)?;
+        }
+        Ok(())
     }
 
     /// `kill -9`, and waits for its end.

@@ -24,6 +24,7 @@ mod restarts;
 mod shapes;
 mod splits;
 mod stalls;
+mod twins;
 
 use super::clock::{MILLIS, SECONDS};
 use super::mq;
@@ -558,7 +559,8 @@ pub const SCENARIOS: &[Scenario] = &[
 
 /// The names that [`run_named`] takes, each with what it does.
 pub fn names() -> impl Iterator<Item = (&'static str, &'static str)> {
-    let services = [(mq::NAME, mq::ABOUT), (mq::OXIA_NAME, mq::OXIA_ABOUT)];
+    let twins = (crate::twins::NAME, crate::twins::ABOUT);
+    let services = [(mq::NAME, mq::ABOUT), (mq::OXIA_NAME, mq::OXIA_ABOUT), twins];
     SCENARIOS.iter().map(|scenario| (scenario.name, scenario.about)).chain(services)
 }
 
@@ -572,6 +574,7 @@ pub fn run_named(name: Option<&str>, seed: u64, verbose: bool) -> Report {
         None => run(seed, verbose),
         Some(mq::NAME) => mq::run(seed, verbose),
         Some(mq::OXIA_NAME) => mq::run_oxia(seed, verbose),
+        Some(crate::twins::NAME) => twins::run(seed, verbose),
         Some(name) => {
             let scenario = SCENARIOS.iter().find(|scenario| scenario.name == name);
             scenario.expect("a scenario has that name").run(seed, verbose)
