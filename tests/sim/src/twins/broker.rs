@@ -85,6 +85,10 @@ impl Broker {
     pub fn start(&mut self, now_ms: u64) {
         (self.is_running, self.now_ms, self.boot_ms) = (true, now_ms, now_ms);
         self.consumers.clear();
+        // Release 4 does not load the data version of its groups.
+        if self.setup.broker == Version::V4_9_7 {
+            self.tables.versions[Files::Groups as usize] = DataVersion::default();
+        }
         if std::mem::take(&mut self.was_killed) {
             self.store.dispatch_log();
         }

@@ -111,8 +111,10 @@ impl Ledger {
                 if value.is_some() || has_jar {
                     since.at_risk.remove(&record);
                 }
-            } else if record.file() == Files::Offsets {
-                // No data version shows a reset. Around a restart it looks like an older file.
+            } else if record.file() == Files::Offsets
+                || (record.file() == Files::Groups && self.setup.broker == Version::V4_9_7)
+            {
+                // No data version shows this change after a restart, so it looks like an older file.
                 since.at_risk.insert(record);
             }
         }

@@ -176,6 +176,13 @@ fn same_store(evidence: &Evidence, it: &Difference) -> Verdict {
         // Only the catalog was changed, while Flotilla did not follow the set.
         () if case.age >= Age::Unknown && it.actual.is_some() && !table.has_gone_back() => changed,
         () if table.ahead > 0 => unclear,
+        // RocketMQ 4 begins the data version of its groups again at every start, so that shows no loss.
+        () if case.is_release_4
+            && it.kind == Kind::Group
+            && (it.actual.is_some() || !evidence.versions[0].has_gone_back()) =>
+        {
+            unclear
+        }
         // Somebody may have repaired a lost table by hand.
         () if it.actual.is_some() && !table.is_earlier && table.actual_ms != table.stored_ms => {
             unclear

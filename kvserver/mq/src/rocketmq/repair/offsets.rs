@@ -72,7 +72,8 @@ fn ahead(evidence: &Evidence, row: &OffsetRow, actual: i64) -> Option<Verdict> {
     let is_current = case.age == Age::Current;
     if let Some(mark) = case.mark(&row.record).filter(|mark| stored < mark.replaced) {
         // Consumers can also have read this far since the reset or the deletion.
-        let has_old_files = evidence.versions.iter().any(|it| it.has_gone_back() || it.is_earlier);
+        let durable = &evidence.versions[..if case.is_release_4 { 1 } else { 3 }];
+        let has_old_files = durable.iter().any(|it| it.has_gone_back() || it.is_earlier);
         let is_as_before = Some(actual) == mark.replaced
             // A slave keeps the offsets that its master has deleted.
             || (stored.is_none() && case.occasion == Occasion::Failover && Some(actual) < mark.replaced)
@@ -91,8 +92,10 @@ fn ahead(evidence: &Evidence, row: &OffsetRow, actual: i64) -> Option<Verdict> {
         return None;
     }
     // Not every broker has a data version of its offsets. Their file lies beside that of the consumer groups.
-    let [_, groups, offsets] = &evidence.versions;
-    let table = if offsets.stored.is_some() { offsets } else { groups };
+    // RocketMQ 4 begins that data version again at every start.
+    let [topics, groups, offsets] = &evidence.versions;
+    let neighbour = if case.is_release_4 { topics } else { groups };
+    let table = if offsets.stored.is_some() { offsets } else { neighbour };
     if table.is_begun_again(evidence.status.boot_ms) {
         return Some((if is_current { Write } else { Doubt }, Reason::Jumped));
     }
