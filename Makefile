@@ -130,7 +130,7 @@ demo: prepare ## run a cluster on real metadata, and kill a store (2 minutes aft
 	  --target-dir '$(CARGO_TARGET_DIR)/demo' --bin kvserver --bin placement --bin kv --bin demo
 	@$(CARGO_TARGET_DIR)/demo/release/demo
 
-rocketmq: claim ## fetch RocketMQ 5.5.0 and 4.9.7 into the build directory; needs Java and Maven
+rocketmq: claim ## fetch RocketMQ 5.5.0, 5.3.3 and 4.9.7 into the build directory; needs Java and Maven
 	@scripts/deps-rocketmq '$(CARGO_TARGET_DIR)/rocketmq'
 
 jar: claim ## build and test the jar with which RocketMQ's brokers ask Flotilla for credentials; needs Java and Maven

@@ -36,13 +36,7 @@ struct StoredEnd {
     end: i64,
 }
 
-/// The fields of `Following` and `FollowedSet` (import.proto) that the lag needs.
-#[derive(Clone, Copy, PartialEq, Message)]
-struct StoredFollowing {
-    #[prost(uint64, tag = "1")]
-    interval_ms: u64,
-}
-
+/// The fields of `FollowedSet` (import.proto) that the lag needs.
 #[derive(Clone, PartialEq, Message)]
 struct StoredSet {
     #[prost(string, tag = "2")]
@@ -99,7 +93,7 @@ impl QueueEnds {
         ends.add_range(kv, cluster, "").await?;
         let setting =
             background::run(kv.get("/mq-follow/setting")).await?.value.unwrap_or_default();
-        if StoredFollowing::decode(setting).is_ok_and(|it| it.interval_ms > 0) {
+        if !setting.is_empty() {
             let sets = kv.prefix_scanner(format!("/mq-follow/set/{}/", escape(cluster)));
             for_each(sets, |record| {
                 let set = StoredSet::decode(&record.value[..]).ok().filter(|set| set.read_ms > 0);

@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use super::pb::{AutoImport, Following};
+use super::pb::AutoImport;
 
 /// The prefix of the records that ask for a standby's job.
 pub const STANDBY_JOBS: &str = "/mq-standby/role/";
@@ -10,6 +10,8 @@ pub const STANDBY_JOBS: &str = "/mq-standby/role/";
 pub const IMPORT_JOB: &str = "/mq-import/settings";
 /// The record that asks gates to follow the brokers.
 pub const FOLLOW_JOB: &str = "/mq-follow/setting";
+/// Gates write this record once. Every restore writes it again, which outdates the copies of brokers.
+pub const FOLLOW_ORIGIN: &str = "/mq-follow/origin";
 /// The prefix of the name server's settings. One of them makes it contact brokers.
 pub const REGISTRY_SETTINGS: &str = "/mq-registry/config/";
 
@@ -28,7 +30,8 @@ pub fn outside_job(key: &[u8], value: &[u8]) -> Option<String> {
     } else if key == IMPORT_JOB.as_bytes() {
         (AutoImport::decode(value).ok()?.interval_ms > 0).then(|| "auto-import".to_owned())
     } else if key == FOLLOW_JOB.as_bytes() {
-        (Following::decode(value).ok()?.interval_ms > 0).then(|| "follow".to_owned())
+        // The record is empty while no queue cluster is followed.
+        (!value.is_empty()).then(|| "follow".to_owned())
     } else if key.starts_with(b"/mq-registry/") && key.ends_with(b"/notifyMinBrokerIdChanged") {
         value.eq_ignore_ascii_case(b"true").then(|| "notifyMinBrokerIdChanged".to_owned())
     } else {

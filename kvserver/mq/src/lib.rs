@@ -52,6 +52,8 @@ pub use networks::NetworkGrants;
 pub use port_settings::{Networks, StaleRoutes, TlsMode};
 pub use rocketmq::remoting;
 #[doc(hidden)]
+pub use rocketmq::repair;
+#[doc(hidden)]
 pub use rocketmq::roles::ROCKETMQ_ROLES;
 pub use services::Services;
 #[doc(hidden)]

@@ -9,6 +9,7 @@ use super::txn::TxnCommand;
 use crate::engine::Order;
 use bytes::Bytes;
 use flotilla_client::backup::restore::{JOBS_PAUSED, JOBS_UNCHECKED};
+use flotilla_client::mq::jobs::FOLLOW_ORIGIN;
 use flotilla_client::mq::restored::{BROKER_SETS, outdate_broker_set};
 use flotilla_client::pb::{self, op};
 use flotilla_client::{Condition, Op, Txn};
@@ -53,6 +54,8 @@ pub fn page(
             txns.push(pb::Txn { then: vec![add], ..pb::Txn::default() });
         } else if key.starts_with(BROKER_SETS.as_bytes()) {
             txns.extend(without_master(key, record));
+        } else if key == FOLLOW_ORIGIN.as_bytes() {
+            txns.push(Txn::from(Op::put(FOLLOW_ORIGIN, "0")).into());
         }
         true
     })?;

@@ -310,6 +310,9 @@ impl Change {
                     *planned = rest;
                 }
             }
+            Edit::Put(_) if !self.subject.broker.is_empty() => {
+                definition.is_pinned |= entries.values().all(|it| it.json.is_empty());
+            }
             _ if !self.subject.broker.is_empty() => {}
             Edit::Delete => *definition = Definition::default(),
             Edit::Put(_) => {

@@ -26,6 +26,9 @@ pub(super) struct Definition {
     /// The sequence of that rollback in the audit log.
     #[prost(uint64, tag = "3")]
     pub sequence: u64,
+    /// It was created for one named set, so no new set inherits it.
+    #[prost(bool, tag = "4")]
+    pub is_pinned: bool,
 }
 
 fn prefix(cluster: &Cluster, kind: Kind) -> String {
@@ -43,7 +46,7 @@ impl Definition {
     }
 
     pub(super) async fn save(&self, kv: &Client, subject: &Subject) -> MqResult<()> {
-        if self.everywhere_since_ms == 0 && self.unfinished.is_empty() {
+        if self.everywhere_since_ms == 0 && self.unfinished.is_empty() && !self.is_pinned {
             kv.delete(key(subject)).await?;
         } else {
             kv.put(key(subject), self.encode_to_vec()).await?;
@@ -67,27 +70,32 @@ impl Definition {
     }
 }
 
-/// The topics and consumer groups that belong on every set.
-pub async fn subjects(kv: &Client, cluster: &Cluster) -> MqResult<Vec<Subject>> {
-    let mut subjects = Vec::new();
+/// The topics and consumer groups that belong on every set, and the pinned ones.
+pub async fn subjects(kv: &Client, cluster: &Cluster) -> MqResult<(Vec<Subject>, Vec<Subject>)> {
+    let (mut everywhere, mut pinned) = (Vec::new(), Vec::new());
     for kind in [Kind::Topic, Kind::Group] {
         let prefix = prefix(cluster, kind);
         for it in records::all(kv.prefix_scanner(prefix.clone())).await? {
-            if keys::decode::<Definition>(&it.key, &it.value)?.everywhere_since_ms > 0
-                && let Some(name) = name_behind(&prefix, &it.key)
-            {
-                subjects.push(Subject::new(&cluster.name, kind, &name, "")?);
+            let list = match keys::decode(&it.key, &it.value)? {
+                Definition { everywhere_since_ms: 1.., .. } => &mut everywhere,
+                Definition { is_pinned: true, .. } => &mut pinned,
+                _ => continue,
+            };
+            if let Some(name) = name_behind(&prefix, &it.key) {
+                list.push(Subject::new(&cluster.name, kind, &name, "")?);
             }
         }
     }
-    Ok(subjects)
+    Ok((everywhere, pinned))
 }
 
-/// The records that give a set those of the subjects that it lacks.
+/// The records that give a set those of the subjects that it lacks. `counts` selects, by their keys, the
+/// records of other sets from which they may come.
 pub async fn lacking(
     kv: &Client,
     subjects: &[Subject],
     broker: &str,
+    counts: &(dyn Fn(&[u8]) -> bool + Sync),
 ) -> MqResult<Vec<(Bytes, Bytes)>> {
     let mut lacking = Vec::new();
     for some in subjects.chunks(SCANS_AT_ONCE) {
@@ -100,8 +108,10 @@ pub async fn lacking(
                 let permission = |config: &[u8]| {
                     serde_json::from_slice::<serde_json::Value>(config).ok()?["perm"].as_u64()
                 };
-                let newest =
-                    configs.into_iter().max_by_key(|it| (permission(&it.value), it.mod_revision));
+                let newest = configs
+                    .into_iter()
+                    .filter(|it| counts(&it.key))
+                    .max_by_key(|it| (permission(&it.value), it.mod_revision));
                 lacking.extend(newest.map(|it| (key, it.value)));
             }
         }

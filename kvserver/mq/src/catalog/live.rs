@@ -11,17 +11,92 @@ use super::layout::{Cluster, Kind};
 use crate::keys;
 use flotilla_client::Client;
 use flotilla_client::mq::pb::reset_offsets_request::To;
-use flotilla_client::mq::{MqResult, pb};
+use flotilla_client::mq::{MqError, MqResult, pb};
 use futures::future::BoxFuture;
 use std::sync::{Arc, Weak};
 
-/// The record of the setting: a `Following` without sets.
 pub const SETTING: &str = "/mq-follow/setting";
 
-/// The pause between two reads of a broker. It is 0 while following is off.
-pub async fn interval_ms(kv: &Client) -> MqResult<u64> {
-    let stored = kv.get(SETTING).await?.value.unwrap_or_default();
-    Ok(keys::decode::<pb::Following>(SETTING.as_bytes(), &stored)?.interval_ms)
+/// What Flotilla does with the brokers of a queue cluster.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Mode {
+    Off,
+    Observe,
+    Repair,
+}
+
+/// The record [`SETTING`]. At most one of its fields is set. Version 0.4 knows only the first, so it takes
+/// every other mode for "off", and writes to no broker.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Setting {
+    /// All queue clusters are repaired, with this pause between two reads of a master.
+    #[prost(uint64, tag = "1")]
+    repair_interval_ms: u64,
+    #[prost(message, optional, tag = "10")]
+    modes: Option<pb::FollowModes>,
+}
+
+impl Mode {
+    fn name(self) -> &'static str {
+        ["off", "observe", "repair"][self as usize]
+    }
+
+    pub fn parse(name: &str) -> Option<Mode> {
+        [Mode::Off, Mode::Observe, Mode::Repair].into_iter().find(|mode| mode.name() == name)
+    }
+}
+
+impl Setting {
+    pub async fn read(kv: &Client) -> MqResult<Setting> {
+        keys::decode(SETTING.as_bytes(), &kv.get(SETTING).await?.value.unwrap_or_default())
+    }
+
+    /// It is 0 if no queue cluster is followed.
+    pub fn interval_ms(&self) -> u64 {
+        self.modes.as_ref().map_or(self.repair_interval_ms, |modes| modes.interval_ms)
+    }
+
+    pub fn mode(&self, cluster: &str) -> Mode {
+        match &self.modes {
+            Some(it) => {
+                Mode::parse(it.clusters.get(cluster).unwrap_or(&it.mode)).unwrap_or(Mode::Off)
+            }
+            None if self.repair_interval_ms > 0 => Mode::Repair,
+            None => Mode::Off,
+        }
+    }
+
+    pub fn follows_all(&self) -> bool {
+        let pb::FollowModes { mode, clusters, .. } = self.modes();
+        clusters.values().chain([&mode]).all(|mode| mode != Mode::Off.name())
+    }
+
+    pub fn modes(&self) -> pb::FollowModes {
+        let (interval_ms, mode) = (self.interval_ms(), self.mode("").name().to_owned());
+        self.modes.clone().unwrap_or(pb::FollowModes { interval_ms, mode, ..Default::default() })
+    }
+
+    /// With another mode for one queue cluster, or for all if `cluster` is empty.
+    pub fn with(&self, cluster: &str, mode: Mode, interval_ms: u64) -> Setting {
+        let mut modes = pb::FollowModes { interval_ms, ..self.modes() };
+        if cluster.is_empty() {
+            (modes.mode, modes.clusters) = (mode.name().to_owned(), Default::default());
+        }
+        modes.clusters.insert(cluster.to_owned(), mode.name().to_owned());
+        modes.clusters.retain(|_, mode| *mode != modes.mode);
+        match Mode::parse(&modes.mode).filter(|_| modes.clusters.is_empty()) {
+            Some(Mode::Off) => Setting::default(),
+            Some(Mode::Repair) => Setting { repair_interval_ms: interval_ms, modes: None },
+            _ => Setting { repair_interval_ms: 0, modes: Some(modes) },
+        }
+    }
+}
+
+pub fn only_observed(cluster: &str) -> MqError {
+    MqError::refused(format!(
+        "Flotilla only observes the brokers of {cluster}, and writes nothing to them: use `mqadmin`, \
+         or allow changes and repairs with `kv mq follow on --cluster {cluster}`"
+    ))
 }
 
 /// A change for the master of one broker set.
@@ -47,7 +122,8 @@ pub struct Reply {
 }
 
 pub trait Brokers: Send + Sync {
-    /// `None` if following is off, or if the queue cluster has no followed broker set.
+    /// `None` if following is off, or if the queue cluster has no followed broker set. Fails if its
+    /// sets are only observed.
     fn masters(
         self: Arc<Self>,
         cluster: String,
@@ -84,6 +160,33 @@ impl Catalog {
         match self.live.get().and_then(Weak::upgrade) {
             Some(brokers) => brokers.masters(cluster.name.clone()).await,
             None => Ok(None),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use flotilla_client::mq::jobs::outside_job;
+    use prost::Message;
+
+    #[test]
+    fn version_0_4_follows_only_while_every_queue_cluster_is_repaired() {
+        let mut setting = Setting::default();
+        for (cluster, mode, other, interval_of_0_4) in [
+            ("a", Mode::Observe, Mode::Off, 0),
+            ("a", Mode::Off, Mode::Off, 0),
+            ("", Mode::Observe, Mode::Observe, 0),
+            ("a", Mode::Repair, Mode::Observe, 0),
+            ("", Mode::Repair, Mode::Repair, 500),
+            ("a", Mode::Observe, Mode::Repair, 0),
+            ("a", Mode::Repair, Mode::Repair, 500),
+        ] {
+            setting = setting.with(cluster, mode, 500);
+            assert_eq!([setting.mode("a"), setting.mode("b")], [mode, other]);
+            let stored = setting.encode_to_vec();
+            assert_eq!(pb::Following::decode(&stored[..]).unwrap().interval_ms, interval_of_0_4);
+            assert_eq!(outside_job(SETTING.as_bytes(), &stored).is_some(), mode != Mode::Off);
         }
     }
 }

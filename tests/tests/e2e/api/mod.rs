@@ -7,8 +7,7 @@ mod watch;
 
 use flotilla_client::{Client, Result};
 
-/// A merge that can be repeated. A new placement leader loses the outcome of a running merge, and
-/// refuses another one of the same region.
+/// A merge that can be repeated. While a store is down, a merge can end after its call has timed out.
 pub async fn ensure_merged(client: &Client, region: u64) -> Result<()> {
     let Err(error) = client.scheduling().merge(region).await else { return Ok(()) };
     let routes = client.routes().await?;

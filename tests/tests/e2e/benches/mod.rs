@@ -12,6 +12,6 @@ mod rocketmq_programs;
 mod rocketmq_reconcile;
 mod rocketmq_repair_reports;
 mod rocketmq_sites;
-mod rocketmq_twins;
 mod rocketmq_stages;
+mod rocketmq_twins;
 mod throughput;

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 /// A store without credentials, and gates that have them for 127.0.0.1.
 pub struct Setup {
     gates: Vec<Gate>,
-    credentials: String,
-    cluster: Cluster,
+    pub credentials: String,
+    pub cluster: Cluster,
 }
 
 impl Setup {

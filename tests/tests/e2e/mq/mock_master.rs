@@ -16,6 +16,8 @@ pub const SECRET_KEY: &str = "the-brokers-secret";
 const PAGE_ROWS: usize = 100;
 /// One message was stored in each millisecond from this time on.
 const FIRST_MESSAGE_MS: i64 = 1_700_000_000_000;
+/// The messages with one offset have the same place in the commit log, whatever their queue is.
+const MESSAGE_BYTES: i64 = 100;
 
 #[derive(Clone, Default)]
 pub struct State {
@@ -29,13 +31,15 @@ pub struct State {
     pub counters: [i64; 2],
     /// Of every queue.
     pub end: i64,
-    /// All messages are newer than this time.
-    pub emptied_ms: i64,
+    /// The messages from this offset on were stored by this process, and have replaced earlier ones.
+    pub rewritten: Option<(i64, u32)>,
     pub rejects_changes: bool,
     pub is_silent: bool,
     /// It is RocketMQ 4.9.7, and every consumer group has running consumers.
     pub is_old_and_consumed: bool,
     pub requests: usize,
+    /// The requests that would change it.
+    pub writes: usize,
     /// A connection to an earlier process is closed.
     pub process: u32,
 }
@@ -44,6 +48,10 @@ pub struct Master {
     name: &'static str,
     pub address: String,
     state: Arc<Mutex<State>>,
+}
+
+fn boot_ms(process: u32) -> i64 {
+    FIRST_MESSAGE_MS + 10_000 * (1 + i64::from(process))
 }
 
 impl State {
@@ -71,7 +79,8 @@ impl State {
     }
 
     fn table(&self, name: &str, rows: &Map<String, Value>, counter: usize) -> Value {
-        json!({"dataVersion": {"counter": self.counters[counter], "timestamp": 1}, name: rows})
+        let time_ms = if let Some((0, process)) = self.rewritten { boot_ms(process) } else { 1 };
+        json!({"dataVersion": {"counter": self.counters[counter], "timestamp": time_ms}, name: rows})
     }
 
     /// Without the current data version, a request gets the first page.
@@ -87,6 +96,13 @@ impl State {
         Command::success().with(total, rows.len()).with_json(&self.table(name, &page, counter))
     }
 
+    /// Only its store time is set.
+    fn message(&self, offset: i64) -> Vec<u8> {
+        let rewritten = self.rewritten.filter(|(first, _)| *first <= offset);
+        let store_ms = rewritten.map_or(FIRST_MESSAGE_MS, |(_, process)| boot_ms(process)) + offset;
+        [&[0; 56][..], &store_ms.to_be_bytes(), &[0; 36]].concat()
+    }
+
     fn answer(&mut self, request: &Command) -> Command {
         let credentials =
             BrokerCredentials { access_key: ACCESS_KEY.into(), secret_key: SECRET_KEY.into() };
@@ -95,18 +111,33 @@ impl State {
         }
         let (success, text) = (Command::success(), |name: &str| request.text_or_empty(name));
         let number = |name: &str| request.field::<i64>(name).unwrap();
+        self.writes += usize::from([15, 17, 18, 200, 207, 215, 222, 225].contains(&request.code));
         match request.code {
             21 => return self.page(request, 0),
             201 => return self.page(request, 1),
             28 => {
-                return success
-                    .with_json(&json!({"table": {"bootTimestamp": self.process.to_string()}}));
+                return success.with_json(&json!({"table": {
+                    "bootTimestamp": boot_ms(self.process).to_string(),
+                    "commitLogMaxOffset": (self.end * MESSAGE_BYTES).to_string(),
+                }}));
+            }
+            33 => return success.with_body(self.message(number("offset") / MESSAGE_BYTES)),
+            321 if number("index") >= self.end => return success,
+            321 => {
+                let unit = json!({"physicOffset": number("index") * MESSAGE_BYTES});
+                return success.with_json(&json!({"queueData": [unit]}));
+            }
+            14 => {
+                let row = self.offsets.get(&format!("{}@{}", text("topic"), text("consumerGroup")));
+                return match row.and_then(|queues| queues.get(text("queueId"))) {
+                    Some(offset) => success.with("offset", offset),
+                    None => Command::error(code::QUERY_NOT_FOUND, "no offset"),
+                };
             }
             402 => return success.with_body(r#"{"messageRequestModeMap":{}}"#),
             26 => return success.with_body(format!("brokerId=0\nbrokerName={}\n", self.name)),
             43 => return success.with_json(&json!({"offsetTable": self.offsets})),
             45 => return success.with_body(r#"{"offsetTable":{}}"#),
-            29 if number("timestamp") <= self.emptied_ms => return success.with("offset", 0),
             29 => {
                 return success
                     .with("offset", (number("timestamp") - FIRST_MESSAGE_MS).clamp(0, self.end));
@@ -191,16 +222,21 @@ impl Master {
         ok(gate, request).await;
     }
 
+    /// Continues as a new process with these files.
+    pub fn restart(&self, files: State) {
+        let mut state = self.state();
+        *state = State { name: state.name, process: state.process + 1, writes: 0, ..files };
+    }
+
     /// Continues as a new process that has only RocketMQ's own topic.
     pub fn restart_empty(&self, end: i64) {
         let mut state = self.state();
         let State { name, process, rejects_changes, .. } = *state;
-        let emptied_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64 + 1;
         *state = State {
             name,
             process: process + 1,
             rejects_changes,
-            emptied_ms,
+            rewritten: Some((0, process + 1)),
             end,
             ..State::default()
         };

@@ -123,6 +123,9 @@ async fn old_files_undo_nothing(setup: &Setup, a: &Master) {
             && state.offsets["orders@billing"] == json!({"0": 3, "1": 60})
     })
     .await;
+    // The gate trusts the restarted master after its first copy, and defers changes until then.
+    let probe = "offset reset billing --topic orders --to 0 --dry-run --broker broker-a";
+    eventually("the master is trusted", async || (setup.run(probe).code == 0).then_some(())).await;
 }
 
 async fn a_table_that_goes_back_in_a_running_master_undoes_nothing(setup: &Setup, a: &Master) {
@@ -153,9 +156,6 @@ async fn later_pages_are_changed_and_audited(setup: &Setup, a: &Master) {
         (setup.ok("audit").matches(" app").count() == 300).then_some(())
     })
     .await;
-    // The gate trusts the restarted master after its first copy, and defers changes until then.
-    let probe = "offset reset billing --topic orders --to 0 --dry-run --broker broker-a";
-    eventually("the master is trusted", async || (setup.run(probe).code == 0).then_some(())).await;
     eventually("a group on the last page is changed", async || {
         setup.run("group put app299 --retries 3").out.contains("confirmed").then_some(())
     })

@@ -1,18 +1,17 @@
 //! Shows how masters differ from the catalog, and resolves that in either direction.
 
 use super::ends::Ends;
-use super::evidence::Evidence;
-use super::loss::{self, Scope};
-use super::marks::Marks;
-use super::reconcile::Plan;
+use super::marks::{DOUBTS, MARKS, PENDING};
+use super::master::Connected;
+use super::reconcile::{Scope, shared_log};
 use super::report::list;
-use super::restore_offsets::{self, Moves};
-use super::source::Connected;
-use super::tables::{self, Comparisons, ENDS, Indexes, Table, is_users};
+use super::tables::{self, Comparisons, ENDS, Indexes, Table};
 use super::{Follow, SetName};
 use crate::catalog::layout::{Cluster, selects};
-use crate::catalog::live;
+use crate::catalog::live::{self, Mode, Setting};
+use crate::rocketmq::repair::{Difference, Doubts, number};
 use flotilla_client::mq::{ErrorKind, MqError, MqResult, MqStream, pb};
+use flotilla_client::rocketmq::Kind;
 use futures::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -57,6 +56,12 @@ impl Follow {
         if sets.len() > 1 {
             return Err(MqError::invalid("several queue clusters have this broker: name one"));
         }
+        let cluster = &sets[0].0.cluster;
+        if action == Action::Restore
+            && Setting::read(&self.context.kv).await?.mode(cluster) == Mode::Observe
+        {
+            return Err(live::only_observed(cluster));
+        }
         if let [(set, _, false)] = &sets[..]
             && action == Action::Accept
         {
@@ -69,12 +74,13 @@ impl Follow {
     }
 
     async fn select(&self, cluster: &str, broker: &str) -> MqResult<Vec<Selected>> {
-        if live::interval_ms(&self.context.kv).await? == 0 {
+        let setting = Setting::read(&self.context.kv).await?;
+        if setting.interval_ms() == 0 {
             return Err(MqError::refused("following is off: turn it on with `kv mq follow on`"));
         }
         let mut selected = Vec::new();
         for (set, (status, is_registered)) in self.sets(cluster).await? {
-            if selects(broker, &set.broker) {
+            if selects(broker, &set.broker) && setting.mode(&set.cluster) != Mode::Off {
                 selected.push((set, status, is_registered));
             }
         }
@@ -129,10 +135,11 @@ impl Follow {
         let mut master = self.connect(set, &report.address).await?;
         let _read = self.reads.acquire().await;
         if action == Action::Show {
-            list_all(set, &self.compare_all(set, &mut master, &indexes).await?, report);
+            let all = self.compare_all(set, &mut master, &indexes).await?;
+            list_all(set, &all, &self.doubts(set).await?, report);
             return Ok(());
         }
-        let resolved = self.resolve(set, &mut master, indexes, action, report);
+        let resolved = Box::pin(self.resolve(set, &mut master, action, report));
         self.catalog.guard(&Cluster::new(&set.cluster)?, resolved).await
     }
 
@@ -141,36 +148,42 @@ impl Follow {
         &self,
         set: &SetName,
         master: &mut Connected,
-        mut indexes: Indexes,
         action: Action,
         report: &mut pb::BrokerDrift,
     ) -> MqResult<()> {
-        let (source, revision) = self.source_of(set).await?;
-        if action == Action::Restore {
-            let (moves, copied_ms) = match source.is_current(&self.status_of(set).await?) {
-                true => (Moves::after(&source.process, &master.process), source.copied_ms),
-                false => (Moves::Missing, master.process.boot_ms),
-            };
-            let plan = Plan { scope: Scope::All, moves, copied_ms, is_restart: false };
-            self.reconcile(set, master, &mut indexes, plan, report).await?;
-            if report.failed > 0 || self.source_of(set).await?.0.process == master.process {
+        let (mut saved, mut indexes);
+        let mut log = if action == Action::Restore {
+            (saved, indexes) = (self.source_of(set).await?, self.scan(set).await?);
+            let done =
+                self.reconcile(set, master, &mut saved, &mut indexes, Scope::Ordered).await?;
+            let pb::BrokerDrift { count, failed, differences, .. } = done.report;
+            (report.count, report.failed, report.differences) = (count, failed, differences);
+            if failed > 0 || saved.trusts(&master.process) {
                 return Ok(());
             }
+            done.log
         } else {
             let _lock = self.lock(&set.cluster).await?;
-            self.forget_marks(set).await?;
-        }
-        let copied_ms = master.now_ms();
+            saved = self.source_of(set).await?;
+            let reference = self.select_copy(set, &mut saved, master).await?;
+            indexes = self.scan(set).await?;
+            self.clear(set, PENDING).await?;
+            self.clear(set, MARKS).await?;
+            shared_log(&saved, &reference)
+        };
         let all = self.compare_all(set, master, &indexes).await?;
         if action == Action::Accept {
-            list_all(set, &all, report);
+            list_all(set, &all, &self.doubts(set).await?, report);
         }
+        log.extend(master, &all[Table::Offsets as usize].offsets(set, true)).await?;
         for comparison in all.iter().rev() {
-            if !self.store(set, master, copied_ms, comparison).await? && action == Action::Accept {
+            if !self.store(set, master, None, comparison).await? && action == Action::Accept {
                 return Err(MqError::busy("the master has changed meanwhile: run it again"));
             }
         }
-        match self.save_source(set, &master.process, copied_ms, revision).await {
+        self.clear(set, DOUBTS).await?;
+        let watch = saved.source.watch;
+        match self.save_source(set, &mut saved, &master.process, log, watch).await {
             // The follower was faster.
             Err(error) if error.kind == ErrorKind::Conflict => Ok(()),
             saved => saved,
@@ -179,12 +192,14 @@ impl Follow {
 
     /// Stops following a set that was removed. Its queues no longer count as lag.
     async fn forget(&self, set: &SetName) -> MqResult<()> {
-        let (kv, brokers) = (&self.context.kv, BTreeSet::from([set.broker.clone()]));
-        for indexes in tables::scan(kv, &self.account, &set.cluster, &brokers).await?.values() {
-            Ends::new(set, &indexes[ENDS]).prune(self, set).await?;
+        Ends::new(set, &self.scan(set).await?[ENDS]).prune(self, set).await?;
+        for table in [PENDING, MARKS, DOUBTS, "kept-source", "kept", "journal"] {
+            self.clear(set, table).await?;
         }
-        self.forget_marks(set).await?;
-        kv.delete_list([set.key_in("source"), set.key()]).await?;
+        self.context
+            .kv
+            .delete_list(["journal-end", "source", "set"].map(|it| set.key_in(it)))
+            .await?;
         Ok(())
     }
 
@@ -196,14 +211,24 @@ impl Follow {
     }
 }
 
-fn list_all(set: &SetName, all: &Comparisons, report: &mut pb::BrokerDrift) {
-    let offsets = restore_offsets::missing(set, all);
-    let configs = [Table::Topics, Table::Groups, Table::Modes].map(|table| &all[table as usize]);
-    let (marks, evidence) = (Marks::new(), Evidence::default());
-    let lost = configs.iter().flat_map(|it| loss::configs(set, it, &marks, Scope::All, &evidence));
-    let extra = configs.iter().flat_map(|it| &it.differences);
-    let extra = extra.filter(|it| it.stored.is_none() && is_users(set, it.kind, &it.parts));
-    for it in lost.chain(&offsets).chain(extra) {
-        list(report, it, String::new());
+/// Lists the configurations that differ, the offsets that the master lacks, and the doubts.
+fn list_all(set: &SetName, all: &Comparisons, doubts: &Doubts, report: &mut pb::BrokerDrift) {
+    let (mut stored, mut actual) = tables::both_sides(all);
+    stored.extend(set.embedded_offsets(&stored));
+    actual.extend(set.embedded_offsets(&actual));
+    let counts = |it: &Difference| {
+        let exists = |key| stored.contains_key(&key) || actual.contains_key(&key);
+        let is_missing = number(&it.stored).is_some() && number(&it.actual).is_none();
+        it.kind != Kind::Offset
+            || doubts.contains_key(&it.key)
+            || (is_missing && set.owners(it).into_iter().all(exists))
+    };
+    let mut rows = Vec::new();
+    for key in BTreeSet::from_iter(stored.keys().chain(actual.keys()).chain(doubts.keys())) {
+        let kept = doubts.get(key).map_or(stored.get(key), |doubt| doubt.value.as_ref());
+        let it = set.difference(key, kept.cloned(), actual.get(key).cloned());
+        rows.extend(it.filter(|it| set.is_users(it.kind, &it.parts) && it.differs() && counts(it)));
     }
+    rows.sort_by_key(|it| (it.stored.is_none(), it.kind == Kind::Offset, it.kind));
+    rows.iter().for_each(|it| list(report, it, String::new()));
 }

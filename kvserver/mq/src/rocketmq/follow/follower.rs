@@ -2,22 +2,22 @@
 
 use super::ends::Ends;
 use super::inherit::Heritage;
-use super::loss::{self, Scope};
-use super::reconcile::{self, Plan};
-use super::restore_offsets::Moves;
-use super::source::{self, Connected, Source};
-use super::tables::{self, Comparison, ENDS, Index, Indexes, RECORDS_AT_ONCE, Snapshot, Table};
-use super::{Follow, Master, SetName, plugin, report};
+use super::master::{Connected, replaced};
+use super::reconcile::{Reconciled, Scope};
+use super::source::Saved;
+use super::tables::{Comparison, ENDS, Index, Indexes, RECORDS_AT_ONCE, Snapshot, Table};
+use super::{Follow, Master, SetName, marks, plugin, report};
 use crate::catalog::layout::Cluster;
+use crate::catalog::live::{Mode, Setting};
 use crate::context::now_ms;
 use crate::rocketmq::import::broker::Broker;
+use crate::rocketmq::repair::{Log, Master as _, Occasion};
 use flotilla_client::mq::{ErrorKind, MqError, MqResult, pb};
 use flotilla_client::rocketmq::Kind;
 use flotilla_server::budget::Charge;
 use parking_lot::Mutex;
 use prost::Message;
 use serde_json::Value;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -33,6 +33,8 @@ const REREAD_PERIOD: Duration = Duration::from_secs(600);
 const OFFSETS_PERIOD: Duration = Duration::from_millis(500);
 /// How often an unchanged status is stored.
 const STATUS_PERIOD_MS: u64 = 10_000;
+/// A registered master that could not be copied for so long may have served meanwhile.
+const UNREAD_MAX: Duration = Duration::from_secs(20);
 
 /// A broker counts as new for so long after its start.
 const NEW_FOR_MS: u64 = 600_000;
@@ -57,6 +59,10 @@ pub(super) struct Follower {
     ends: Ends,
     /// The queue cluster was promoted, and the old primary did not have this set.
     inherits_all: bool,
+    /// The id and the origin of the copy to which `indexes` belong.
+    indexed: Option<(u64, u64)>,
+    /// Since when the registered master could not be copied.
+    unread_since: Option<Instant>,
 }
 
 /// A connection to the master, and what holds only while it is open.
@@ -64,8 +70,10 @@ struct Link {
     connected: Connected,
     /// As it was registered when its topics were last copied.
     master: Master,
-    /// Whether its offsets were corrected. A further attempt must not move them back again.
-    is_corrected: bool,
+    /// The last attempt to reconcile it, until it is the source. A further one repeats only what has failed.
+    attempt: Option<Reconciled>,
+    opened: Instant,
+    next_attempt: Instant,
     /// Whether its plug-in was told to serve clients.
     is_admitted: bool,
     /// Of the topics and of the groups, as last copied.
@@ -98,6 +106,8 @@ impl Follower {
             stored_status: pb::FollowedSet::default(),
             link: None,
             inherits_all: false,
+            indexed: None,
+            unread_since: None,
             ends: Ends::new(&set, &std::mem::take(&mut indexes[ENDS])),
             follow,
             set,
@@ -115,8 +125,9 @@ impl Follower {
             let (started, mut moved) = (Instant::now(), news.clone());
             let outcome = tokio::select! {
                 outcome = self.round(&master) => outcome,
-                () = replacement(&mut moved, &master) => Err(source::replaced()),
+                () = replacement(&mut moved, &master) => Err(replaced()),
             };
+            self.note_unread(&master, &outcome).await;
             self.report(&master, outcome).await;
             // A large or slow set is read less often, so that it leaves time for the others.
             // One slow round does not count: in the first one, all sets wait for each other.
@@ -159,20 +170,14 @@ impl Follower {
         if changed.index.is_empty() {
             return Ok(());
         }
-        let copied_ms = master.now_ms();
-        // This answer proves that the process was alive at that time.
-        master.broker.call(plugin::attach()).await?.ok()?;
-        let (source, revision) = follow.source_of(set).await?;
-        if source.process != master.process {
-            return Ok(());
-        }
         let index = &mut self.indexes[Table::Offsets as usize];
         let known: Index =
             changed.index.keys().filter_map(|key| Some((key.clone(), *index.get(key)?))).collect();
         let mut offsets = changed.compare(&follow.context.kv, set, &known, false).await?;
         offsets.postpone_foreign_writes(&known);
-        follow.save_source(set, &master.process, copied_ms, revision).await?;
-        follow.store(set, master, copied_ms, &offsets).await?;
+        let log_end =
+            follow.advance_source(set, master, &offsets.offsets(set, false), None).await?;
+        follow.store(set, master, Some(log_end), &offsets).await?;
         index.extend(offsets.snapshot.index);
         Ok(())
     }
@@ -188,7 +193,9 @@ impl Follower {
             None => Link {
                 connected: self.follow.connect(&self.set, &master.address).await?,
                 master: master.clone(),
-                is_corrected: false,
+                attempt: None,
+                opened: Instant::now(),
+                next_attempt: Instant::now(),
                 is_admitted: false,
                 versions: [None, None],
                 checked: Instant::now(),
@@ -211,74 +218,85 @@ impl Follower {
     }
 
     async fn copy(&mut self, link: &mut Link, master: &Master) -> MqResult<bool> {
+        let (follow, set) = (self.follow.clone(), &self.set.clone());
+        let repairs = Setting::read(&follow.context.kv).await?.mode(&set.cluster) == Mode::Repair;
+        if !repairs {
+            link.admit_clients().await?;
+        }
         // This answer is small. It comes first, so that a silent master never occupies a read.
-        let delays = match Table::Delays.read(&mut link.connected.broker, &self.set).await {
+        let delays = match Table::Delays.read(&mut link.connected.broker, set).await {
             Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
             read => read.ok(),
         };
-        let follow = self.follow.clone();
-        if follow.promotion(&self.set).await? != link.connected.process.promotion {
+        if follow.promotion(set).await? != link.connected.process.promotion {
             return Err(MqError::unavailable("the queue cluster has just been promoted"));
         }
         let _read = follow.reads.acquire().await;
-        let (source, revision) = follow.source_of(&self.set).await?;
-        let is_trusted = source.process == link.connected.process;
-        self.status.held = Box::pin(self.reconcile(link, &source)).await?.unwrap_or_default();
-        let is_new = !is_trusted && (revision == 0 || self.inherits_all);
+        let (mut saved, watch) =
+            (follow.source_of(set).await?, follow.watch.number(&follow.context.kv).await?);
+        let is_trusted = saved.trusts(&link.connected.process);
+        let Some(mut log) = Box::pin(self.reconcile(link, &mut saved)).await? else {
+            return link.admit_clients().await.map(|()| false);
+        };
+        let inherits = repairs && !is_trusted && (saved.revision == 0 || self.inherits_all);
         // A new set receives its topics in the next round.
-        if !is_new || !self.status.held.is_empty() {
+        if !inherits {
             link.admit_clients().await?;
         }
-        if !self.status.held.is_empty() {
-            return Ok(false);
-        }
-        let (started_ms, rereads) =
-            (link.connected.now_ms(), link.reread.elapsed() > REREAD_PERIOD);
+        let rereads = link.reread.elapsed() > REREAD_PERIOD;
         if rereads || !is_trusted {
             (link.versions, link.reread) = ([None, None], Instant::now());
         }
         let is_due = link.checked.elapsed() > CHECK_PERIOD || !is_trusted;
-        let mut comparisons = self.compare_configs(link, is_due || link.master != *master).await?;
-        if is_trusted && comparisons.iter().any(|it| loss::has_gone_back(&self.set, it)) {
+        let topics_may_differ = is_due || link.master != *master || watch != saved.source.watch;
+        let mut comparisons = self.compare_configs(link, topics_may_differ).await?;
+        let has_gone_back = is_trusted && comparisons.iter().any(|it| it.has_gone_back(set));
+        if has_gone_back {
             comparisons.clear();
-            let (moves, copied_ms) = (Moves::Missing, source.copied_ms);
-            let plan = Plan { scope: Scope::Lost, moves, copied_ms, is_restart: false };
-            let (master, sent) = (&mut link.connected, &mut Default::default());
-            Box::pin(follow.reconcile(&self.set, master, &mut self.indexes, plan, sent)).await?;
+            let done = follow.reconcile(
+                set,
+                &mut link.connected,
+                &mut saved,
+                &mut self.indexes,
+                Scope::Lost,
+            );
             // What is left differs for a reason, such as new messages. So the next comparison counts.
-            if sent.failed == 0 {
+            if Box::pin(done).await?.rejected.is_empty() {
                 comparisons = self.compare_configs(link, true).await?;
             }
         }
         let all = is_due || self.indexes[Table::Offsets as usize].len() <= RECORDS_AT_ONCE;
         let mut offsets = self.compare(&mut link.connected.broker, Table::Offsets, all).await?;
+        let positions = offsets.offsets(set, !is_trusted || saved.source.log.is_none());
+        let mut log_end = None;
         if is_trusted {
             offsets.postpone_foreign_writes(&self.indexes[Table::Offsets as usize]);
+            log_end =
+                Some(follow.advance_source(set, &mut link.connected, &positions, None).await?);
+        } else {
+            log.extend(&mut link.connected, &positions).await?;
         }
         comparisons.push(offsets);
-        // The next answer proves that the process was alive at this time.
-        let copied_ms = link.connected.now_ms();
         comparisons.push(self.compare(&mut link.connected.broker, Table::Modes, is_due).await?);
         if let Some(delays) = delays {
             let known = &self.indexes[Table::Delays as usize];
-            comparisons.push(delays.compare(&follow.context.kv, &self.set, known, is_due).await?);
+            comparisons.push(delays.compare(&follow.context.kv, set, known, is_due).await?);
         }
-        let has_news = comparisons.iter().any(|it| !it.differences.is_empty());
-        if is_trusted && (has_news || now_ms().abs_diff(source.saved_ms) >= STATUS_PERIOD_MS) {
-            follow.save_source(&self.set, &source.process, copied_ms, revision).await?;
-        }
-        self.store(link, comparisons, copied_ms).await?;
+        self.store(link, comparisons, log_end.filter(|_| !has_gone_back)).await?;
         let is_complete = link.versions.iter().all(Option::is_some);
-        // A new process becomes the source last. Until then, stored offsets can belong to lost queues.
+        // A new process becomes the source last. Until then, the catalog has records that it never had.
         if !is_trusted {
-            if is_new {
-                if !is_complete && !follow.has_pending(&self.set).await? {
-                    return Ok(false);
-                }
-                follow.inherit(&self.set, self.heritage(link), copied_ms).await?;
+            if !is_complete {
+                return Ok(false);
             }
-            follow.save_source(&self.set, &link.connected.process, copied_ms, revision).await?;
-            self.inherits_all = false;
+            if inherits {
+                follow.inherit(set, self.heritage(link).await?).await?;
+            }
+            follow.save_source(set, &mut saved, &link.connected.process, log, watch).await?;
+            (self.inherits_all, link.attempt) = (false, None);
+            self.indexed = Some((saved.source.id, saved.origin));
+        } else if is_complete && watch != saved.source.watch {
+            follow.advance_source(set, &mut link.connected, &[], Some(watch)).await?;
         }
         link.master = master.clone();
         if is_due {
@@ -286,63 +304,71 @@ impl Follower {
         }
         // After the offsets, so that none of them is beyond its end.
         if !self.ends.queues.is_empty() {
-            self.ends.copy(&follow, &self.set, &mut link.connected.broker).await?;
+            self.ends.copy(&follow, set, &mut link.connected.broker).await?;
         }
         if rereads && is_complete {
-            follow.prune_marks(&self.set, started_ms.min(source.copied_ms)).await?;
+            follow.prune_marks(set).await?;
         }
         Ok(is_complete)
     }
 
     /// What a set gets that was never copied before. One that has run without topics for long is meant so.
-    fn heritage(&self, Link { connected, .. }: &Link) -> Heritage {
-        let is_users =
-            |topic: &String| tables::is_users(&self.set, Kind::Topic, std::slice::from_ref(topic));
-        let is_recent = connected.now_ms() < connected.process.boot_ms.saturating_add(NEW_FOR_MS);
-        match () {
+    async fn heritage(&self, link: &mut Link) -> MqResult<Heritage> {
+        let status = link.connected.status().await?;
+        let is_users = |topic: &String| self.set.is_users(Kind::Topic, std::slice::from_ref(topic));
+        let is_recent = status.now_ms < status.boot_ms.saturating_add(NEW_FOR_MS);
+        Ok(match () {
             () if self.inherits_all => Heritage::All,
             () if is_recent && !self.ends.queues.keys().any(is_users) => Heritage::Common,
             () => Heritage::Definitions,
-        }
+        })
     }
 
-    /// Sends the master what it lacks. Returns why the set is held, if it is.
-    async fn reconcile(&mut self, link: &mut Link, source: &Source) -> MqResult<Option<String>> {
+    /// Sends the master what it lacks. Returns the part of the copy's log that a new master continues, or
+    /// `None` while it rejects records.
+    async fn reconcile(&mut self, link: &mut Link, saved: &mut Saved) -> MqResult<Option<Log>> {
         let (follow, set, master) = (&self.follow, &self.set, &mut link.connected);
-        let is_promoted = source.process.promotion != master.process.promotion;
-        if is_promoted && !link.is_corrected {
-            // The standby has written records since this follower started.
-            let (kv, brokers) = (&follow.context.kv, BTreeSet::from([set.broker.clone()]));
-            let mut found = tables::scan(kv, &follow.account, &set.cluster, &brokers).await?;
-            self.indexes = found.remove(&set.broker).unwrap_or_default();
+        let is_promoted = saved.occasion(&master.process) == Occasion::Promotion;
+        let copy = (saved.source.id, saved.origin);
+        if self.indexed.is_some_and(|it| it != copy) || (is_promoted && link.attempt.is_none()) {
+            // A standby, an import or a command has written records since this follower started.
+            self.indexes = follow.scan(set).await?;
             self.ends = Ends::new(set, &std::mem::take(&mut self.indexes[ENDS]));
-            self.inherits_all |= self.indexes[Table::Topics as usize].is_empty();
+            self.inherits_all |= is_promoted && self.indexes[Table::Topics as usize].is_empty();
+            (link.versions, link.attempt) = ([None, None], None);
         }
-        let scope = if source.process == master.process {
-            if !follow.has_pending(set).await? {
+        self.indexed = Some(copy);
+        let is_trusted = saved.trusts(&master.process);
+        link.attempt.take_if(|_| is_trusted);
+        let has_pending = follow.has_pending(set).await?;
+        let is_empty = saved.revision == 0 && self.indexes.iter().all(Index::is_empty);
+        let scope = match &link.attempt {
+            None if is_trusted && has_pending => Scope::Pending,
+            None if is_trusted => return Ok(Some(Log::default())),
+            None if is_empty => {
+                return Ok(Some(link.attempt.insert(Default::default()).log.clone()));
+            }
+            None => Scope::Lost,
+            Some(it) if it.rejected.is_empty() && !has_pending => return Ok(Some(it.log.clone())),
+            Some(it) if !it.rejected.is_empty() && Instant::now() < link.next_attempt => {
                 return Ok(None);
             }
-            Scope::Pending
-        } else if is_promoted || source.is_current(&self.status) {
-            Scope::Lost
-        } else if link.is_corrected || self.indexes.iter().all(Index::is_empty) {
-            link.is_corrected = true;
-            return Ok(None);
-        } else {
-            let all = follow.compare_all(set, master, &self.indexes).await?;
-            return Ok(reconcile::doubt(set, &all, !self.status.held.is_empty()));
+            Some(it) => Scope::Rejected(&it.rejected),
         };
-        let moves = Moves::after(&source.process, &master.process);
-        let is_restart = moves == Moves::AfterRestart;
-        let moves = if link.is_corrected || is_promoted { Moves::Missing } else { moves };
-        // The offsets of another site may refer to other messages, so all messages count as unread.
-        let copied_ms = if is_promoted { 0 } else { source.copied_ms };
-        let (plan, mut sent) = (Plan { scope, moves, copied_ms, is_restart }, Default::default());
         link.versions = [None, None];
-        follow.reconcile(set, master, &mut self.indexes, plan, &mut sent).await?;
-        link.is_corrected |=
-            sent.differences.iter().all(|it| it.kind != "offset" || it.error.is_empty());
-        Ok(report::failure(&sent).filter(|_| scope == Scope::Lost))
+        let done = follow.reconcile(set, master, saved, &mut self.indexes, scope).await?;
+        self.indexed = Some((saved.source.id, saved.origin));
+        if is_trusted {
+            return Ok(Some(done.log));
+        }
+        // Each attempt adds to the journal, so the pauses grow.
+        link.next_attempt = Instant::now() + (link.opened.elapsed() / 4).min(PAUSE_MAX);
+        let done = link.attempt.insert(done);
+        let Some(failure) = report::failure(&done.report) else {
+            return Ok(Some(done.log.clone()));
+        };
+        self.status.held = failure;
+        Ok(None)
     }
 
     /// Compares topics and groups if their data versions have changed, and forgets those versions.
@@ -373,12 +399,14 @@ impl Follower {
     async fn store(
         &mut self,
         link: &mut Link,
-        comparisons: Vec<Comparison>,
-        copied_ms: u64,
+        mut comparisons: Vec<Comparison>,
+        log_end: Option<u64>,
     ) -> MqResult<()> {
+        let doubts = self.follow.review_doubts(&self.set, &mut comparisons).await?;
+        self.status.held = marks::describe(&self.set, &doubts);
         for comparison in comparisons {
             let is_stored =
-                self.follow.store(&self.set, &mut link.connected, copied_ms, &comparison).await?;
+                self.follow.store(&self.set, &mut link.connected, log_end, &comparison).await?;
             let snapshot = comparison.snapshot;
             match snapshot.table {
                 Table::Topics => self.ends.queues = snapshot.queues,
@@ -390,7 +418,12 @@ impl Follower {
             if is_stored {
                 self.indexes[snapshot.table as usize] = snapshot.index;
                 if let Some(version) = link.versions.get_mut(snapshot.table as usize) {
-                    *version = Some(snapshot.version);
+                    // Lifting a prohibition changes no data version, so such a table is always read.
+                    *version = Some(if snapshot.has_prohibitions {
+                        Value::Null
+                    } else {
+                        snapshot.version
+                    });
                 }
             }
         }
@@ -412,6 +445,22 @@ impl Follower {
         snapshot.compare(&self.follow.context.kv, &self.set, known, all).await
     }
 
+    /// Ends the watch over a master that can serve its clients, but that this gate does not copy.
+    async fn note_unread(&mut self, master: &Master, outcome: &MqResult<bool>) {
+        if master.address.is_empty() || *outcome == Ok(true) {
+            self.unread_since = None;
+            return;
+        }
+        // A broker that stops can refuse one round.
+        let refuses = self.unread_since.is_some()
+            && outcome.as_ref().is_err_and(|error| error.kind == ErrorKind::Refused);
+        if (self.unread_since.get_or_insert_with(Instant::now).elapsed() > UNREAD_MAX || refuses)
+            && let Err(error) = self.follow.end_watch(&self.set).await
+        {
+            tracing::debug!(%error, "the age of a copy is not updated");
+        }
+    }
+
     /// Updates the metrics, the log and the stored status.
     async fn report(&mut self, master: &Master, outcome: MqResult<bool>) {
         let (metrics, status) = (&self.follow.metrics, &mut self.status);
@@ -428,7 +477,7 @@ impl Follower {
         status.error = outcome.err().map(|error| error.message).unwrap_or_default();
         let (before, broker) = (&self.stored_status, self.set.broker.as_str());
         if !status.held.is_empty() && before.held.is_empty() {
-            tracing::warn!(broker, loss = %status.held, "a master has lost its configuration");
+            tracing::warn!(broker, loss = %status.held, "a broker set is held");
         }
         if !status.error.is_empty() && status.error != before.error {
             tracing::warn!(broker, error = %status.error, "a broker set is not followed");

@@ -3,12 +3,13 @@
 use super::follower::{Follower, Health};
 use super::tables::{self, Indexes};
 use super::{Follow, Master, Metrics, SetName};
-use crate::catalog::live::{self, SETTING};
+use crate::catalog::live::{Mode, SETTING, Setting};
 use crate::jobs::Jobs;
-use flotilla_client::mq::{MqError, MqResult, pb};
+use flotilla_client::mq::{MqError, MqResult};
 use parking_lot::Mutex;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -44,7 +45,11 @@ impl Jobs for Follow {
     const LOCKS: &str = "/mq-follow/job/";
 
     fn wanted(value: &[u8]) -> Option<String> {
-        (pb::Following::decode(value).ok()?.interval_ms > 0).then(|| "follow".to_owned())
+        (Setting::decode(value).ok()?.interval_ms() > 0).then(|| "follow".to_owned())
+    }
+
+    async fn stand_by(&self) -> Infallible {
+        self.watch.stand_by(&self.context.kv).await
     }
 
     async fn run(&self, _: &str) -> MqResult<()> {
@@ -69,11 +74,11 @@ impl Jobs for Follow {
 
 impl Follow {
     async fn update(&self, running: &mut BTreeMap<SetName, Running>) -> MqResult<()> {
-        let interval = Duration::from_millis(live::interval_ms(&self.context.kv).await?);
+        let setting = Setting::read(&self.context.kv).await?;
+        let interval = Duration::from_millis(setting.interval_ms());
         let mut sets = self.registered("").await?;
-        if interval.is_zero() {
-            sets.clear();
-        }
+        sets.retain(|name, _| setting.mode(&name.cluster) != Mode::Off);
+        self.watch.renew(&self.context.kv).await?;
         running.retain(|name, _| sets.contains_key(name));
         self.consumed.lock().retain(|name, _| sets.contains_key(name));
         let mut new = BTreeMap::<String, Vec<(SetName, Master)>>::new();

@@ -2,66 +2,70 @@
 //!
 //! - `job` runs on one gate. It starts a `follower` for each broker set, which polls the set's master.
 //! - `tables` compares a master's tables with the stored records. `store` and `ends` write them.
-//! - `source` records which process of a master is trusted. Any other one must pass `reconcile` first:
-//!   `loss` decides what it has lost, with the help of `marks` and `evidence`, and `restore` sends that.
+//! - `source` records which process of a `master` is trusted. Any other one must pass `reconcile` first:
+//!   `copies` selects the copy of its message store, `watch` knows that copy's age, the module `repair`
+//!   decides, and `send` writes. `journal` records every write first. `modes` can forbid all writes.
+//! - `marks` stores confirmed changes and doubts. A set with doubts, or whose master rejects a record, is
+//!   *held*, and `drift` lets an administrator decide.
 //! - `inherit` fills a new set. `plugin` has the requests for a master with Flotilla's jar.
-//! - If that fails, the set is *held*: the stored records stay, and `drift` lets an administrator decide.
 //! - `push` runs on any server. It sends the catalog's changes with `requests`.
 //!
 //! | key under `/mq-follow/` | value |
 //! |---|---|
-//! | `setting` | protobuf `Following`, without sets |
+//! | `setting` | protobuf `catalog::live::Setting` |
+//! | `origin`, `watch` | random decimal numbers: see `source` and `watch` |
 //! | `set/CLUSTER/BROKER` | protobuf `FollowedSet`, with the address that the copy came from |
 //! | `source/CLUSTER/BROKER` | protobuf `source::Source`; writes are conditional on its revision |
-//! | `mark/CLUSTER/BROKER/KEY`, `pending/CLUSTER/BROKER/KEY` | protobuf `marks::Mark` of the record `KEY` |
+//! | `mark/CLUSTER/BROKER/KEY`, `pending/CLUSTER/BROKER/KEY` | protobuf `repair::Mark` of the record `KEY` |
+//! | `doubt/CLUSTER/BROKER/KEY` | protobuf `repair::Doubt` |
+//! | `kept-source/CLUSTER/BROKER/ID`, `kept/CLUSTER/BROKER/ID/KEY` | the source and the records of another store |
+//! | `journal/CLUSTER/BROKER/END`, `journal-end/CLUSTER/BROKER` | protobuf `journal::Page`; the last `END` |
 //! | `definition/CLUSTER/KIND/NAME` | protobuf `catalog::definition::Definition` |
 //! | `job/follow` | the lock of the gate that follows |
 //! | `lock/CLUSTER` | the lock for changes of topics and groups |
 
+mod copies;
 mod drift;
 mod ends;
-mod evidence;
 mod follower;
 mod inherit;
 mod job;
-mod loss;
+mod journal;
 mod marks;
+mod master;
+mod modes;
 mod plugin;
 mod push;
 mod reconcile;
 mod report;
 mod requests;
-mod restore;
-mod restore_offsets;
 mod routes;
+mod send;
 mod source;
 mod store;
 mod tables;
+mod watch;
 
-use crate::catalog::live::{self, Brokers, SETTING};
+use super::repair::SetName;
+use crate::catalog::live::Brokers;
 use crate::catalog::{Catalog, records};
 use crate::context::Context;
 use crate::offsets::Offsets;
 use crate::registry::Registry;
 use crate::rpc::Methods;
 use crate::{jobs, keys};
-use bytes::Bytes;
 use flotilla_client::LockGuard;
 use flotilla_client::mq::{MqError, MqResult, pb};
-use flotilla_client::rocketmq::{self, Kind};
 use flotilla_server::budget::{Account, budget};
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
-use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
-use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
 const SETS: &str = "/mq-follow/set/";
-const INTERVAL_MS: RangeInclusive<u64> = 100..=60_000;
 const LOCK_WAIT: Duration = Duration::from_secs(12);
 /// The masters whose tables one server has in memory at a time.
 const READS_MAX: usize = 4;
@@ -77,6 +81,7 @@ pub struct Follow {
     consumed: Mutex<BTreeMap<SetName, BTreeSet<String>>>,
     /// The sets of one change take turns at the list of an ordered topic.
     order_turn: tokio::sync::Mutex<()>,
+    watch: watch::Watch,
     account: Account,
     metrics: Metrics,
     this: Weak<Follow>,
@@ -91,13 +96,6 @@ struct Metrics {
     sets: IntGauge,
     held: IntGauge,
     age: IntGauge,
-}
-
-/// A broker set.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct SetName {
-    cluster: String,
-    broker: String,
 }
 
 /// What the registry has about the master of a set.
@@ -118,10 +116,8 @@ impl SetName {
         format!("/mq-follow/{table}/{}/{}", keys::escape(&self.cluster), keys::escape(&self.broker))
     }
 
-    /// The key of one of its records in the catalog.
-    fn record(&self, kind: Kind, parts: &[&str]) -> Bytes {
-        let prefix = rocketmq::keys::prefix(&self.cluster);
-        rocketmq::keys::encode(&prefix, &self.broker, kind, parts).into()
+    fn prefix_in(&self, table: &str) -> String {
+        self.key_in(table) + "/"
     }
 
     fn status(&self) -> pb::FollowedSet {
@@ -146,6 +142,7 @@ impl Follow {
             reads: Semaphore::new(READS_MAX),
             consumed: Mutex::default(),
             order_turn: Default::default(),
+            watch: Default::default(),
             account: budget().connection(Ipv4Addr::UNSPECIFIED.into()),
             metrics: Metrics::register(context),
             this: this.clone(),
@@ -154,40 +151,15 @@ impl Follow {
         catalog.connect_brokers(Arc::downgrade(&brokers));
         methods.unary(&follow, Follow::set);
         methods.unary(&follow, Follow::get);
+        methods.unary(&follow, Follow::set_mode);
+        methods.unary(&follow, Follow::get_modes);
+        methods.stream(&follow, Follow::read_journal);
         methods.stream(&follow, Follow::get_drift);
         methods.stream(&follow, Follow::resolve_drift);
         // Only a gate is known to have a route to the brokers, and their credentials.
         if context.settings.rocketmq_addr.is_some() {
             jobs::supervise(context, &follow);
         }
-    }
-
-    async fn set(self: Arc<Self>, request: pb::SetFollowingRequest) -> MqResult<pb::Following> {
-        let (kv, interval_ms) = (&self.context.kv, request.interval_ms);
-        if interval_ms != 0 && !INTERVAL_MS.contains(&interval_ms) {
-            return Err(MqError::invalid(format!(
-                "interval = {interval_ms} ms: give 100 ms to 1 minute"
-            )));
-        }
-        if interval_ms != 0 && live::interval_ms(kv).await? == 0 {
-            // The catalog may be outdated, so no change may be based on it before the next read.
-            for (name, status) in self.statuses("").await? {
-                let unread = pb::FollowedSet { read_ms: 0, ..status };
-                kv.put(name.key(), unread.encode_to_vec()).await?;
-            }
-        }
-        let setting = pb::Following { interval_ms, ..Default::default() };
-        kv.put(SETTING, setting.encode_to_vec()).await?;
-        Ok(setting)
-    }
-
-    async fn get(self: Arc<Self>, _: pb::GetFollowingRequest) -> MqResult<pb::Following> {
-        let interval_ms = live::interval_ms(&self.context.kv).await?;
-        if interval_ms == 0 {
-            return Ok(pb::Following::default());
-        }
-        let sets = self.sets("").await?.into_values().map(|(status, _)| status).collect();
-        Ok(pb::Following { interval_ms, sets })
     }
 
     /// The followed sets of a queue cluster (empty = of all), with their present masters. The flag says

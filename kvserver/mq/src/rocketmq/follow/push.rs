@@ -1,13 +1,14 @@
 //! Sends the changes of the catalog to the masters.
 
-use super::marks::Mark;
-use super::source::COPY_AGE_MS_MAX;
-use super::{Follow, NO_MASTER, READS_MAX, SetName, requests};
+use super::master::Connected;
+use super::{Follow, NO_MASTER, READS_MAX, SetName, journal, requests};
 use crate::catalog::config::same_settings;
 use crate::catalog::layout::Kind;
-use crate::catalog::live::{self, Brokers, Masters, Order, Reply};
+use crate::catalog::live::{self, Brokers, Masters, Mode, Order, Reply, Setting};
 use crate::context::now_ms;
 use crate::rocketmq::import::broker::{Broker, GROUPS};
+use crate::rocketmq::repair::{Difference, Doubts, Mark, Master, Reason, offset_value, text};
+use bytes::Bytes;
 use flotilla_client::LockGuard;
 use flotilla_client::mq::{ErrorKind, MqError, MqResult, pb};
 use flotilla_client::rocketmq::Kind as RecordKind;
@@ -20,6 +21,9 @@ use tokio::sync::Semaphore;
 /// For all requests of one change to one master.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const SLAVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How many replaced configurations a mark remembers.
+const EARLIER_MAX: usize = 8;
+const REASON: &str = "a change through `kv mq` or the catalog's API";
 
 struct Locked {
     follow: Arc<Follow>,
@@ -36,7 +40,8 @@ impl Brokers for Follow {
         cluster: String,
     ) -> BoxFuture<'static, MqResult<Option<Box<dyn Masters>>>> {
         Box::pin(async move {
-            if live::interval_ms(&self.context.kv).await? == 0 {
+            let mode = Setting::read(&self.context.kv).await?.mode(&cluster);
+            if mode == Mode::Off {
                 return Ok(None);
             }
             let lock = self.lock(&cluster).await?;
@@ -46,6 +51,9 @@ impl Brokers for Follow {
             }
             if sets.is_empty() {
                 return Ok(None);
+            }
+            if mode == Mode::Observe {
+                return Err(live::only_observed(&cluster));
             }
             let reads = Semaphore::new(READS_MAX);
             let masters: Box<dyn Masters> =
@@ -69,11 +77,16 @@ impl Masters for Locked {
         Box::pin(async move {
             let Some(status) = self.sets.get(&broker) else { return Ok(false) };
             let set = SetName { cluster: status.cluster.clone(), broker };
-            if !self.follow.source_of(&set).await?.0.is_current(status) {
+            let saved = self.follow.source_of(&set).await?;
+            if status.read_ms == 0 || saved.is_restored() {
                 return Ok(false);
             }
-            let mark = Mark { is_pending: true, is_deletion, ..Mark::at(now_ms()) };
-            self.follow.mark(&set, vec![(key.into(), mark)]).await.map(|()| true)
+            let key = Bytes::from(key);
+            let before = self.follow.context.kv.get(key.clone()).await?.value;
+            let Some(it) = set.difference(&key, None, before) else { return Ok(false) };
+            let log_end = saved.source.log.map(|log| log.end);
+            let mark = Mark { is_pending: true, is_deletion, log_end, ..Mark::default() };
+            self.follow.mark_config(&set, &it, mark).await.map(|()| true)
         })
     }
 
@@ -116,76 +129,154 @@ impl Follow {
         order: Order,
         reads: &Semaphore,
     ) -> MqResult<Vec<pb::QueueOffset>> {
-        check_copy(set, matches!(order, Order::Config { .. }), now_ms())?;
+        if set.address.is_empty() {
+            return Err(MqError::unavailable(NO_MASTER));
+        }
         let (status, set) =
             (set, &SetName { cluster: set.cluster.clone(), broker: set.broker.clone() });
-        let mut master = self.connect(set, &status.address).await?;
-        let (source, _) = self.source_of(set).await?;
-        if source.is_current(status) && source.process != master.process {
-            return Err(MqError::unavailable("its new master is not reconciled yet"));
-        }
+        let master = &mut self.connect(set, &status.address).await?;
+        let doubts = self.doubts(set).await?;
+        check_copy(status, self.source_of(set).await?.trusts(&master.process), &doubts)?;
         match order {
             Order::Offsets { group, targets, clamp, dry_run } => {
-                let reset = requests::reset(&mut master.broker, &group, targets, clamp, dry_run);
-                let (mut offsets, mut marks) = (Vec::new(), Vec::new());
-                for (at, end) in reset.await.map_err(unconfirmed)? {
-                    let key =
-                        set.record(RecordKind::Offset, &[&group, &at.topic, &at.queue.to_string()]);
-                    let mark = Mark {
-                        offset: at.offset,
-                        replaced: Some(end),
-                        ..Mark::at(master.now_ms())
-                    };
-                    marks.extend((!dry_run).then_some((key, mark)));
-                    offsets.push(at);
+                let moves =
+                    requests::plan_reset(&mut master.broker, &group, targets, clamp).await?;
+                if !dry_run {
+                    self.reset(set, master, &group, &moves).await.map_err(unconfirmed)?;
                 }
-                self.mark(set, marks).await.map_err(unconfirmed)?;
-                Ok(offsets)
+                Ok(moves.into_iter().map(|(at, _)| at).collect())
             }
             Order::Config { kind, name, before, after } => {
-                let request = requests::config(kind, &name, &before, &after)?;
-                let mut is_applied = false;
-                if !after.is_empty() {
+                let actual = {
                     let _read = reads.acquire().await;
-                    is_applied =
-                        is_applied_already(&mut master.broker, kind, &name, [&before, &after])
-                            .await?;
-                }
-                let (mark, is_topic) = (
-                    Mark { is_deletion: after.is_empty(), ..Mark::at(master.now_ms()) },
-                    kind == Kind::Topic,
-                );
-                if is_topic {
-                    self.withdraw_order(&name, &before, &after).await?;
-                }
-                if !is_applied {
-                    master.broker.call(request).await.map_err(unconfirmed)?.ok()?;
-                }
-                let key = set
-                    .record(if is_topic { RecordKind::Topic } else { RecordKind::Group }, &[&name]);
-                self.mark(set, vec![(key, mark)]).await.map_err(unconfirmed)?;
-                if is_topic {
-                    self.publish_order(set, &name, &before, &after).await?;
-                    if after.is_empty() {
-                        self.delete_on_slaves(set, &name).await;
-                        self.delete_route(&set.broker, name).await?;
+                    match kind {
+                        Kind::Topic => master.broker.topic(&name).await?,
+                        _ => master.broker.row(&GROUPS, &name).await?,
                     }
+                };
+                let record =
+                    if kind == Kind::Topic { RecordKind::Topic } else { RecordKind::Group };
+                let it = Difference {
+                    key: set.record(record, &[&name]),
+                    kind: record,
+                    parts: vec![name],
+                    stored: (!after.is_empty()).then(|| after.into()),
+                    actual: actual.map(|config| config.to_string().into()),
+                };
+                if master.is_release_4 && kind == Kind::Topic && it.stored.is_none() {
+                    check_no_topic_is_missing(set, &it.key, &doubts)?;
                 }
-                Ok(Vec::new())
+                self.change_config(set, master, kind, &it, &before).await.map(|()| Vec::new())
             }
         }
     }
 
+    async fn reset(
+        &self,
+        set: &SetName,
+        master: &mut Connected,
+        group: &str,
+        moves: &[(pb::QueueOffset, Option<i64>)],
+    ) -> MqResult<()> {
+        let (mut entries, mut marks, mut offsets) = (Vec::new(), Vec::new(), Vec::new());
+        for (at, present) in moves {
+            let key = set.record(RecordKind::Offset, &[group, &at.topic, &at.queue.to_string()]);
+            let it = set.difference(&key, offset_value(at.offset), present.and_then(offset_value));
+            let it = it.expect("the key was just encoded");
+            entries.push(journal::entry(&master.process.address, &it, REASON));
+            offsets.push((it.queue(), at.offset));
+            // A repeated reset must not forget the offset that the master's file can still have.
+            let replaced = self.mark_of(set, false, &key).await?.replaced.max(*present);
+            marks.push((
+                key,
+                Mark { time_ms: now_ms(), offset: at.offset, replaced, ..Mark::default() },
+            ));
+        }
+        let (recorded, mut outcomes) = (self.announce(set, entries).await?, Vec::new());
+        for (at, _) in moves {
+            outcomes.push(requests::reset(&mut master.broker, group, at).await);
+            if outcomes.last().is_some_and(Result::is_err) {
+                break;
+            }
+        }
+        self.conclude(recorded, &outcomes).await;
+        outcomes.pop().transpose()?;
+        self.advance_source(set, master, &offsets, None).await?;
+        self.delete_all(marks.iter().map(|(key, _)| set.doubt_key(key)).collect()).await?;
+        self.mark(set, marks).await
+    }
+
+    /// Gives the master the stored side of `it`. The change is based on the catalog's configuration `before`.
+    async fn change_config(
+        &self,
+        set: &SetName,
+        master: &mut Connected,
+        kind: Kind,
+        it: &Difference,
+        before: &str,
+    ) -> MqResult<()> {
+        let (name, actual, after) = (&it.parts[0], text(&it.actual), text(&it.stored));
+        // A change sends all fields, and would undo what `mqadmin` has changed since the last round.
+        let is_based = match it.actual {
+            _ if after.is_empty() => true,
+            None => before.is_empty() || self.context.kv.contains(set.doubt_key(&it.key)).await?,
+            Some(_) => same_settings(before, &actual),
+        };
+        if !is_based && it.differs() {
+            return Err(MqError::conflict(format!(
+                "{name} has changed on the master since it was copied: try again in a few seconds"
+            )));
+        }
+        let request = requests::config(kind, name, &actual, &after)?;
+        let log_end = Some(master.status().await?.log_end);
+        if kind == Kind::Topic {
+            self.withdraw_order(name, before, &after).await?;
+        }
+        // Otherwise an earlier attempt has made the change.
+        if is_based {
+            let entry = journal::entry(&master.process.address, it, REASON);
+            let send =
+                async { master.broker.call(request).await.map_err(unconfirmed)?.ok().map(drop) };
+            self.journaled(set, entry, send).await?;
+        }
+        let mark = Mark { is_deletion: after.is_empty(), log_end, ..Mark::default() };
+        self.mark_config(set, it, mark).await.map_err(unconfirmed)?;
+        if kind == Kind::Topic {
+            self.publish_order(set, name, before, &after).await?;
+            if after.is_empty() {
+                self.delete_on_slaves(set, it).await;
+                self.delete_route(&set.broker, name.clone()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks a change that replaces the master's side of `it`. That also decides a doubt about the record.
+    async fn mark_config(&self, set: &SetName, it: &Difference, mark: Mark) -> MqResult<()> {
+        let version = self.context.kv.get(set.version_key(it.kind)).await?.value;
+        let previous = self.mark_of(set, mark.is_pending, &it.key).await?;
+        let mut earlier = if previous.version == version { previous.earlier } else { Vec::new() };
+        earlier.truncate(EARLIER_MAX - 1);
+        earlier.push(it.actual.clone().unwrap_or_default());
+        let mark = Mark { time_ms: now_ms(), earlier, version, ..mark };
+        self.mark(set, vec![(it.key.clone(), mark)]).await?;
+        self.delete_all(vec![set.doubt_key(&it.key)]).await
+    }
+
     /// A slave drops a topic that its master has deleted, but keeps its queues. It would serve their old
     /// messages after a failover, if the topic is created again. So `mqadmin` deletes on slaves too.
-    pub(super) async fn delete_on_slaves(&self, set: &SetName, topic: &str) {
+    pub(super) async fn delete_on_slaves(&self, set: &SetName, it: &Difference) {
+        let topic = it.parts[0].as_str();
         let mut slaves = self.registry.brokers(&set.cluster).await.unwrap_or_default();
         slaves.retain(|it| it.remoting && it.name == set.broker && it.id != 0);
         for pb::RegisteredBroker { address, .. } in slaves {
             let delete = async {
                 let mut slave = Broker::open(&address, &self.context.settings, None).await?;
                 slave.check_name(&set.cluster, &set.broker).await?;
-                slave.call(requests::config(Kind::Topic, topic, "", "")?).await?.ok()
+                let request = requests::config(Kind::Topic, topic, "", "")?;
+                let entry = journal::entry(&address, it, "the topic was deleted on its master");
+                self.journaled(set, entry, async { slave.call(request).await?.ok().map(drop) })
+                    .await
             };
             let deleted = tokio::time::timeout(SLAVE_TIMEOUT, delete).await;
             if !matches!(deleted, Ok(Ok(_))) {
@@ -195,45 +286,31 @@ impl Follow {
     }
 }
 
-/// A change is based on the catalog, so the catalog must be what the master has. A change of a
-/// configuration sends all its fields, and would undo the changes that were not copied.
-fn check_copy(set: &pb::FollowedSet, is_config: bool, now_ms: u64) -> MqResult<()> {
-    let age_ms = now_ms.saturating_sub(set.read_ms);
-    let problem = if !set.held.is_empty() {
-        "it has lost its configuration: run `kv mq follow restore` or `accept` first".to_owned()
-    } else if set.address.is_empty() {
-        return Err(MqError::unavailable(NO_MASTER));
-    } else if set.read_ms == 0 {
-        "it has not been read yet: see `kv mq follow status`".to_owned()
-    } else if is_config && age_ms > COPY_AGE_MS_MAX {
-        format!("its copy is {} s old: see `kv mq follow status`", age_ms / 1_000)
+/// A change is based on the catalog, so the catalog must be a copy of this master.
+fn check_copy(status: &pb::FollowedSet, is_trusted: bool, doubts: &Doubts) -> MqResult<()> {
+    if !is_trusted && !status.held.is_empty() && doubts.is_empty() {
+        Err(MqError::refused(
+            "it has lost its configuration: run `kv mq follow restore` or `accept` first",
+        ))
+    } else if status.read_ms == 0 {
+        Err(MqError::refused("it has not been read yet: see `kv mq follow status`"))
+    } else if !is_trusted {
+        Err(MqError::unavailable("its new master is not reconciled yet"))
     } else {
-        return Ok(());
-    };
-    Err(MqError::refused(problem))
+        Ok(())
+    }
 }
 
-/// Whether an earlier attempt has made the change. Fails if the master has neither configuration: even a
-/// recent copy lacks what `mqadmin` has changed since the last round.
-async fn is_applied_already(
-    broker: &mut Broker,
-    kind: Kind,
-    name: &str,
-    [before, after]: [&str; 2],
-) -> MqResult<bool> {
-    let actual = match kind {
-        Kind::Topic => broker.topic(name).await?,
-        _ => broker.row(&GROUPS, name).await?,
-    };
-    match actual.map(|actual| actual.to_string()) {
-        None if before.is_empty() => return Ok(false),
-        Some(actual) if same_settings(before, &actual) => return Ok(false),
-        Some(actual) if same_settings(after, &actual) => return Ok(true),
-        _ => {}
+fn check_no_topic_is_missing(set: &SetName, deleted: &Bytes, doubts: &Doubts) -> MqResult<()> {
+    let missing = doubts.iter().filter(|(key, doubt)| *key != deleted && doubt.actual.is_none());
+    let mut kinds = missing.filter_map(|(key, _)| Some(set.difference(key, None, None)?.kind));
+    match kinds.any(|kind| kind == RecordKind::Topic) {
+        false => Ok(()),
+        true => Err(MqError::refused(format!(
+            "{}: run `kv mq follow restore` or `accept` first",
+            Reason::EndangersTopics.text()
+        ))),
     }
-    Err(MqError::conflict(format!(
-        "{name} has changed on the master since it was copied: try again in a few seconds"
-    )))
 }
 
 fn unconfirmed(error: MqError) -> MqError {
@@ -242,18 +319,5 @@ fn unconfirmed(error: MqError) -> MqError {
             MqError::unknown(format!("{}; it may have applied the change", error.message))
         }
         _ => error,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_configuration_is_not_based_on_an_old_copy() {
-        let set = pb::FollowedSet { address: "a:1".into(), read_ms: 1_000, ..Default::default() };
-        assert!(check_copy(&set, true, 0).is_ok() && check_copy(&set, true, 121_000).is_ok());
-        assert!(check_copy(&set, true, 601_000).unwrap_err().message.contains("600 s old"));
-        assert!(check_copy(&set, false, 601_000).is_ok());
     }
 }

@@ -1,27 +1,48 @@
-//! Gives a master what it lacks, before its tables may replace the stored ones.
+//! Compares a master with the stored copy, and carries out the plan of `repair`.
 
-use super::evidence::Evidence;
-use super::loss::{self, Scope, Versions};
-use super::marks::Marks;
-use super::restore::Restore;
-use super::restore_offsets::{self, Moves};
-use super::source::Connected;
+use super::marks::{DOUBTS, MARKS};
+use super::master::Connected;
+use super::send::Sender;
+use super::source::Saved;
 use super::tables::{self, Comparisons, Indexes, Table};
-use super::{Follow, SetName, report};
+use super::{Follow, SetName, journal, report};
 use crate::catalog::layout::{Cluster, Kind};
+use crate::catalog::live::{Mode, Setting};
+use crate::rocketmq::repair::{
+    self, Action, Age, Case, Evidence, Log, Occasion, Reason, Reference, Step,
+};
+use bytes::Bytes;
 use flotilla_client::mq::{MqResult, pb};
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 
 /// How many of the records that were left out an entry of the audit log names.
 const NAMED_MAX: usize = 20;
 
-pub(super) struct Plan {
-    pub scope: Scope,
-    pub moves: Moves,
-    /// The time of the stored copy, by the master's clock.
-    pub copied_ms: u64,
-    /// The stored copy came from an earlier process of the same broker.
-    pub is_restart: bool,
+#[derive(Clone, Copy)]
+pub(super) enum Scope<'a> {
+    /// The changes that have not reached a reconciled master.
+    Pending,
+    Lost,
+    /// The records that the master has rejected before. Clients may have changed the others since.
+    Rejected(&'a BTreeSet<Bytes>),
+    /// `kv mq follow restore`.
+    Ordered,
+}
+
+#[derive(Default)]
+pub(super) struct Reconciled {
+    /// The part of the copy's log that the master continues.
+    pub log: Log,
+    pub rejected: BTreeSet<Bytes>,
+    pub report: pb::BrokerDrift,
+}
+
+pub(super) fn shared_log(saved: &Saved, reference: &Reference) -> Log {
+    match reference {
+        Reference::All => saved.source.log.clone().unwrap_or_default(),
+        Reference::Log { log, identity, .. } => log.shared(*identity),
+        _ => Log::default(),
+    }
 }
 
 impl Follow {
@@ -41,60 +62,126 @@ impl Follow {
         ])
     }
 
-    /// Succeeds also if the master rejects records. `report` counts those.
+    /// Succeeds also if the master rejects records.
     pub(super) async fn reconcile(
         &self,
         set: &SetName,
         master: &mut Connected,
+        saved: &mut Saved,
         indexes: &mut Indexes,
-        Plan { scope, moves, copied_ms, is_restart }: Plan,
-        report: &mut pb::BrokerDrift,
-    ) -> MqResult<()> {
+        scope: Scope<'_>,
+    ) -> MqResult<Reconciled> {
         let _lock = self.lock(&set.cluster).await?;
-        let marks = &self.marks(set).await?;
-        marks.keys().for_each(|key| tables::add_key(indexes, set, key));
-        let all = self.compare_all(set, master, indexes).await?;
-        let started_ms = master.now_ms();
-        let evidence = &Evidence::read(master, copied_ms, is_restart).await?;
-        let (sent, left_out) = (HashMap::new(), Vec::new());
-        let mut restore =
-            Restore { follow: self, set, master, marks, evidence, report, sent, left_out };
-        for table in [Table::Topics, Table::Groups, Table::Modes] {
-            let mut lost = loss::configs(set, &all[table as usize], marks, scope, evidence);
-            if table == Table::Modes {
-                lost.retain(|it| restore.has_both(&all, &it.parts[1], &it.parts[0]));
+        let case = self.case(set, master, saved, indexes, scope).await?;
+        let log = shared_log(saved, &case.reference);
+        let evidence = Evidence::gather(case, master).await?;
+        let (mut steps, address) = (repair::plan(&evidence), master.process.address.clone());
+        if let Scope::Rejected(keys) = scope {
+            steps.retain(|it| {
+                it.action != Action::Write
+                    || it.reason == Reason::Pending
+                    || keys.contains(&it.record.key)
+            });
+        }
+        if Setting::read(&self.context.kv).await?.mode(&set.cluster) == Mode::Observe {
+            let mut writes = Vec::new();
+            for step in steps.iter_mut().filter(|it| it.action == Action::Write) {
+                step.action = Action::Doubt;
+                writes.push(journal::entry_of(&address, step));
             }
-            restore.send_configs(table, &lost).await?;
+            self.append(set, writes, "observed").await?;
         }
-        if scope != Scope::Pending {
-            restore.send_offsets(&all, moves).await?;
-        }
-        let left_out = restore.left_out;
+        self.save_doubts(&evidence.case, &steps).await?;
+        let mut sender = Sender::new(self, set, master, &evidence.case);
+        sender.send(&steps).await?;
+        let Sender { report, rejected, left_out, .. } = sender;
         master.broker.charge_to(&self.account);
-        // If the trusted master rejects a pending change, its own configuration counts again.
-        if report.failed == 0 || scope == Scope::Pending {
-            self.audit(set, &master.process.address, report, &left_out).await?;
-            self.settle(set, marks, started_ms).await?;
+        // If the reconciled master rejects a pending change, its own configuration counts again.
+        if rejected.is_empty() || matches!(scope, Scope::Pending) {
+            if let Some(summary) = summary(&steps, &report, left_out) {
+                self.audit(set, &address, summary).await?;
+            }
+            self.settle(&evidence, &steps).await?;
         }
-        Ok(())
+        Ok(Reconciled { log, rejected, report })
     }
 
-    async fn audit(
+    async fn case(
+        &self,
+        set: &SetName,
+        master: &mut Connected,
+        saved: &mut Saved,
+        indexes: &mut Indexes,
+        scope: Scope<'_>,
+    ) -> MqResult<Case> {
+        let indexed = (saved.source.id, saved.source.is_switching, saved.origin);
+        // An administrator can have decided while this waited for the lock.
+        *saved = self.source_of(set).await?;
+        let reference = self.select_copy(set, saved, master).await?;
+        if indexed != (saved.source.id, false, saved.origin) {
+            *indexes = self.scan(set).await?;
+        }
+        let (marks, doubts) = (self.marks(set).await?, self.doubts(set).await?);
+        marks.keys().chain(doubts.keys()).for_each(|key| tables::add_key(indexes, set, key));
+        let (stored, actual) = tables::both_sides(&self.compare_all(set, master, indexes).await?);
+        let was_off = self.status_of(set).await?.read_ms == 0;
+        let watch = self.watch.number(&self.context.kv).await?;
+        Ok(Case {
+            set: set.clone(),
+            occasion: match scope {
+                Scope::Pending => Occasion::Pending,
+                _ => saved.occasion(&master.process),
+            },
+            age: saved.age(&master.process, was_off, watch),
+            reference,
+            copied_ms: saved.source.copied_ms,
+            is_ordered: matches!(scope, Scope::Ordered),
+            is_release_4: master.is_release_4,
+            // Without a source, nothing says which of the jar's changes the copy has.
+            jar: master.jar().await?.filter(|_| saved.revision != 0),
+            stored,
+            actual,
+            marks,
+            doubts,
+        })
+    }
+
+    /// Leaves only the marks of changes that this master has.
+    async fn settle(&self, evidence: &Evidence, steps: &[Step]) -> MqResult<()> {
+        let (Case { set, marks, .. }, case) = (&evidence.case, &evidence.case);
+        let is_foreign = matches!(case.reference, Reference::Nothing | Reference::Before(_));
+        if case.age == Age::Restored || is_foreign {
+            self.clear(set, MARKS).await?;
+        }
+        if case.is_ordered {
+            self.clear(set, DOUBTS).await?;
+        }
+        let mut void = BTreeSet::new();
+        for Step { record, .. } in steps.iter().filter(|it| it.action != Action::Write) {
+            void.extend(marks.contains_key(&record.key).then_some(&record.key));
+        }
+        let (mut delivered, mut obsolete) = (Vec::new(), Vec::new());
+        for (key, mark) in marks.iter().filter(|(_, mark)| mark.is_pending) {
+            if !void.contains(key) && case.age != Age::Restored {
+                let log_end = Some(evidence.status.log_end);
+                delivered.push((
+                    key.clone(),
+                    repair::Mark { is_pending: false, log_end, ..mark.clone() },
+                ));
+            }
+            obsolete.push(set.mark_key(true, key));
+        }
+        obsolete.extend(void.into_iter().map(|key| set.mark_key(false, key)));
+        self.mark(set, delivered).await?;
+        self.delete_all(obsolete).await
+    }
+
+    pub(super) async fn audit(
         &self,
         set: &SetName,
         address: &str,
-        report: &pb::BrokerDrift,
-        left_out: &[String],
+        summary: String,
     ) -> MqResult<()> {
-        if report.count == 0 && left_out.is_empty() {
-            return Ok(());
-        }
-        let mut summary = report::failure(report)
-            .unwrap_or_else(|| format!("{} records sent to the master", report.count));
-        if !left_out.is_empty() {
-            let named = left_out[..left_out.len().min(NAMED_MAX)].join(", ");
-            summary += &format!("; {} left out: {named}", left_out.len());
-        }
         tracing::info!(broker = set.broker, address, summary, "a master is reconciled");
         let change = pb::ConfigChange {
             kind: "broker".into(),
@@ -108,16 +195,22 @@ impl Follow {
     }
 }
 
-/// Describes what would be lost with a stored copy of unknown age, such as an import. Such a copy may
-/// have topics that were deleted long ago, so only an administrator sends it to a master.
-pub(super) fn doubt(set: &SetName, all: &Comparisons, is_held: bool) -> Option<String> {
-    let mut lost = restore_offsets::missing(set, all).len();
-    for table in [Table::Topics, Table::Groups, Table::Modes] {
-        let comparison = &all[table as usize];
-        let is_behind = is_held || Versions::of(comparison).ahead < 0;
-        let configs =
-            loss::configs(set, comparison, &Marks::new(), Scope::All, &Evidence::default());
-        lost += configs.iter().filter(|it| is_behind || it.actual.is_none()).count();
+/// For the audit log, unless the master needed nothing.
+fn summary(steps: &[Step], report: &pb::BrokerDrift, mut left_out: Vec<String>) -> Option<String> {
+    for it in steps.iter().filter(|it| it.action == Action::Adopt) {
+        if matches!(it.reason, Reason::NoOwner | Reason::OnlyBrokers | Reason::InUse) {
+            left_out.push(report::named(&it.record, it.reason.text()));
+        }
     }
-    (lost > 0).then(|| format!("the master lacks {lost} records of a stored copy of unknown age"))
+    let doubts = steps.iter().filter(|it| it.action == Action::Doubt).count();
+    let mut summary = report::failure(report)
+        .unwrap_or_else(|| format!("{} records sent to the master", report.count));
+    if doubts > 0 {
+        summary += &format!("; {doubts} in doubt");
+    }
+    if !left_out.is_empty() {
+        let named = left_out[..left_out.len().min(NAMED_MAX)].join(", ");
+        summary += &format!("; {} left out: {named}", left_out.len());
+    }
+    (report.count > 0 || doubts > 0 || !left_out.is_empty()).then_some(summary)
 }

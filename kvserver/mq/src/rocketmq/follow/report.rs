@@ -1,12 +1,16 @@
 //! Lists the differences between a master and the stored copy.
 
-use super::tables::{Difference, json, number};
+use crate::rocketmq::repair::{Difference, json, number};
 use flotilla_client::mq::pb;
 use flotilla_client::rocketmq::{Kind, diff};
 
 /// The differences that one report lists.
 const LISTED_MAX: usize = 100;
 const DETAIL_BYTES_MAX: usize = 400;
+
+pub(super) fn named(it: &Difference, reason: &str) -> String {
+    format!("{} {} ({reason})", it.kind.word(), it.parts.join("/"))
+}
 
 /// Describes the first failure, if there is one.
 pub(super) fn failure(report: &pb::BrokerDrift) -> Option<String> {

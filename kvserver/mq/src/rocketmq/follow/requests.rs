@@ -7,6 +7,7 @@ use flotilla_client::mq::pb::reset_offsets_request::To;
 use flotilla_client::mq::{MqError, MqResult, pb};
 use serde_json::{Map, Value, json};
 
+const QUERY_CONSUMER_OFFSET: i32 = 14;
 const UPDATE_CONSUMER_OFFSET: i32 = 15;
 const UPDATE_TOPIC: i32 = 17;
 const UPDATE_TOPICS: i32 = 18;
@@ -37,7 +38,11 @@ pub(super) fn config(kind: Kind, name: &str, before: &str, after: &str) -> MqRes
             Kind::Topic => Command::new(DELETE_TOPIC).with("topic", name),
             // Without `cleanOffset`, RocketMQ 5.5.0 looks the group up after the deletion. If it creates
             // groups on demand, this creates the group again, with the default configuration.
-            _ => Command::new(DELETE_GROUP).with("groupName", name).with("cleanOffset", true),
+            // RocketMQ 4 calls the field `removeOffset`.
+            _ => Command::new(DELETE_GROUP)
+                .with("groupName", name)
+                .with("cleanOffset", true)
+                .with("removeOffset", true),
         });
     }
     let mut config: Map<String, Value> = serde_json::from_str(after)
@@ -163,14 +168,10 @@ pub(super) async fn move_consumers(
     if response.code == CONSUMER_NOT_ONLINE { Ok(()) } else { response.ok().map(drop) }
 }
 
-/// Asks for the offset of the first message that was stored after a time.
-pub(super) fn first_after(at: &pb::QueueOffset, time_ms: u64) -> Command {
-    of_queue(SEARCH_OFFSET, at).with("timestamp", time_ms.saturating_add(1))
-}
-
-/// Asks for the offset of the next message.
-pub(super) fn end(at: &pb::QueueOffset) -> Command {
-    of_queue(GET_MAX_OFFSET, at)
+/// The answer is a success if consumers of the group are connected.
+pub(super) async fn consumers(broker: &mut Broker, group: &str) -> MqResult<Command> {
+    let answer = broker.call(Command::new(GET_CONSUMERS).with("consumerGroup", group)).await?;
+    if answer.code == CONSUMER_NOT_ONLINE { Ok(answer) } else { answer.ok() }
 }
 
 fn of_queue(code: i32, at: &pb::QueueOffset) -> Command {
@@ -189,28 +190,22 @@ async fn offset(broker: &mut Broker, request: Command) -> MqResult<i64> {
 /// The offset of the oldest message, and that of the next message.
 pub(super) async fn range(broker: &mut Broker, at: &pb::QueueOffset) -> MqResult<(i64, i64)> {
     let start = offset(broker, of_queue(GET_MIN_OFFSET, at)).await?;
-    Ok((start, offset(broker, end(at)).await?))
+    Ok((start, offset(broker, of_queue(GET_MAX_OFFSET, at)).await?))
 }
 
-/// Moves the offsets of a consumer group, and returns each with the end of its queue.
-/// All targets are checked first.
-pub(super) async fn reset(
+/// Checks a reset of a consumer group's offsets. Returns each new offset with the present one.
+pub(super) async fn plan_reset(
     broker: &mut Broker,
     group: &str,
     targets: Vec<(pb::QueueOffset, To)>,
     clamp: bool,
-    dry_run: bool,
-) -> MqResult<Vec<(pb::QueueOffset, i64)>> {
-    let consumers = broker.call(Command::new(GET_CONSUMERS).with("consumerGroup", group)).await?;
-    let resets_consumers = consumers.version >= VERSION_5;
-    if consumers.code != CONSUMER_NOT_ONLINE {
-        consumers.ok()?;
-        if !resets_consumers {
-            return Err(MqError::refused(format!(
-                "the running consumers of {group} would overwrite the offsets on a broker of \
-                 RocketMQ 4: stop them first"
-            )));
-        }
+) -> MqResult<Vec<(pb::QueueOffset, Option<i64>)>> {
+    let consumers = consumers(broker, group).await?;
+    if consumers.code != CONSUMER_NOT_ONLINE && consumers.version < VERSION_5 {
+        return Err(MqError::refused(format!(
+            "the running consumers of {group} would overwrite the offsets on a broker of \
+             RocketMQ 4: stop them first"
+        )));
     }
     let mut offsets = Vec::new();
     for (mut at, to) in targets {
@@ -232,18 +227,18 @@ pub(super) async fn reset(
             To::Latest(_) => end,
             _ => start,
         };
-        offsets.push((at, end));
-    }
-    if dry_run {
-        return Ok(offsets);
-    }
-    for (at, _) in &offsets {
-        broker.call(commit(group, at)).await?.ok()?;
-        if resets_consumers {
-            move_consumers(broker, group, at).await?;
-        }
+        let query = of_queue(QUERY_CONSUMER_OFFSET, &at).with("consumerGroup", group);
+        let present = broker.call(query.with("setZeroIfNotFound", false)).await?;
+        offsets.push((at, offset_in(present).ok()));
     }
     Ok(offsets)
+}
+
+pub(super) async fn reset(broker: &mut Broker, group: &str, at: &pb::QueueOffset) -> MqResult<()> {
+    match broker.call(commit(group, at)).await?.ok()?.version {
+        VERSION_5.. => move_consumers(broker, group, at).await,
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]

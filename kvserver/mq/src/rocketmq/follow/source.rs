@@ -1,168 +1,204 @@
-//! Identifies the process of a master, and records from which one the stored copy came.
+//! Records from which process and message store the stored copy came, and what shows its age.
 
-use super::{Follow, NO_MASTER, SetName, plugin};
-use crate::cluster_role::ClusterRole;
+use super::master::{Connected, Process, replaced};
+use super::{Follow, SetName};
+use crate::catalog::records;
 use crate::context::now_ms;
 use crate::keys;
-use crate::rocketmq::import::broker::Broker;
-use crate::rocketmq::remoting::Command;
-use flotilla_client::mq::{MqError, MqResult, pb};
-use flotilla_client::{Condition, Op, Txn};
+use crate::rocketmq::repair::{Age, Log, Occasion, Queue};
+use flotilla_client::mq::jobs::FOLLOW_ORIGIN;
+use flotilla_client::mq::{ErrorKind, MqError, MqResult};
+use flotilla_client::{Condition, Op, Txn, rocketmq};
 use prost::Message;
-use serde_json::Value;
+use xxhash_rust::xxh3::xxh3_64;
 
-const GET_RUNTIME_INFO: i32 = 28;
-/// A working follower copies a set at least every 2 minutes. The rest allows for different clocks.
-pub(super) const COPY_AGE_MS_MAX: u64 = 300_000;
+/// How often an unchanged source is saved.
+const SAVE_PERIOD_MS: u64 = 10_000;
+/// Of the offsets that have changed in one round, so many are searched for the newest message.
+const OFFSETS_MAX: usize = 256;
 
-/// One process of a broker in one master epoch.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Process {
-    #[prost(string, tag = "1")]
-    pub address: String,
-    /// RocketMQ's `bootTimestamp`.
-    #[prost(uint64, tag = "2")]
-    pub boot_ms: u64,
-    #[prost(int64, tag = "3")]
-    pub epoch: i64,
-    /// The epoch of the queue cluster, which each promotion of a standby raises.
-    #[prost(uint64, tag = "4")]
-    pub promotion: u64,
-}
-
-/// The only process whose tables may replace the stored ones.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Source {
+    /// The only process whose tables may replace the stored ones.
     #[prost(message, required, tag = "1")]
     pub process: Process,
-    /// By the master's clock. The process was alive then, and no copied offset is newer.
+    /// By the master's clock.
     #[prost(uint64, tag = "2")]
     pub copied_ms: u64,
-    /// By the clock of the server that has written this record.
+    /// By the clock of the server that has written this record. Only version 0.4 reads it.
     #[prost(uint64, tag = "3")]
     pub saved_ms: u64,
+    /// Version 0.4 writes neither this field nor the following ones.
+    #[prost(message, optional, tag = "4")]
+    pub log: Option<Log>,
+    /// Distinguishes the copies of the message stores that have had the set's name.
+    #[prost(fixed64, tag = "5")]
+    pub id: u64,
+    /// See [`Follow::origin`].
+    #[prost(fixed64, tag = "6")]
+    pub origin: u64,
+    /// See `watch`. It is 0 if the master has run while the gate could not read it.
+    #[prost(fixed64, tag = "7")]
+    pub watch: u64,
+    /// The catalog still has the records of the previous store.
+    #[prost(bool, tag = "8")]
+    pub is_borrowed: bool,
+    /// `copies` has not finished the change to this store.
+    #[prost(bool, tag = "9")]
+    pub is_switching: bool,
 }
 
-/// A connection to a master.
-pub(super) struct Connected {
-    pub broker: Broker,
-    pub process: Process,
-    /// It runs Flotilla's jar with `flotillaReconcile`.
-    pub has_plugin: bool,
-    /// How far the master's clock is ahead.
-    skew_ms: i64,
+/// A source as it is stored. It is empty, with revision 0, if the set has never been copied.
+#[derive(Clone)]
+pub(super) struct Saved {
+    pub source: Source,
+    pub revision: u64,
+    /// The present one.
+    pub origin: u64,
 }
 
-impl Source {
-    /// It is not current if following was off, or if a gate of version 0.3 has followed the set since.
-    pub(super) fn is_current(&self, status: &pb::FollowedSet) -> bool {
-        status.read_ms != 0 && status.read_ms < self.saved_ms.saturating_add(COPY_AGE_MS_MAX)
+impl Saved {
+    /// Whether the copy was restored or imported since a gate has written it.
+    pub(super) fn is_restored(&self) -> bool {
+        self.revision == 0 || ![0, self.origin].contains(&self.source.origin)
     }
-}
 
-impl Connected {
-    /// The master's clock, which also stamps its messages.
-    pub(super) fn now_ms(&self) -> u64 {
-        now_ms().saturating_add_signed(self.skew_ms)
+    /// Whether the master is reconciled with this copy.
+    pub(super) fn trusts(&self, process: &Process) -> bool {
+        self.source.process == *process && !self.is_restored() && !self.source.is_switching
+    }
+
+    pub(super) fn occasion(&self, master: &Process) -> Occasion {
+        let source = &self.source.process;
+        match () {
+            () if source == master => Occasion::Running,
+            () if source.promotion != master.promotion => Occasion::Promotion,
+            // In a container, a restarted broker can have another address.
+            () if master.epoch == 0 => Occasion::Restart,
+            () if source.address == master.address && source.boot_ms != master.boot_ms => {
+                Occasion::Restart
+            }
+            () => Occasion::Failover,
+        }
+    }
+
+    /// `was_off` says that following was off since the copy. `watch` is the present number.
+    pub(super) fn age(&self, master: &Process, was_off: bool, watch: u64) -> Age {
+        let Source { log, is_borrowed, process, .. } = &self.source;
+        match () {
+            // An administrator has chosen this copy.
+            () if self.occasion(master) == Occasion::Promotion => Age::Unwatched,
+            () if self.is_restored() => Age::Restored,
+            () if was_off || (log.is_none() && !is_borrowed && process != master) => Age::Unknown,
+            () if watch != 0 && watch == self.source.watch => Age::Current,
+            () => Age::Unwatched,
+        }
     }
 }
 
 impl Follow {
-    pub(super) async fn connect(&self, set: &SetName, address: &str) -> MqResult<Connected> {
-        if address.is_empty() {
-            return Err(MqError::unavailable(NO_MASTER));
-        }
-        let epoch = self.epoch_of(set, address).await?;
-        let promotion = self.promotion(set).await?;
-        let mut broker = Broker::open(address, &self.context.settings, None).await?;
-        broker.check_name(&set.cluster, &set.broker).await?;
-        broker.charge_to(&self.account);
-        let asked_ms = now_ms();
-        let info: Value = broker.call(Command::new(GET_RUNTIME_INFO)).await?.ok()?.json()?;
-        let field = |name: &str| info["table"][name].as_str().unwrap_or_default();
-        let boot_ms = field("bootTimestamp").parse().map_err(|_| {
-            MqError::refused("its runtime information has no bootTimestamp: is it a broker?")
-        })?;
-        let skew_ms = skew_ms(boot_ms, field("runtime"), asked_ms, now_ms());
-        let process = Process { address: address.to_owned(), boot_ms, epoch, promotion };
-        let has_plugin = !field(plugin::RUNTIME_FIELD).is_empty();
-        if has_plugin {
-            broker.call(plugin::attach()).await?.ok()?;
-        }
-        Ok(Connected { broker, process, has_plugin, skew_ms })
-    }
-
-    pub(super) async fn promotion(&self, set: &SetName) -> MqResult<u64> {
-        Ok(ClusterRole::read(&self.context.kv, &set.cluster).await?.epoch)
-    }
-
-    /// Fails unless `address` is the registered master.
-    async fn epoch_of(&self, set: &SetName, address: &str) -> MqResult<i64> {
-        let epoch = self.registry.read(|view| {
-            let master = view.sets.get(&set.broker)?.master()?;
-            (master.address == address).then(|| master.version.unwrap_or_default().state_version)
-        });
-        epoch.await?.ok_or_else(replaced)
-    }
-
-    /// The source and the revision of its record. Both are zero if the set has never been copied.
-    pub(super) async fn source_of(&self, set: &SetName) -> MqResult<(Source, u64)> {
+    pub(super) async fn source_of(&self, set: &SetName) -> MqResult<Saved> {
         let key = set.key_in("source");
         let stored = self.context.kv.get(key.clone()).await?;
-        Ok((keys::decode(key.as_bytes(), &stored.value.unwrap_or_default())?, stored.mod_revision))
+        let source = keys::decode(key.as_bytes(), &stored.value.unwrap_or_default())?;
+        Ok(Saved { source, revision: stored.mod_revision, origin: self.origin(set).await? })
     }
 
-    /// Fails if the process is no longer the master, or if the record no longer has `revision`.
+    /// A number that changes whenever the set's records are restored or imported.
+    async fn origin(&self, set: &SetName) -> MqResult<u64> {
+        let (kv, prefix) = (&self.context.kv, rocketmq::keys::prefix(&set.cluster));
+        let import = kv.get(format!("{prefix}import/{}", keys::escape(&set.broker)));
+        let (origin, import) = tokio::try_join!(kv.get(FOLLOW_ORIGIN), import)?;
+        let (revision, import) =
+            (origin.mod_revision.to_be_bytes(), import.value.unwrap_or_default());
+        Ok(xxh3_64(&[kv.cluster_id().as_bytes(), &revision, &import].concat()))
+    }
+
+    /// Fails if the record has changed since `saved` was read.
+    pub(super) async fn replace_source(
+        &self,
+        set: &SetName,
+        saved: &mut Saved,
+        source: Source,
+    ) -> MqResult<()> {
+        let key = set.key_in("source");
+        let put = Txn::from(Op::put(key.clone(), source.encode_to_vec()));
+        let put =
+            self.context.kv.txn(put.when(Condition::mod_revision(key, saved.revision))).await?;
+        if !put.succeeded {
+            return Err(MqError::conflict("another server has copied the set meanwhile"));
+        }
+        (saved.source, saved.revision) = (source, put.revision);
+        Ok(())
+    }
+
+    /// Makes the process the source. Fails if it is no longer the master.
     pub(super) async fn save_source(
         &self,
         set: &SetName,
+        saved: &mut Saved,
         process: &Process,
-        copied_ms: u64,
-        revision: u64,
+        log: Log,
+        watch: u64,
     ) -> MqResult<()> {
         if self.epoch_of(set, &process.address).await? != process.epoch
             || self.promotion(set).await? != process.promotion
         {
             return Err(replaced());
         }
-        let source = Source { process: process.clone(), copied_ms, saved_ms: now_ms() };
-        let key = set.key_in("source");
-        let put = Txn::from(Op::put(key.clone(), source.encode_to_vec()));
-        match self.context.kv.txn(put.when(Condition::mod_revision(key, revision))).await?.succeeded
-        {
-            true => Ok(()),
-            false => Err(MqError::conflict("another server has copied the set meanwhile")),
+        let source = Source {
+            process: process.clone(),
+            copied_ms: log.end_ms,
+            saved_ms: now_ms(),
+            log: Some(log),
+            id: if saved.source.id == 0 { rand::random() } else { saved.source.id },
+            origin: saved.origin,
+            watch,
+            ..Source::default()
+        };
+        self.replace_source(set, saved, source).await
+    }
+
+    /// Extends the log of a reconciled master, before its new `offsets` are stored. Returns the end of the
+    /// log. Only a caller that has read all tables gives the present `watch`.
+    pub(super) async fn advance_source(
+        &self,
+        set: &SetName,
+        master: &mut Connected,
+        offsets: &[(Queue, i64)],
+        watch: Option<u64>,
+    ) -> MqResult<u64> {
+        for _ in 0..records::ATTEMPTS_MAX {
+            let mut saved = self.source_of(set).await?;
+            if !saved.trusts(&master.process) {
+                return Err(MqError::conflict("the copy of the set was replaced meanwhile"));
+            }
+            let before = saved.source.log.clone().unwrap_or_default();
+            let (mut log, watch) = (before.clone(), watch.unwrap_or(saved.source.watch));
+            let count = if saved.source.log.is_some() { OFFSETS_MAX } else { usize::MAX };
+            log.extend(master, &offsets[..offsets.len().min(count)]).await?;
+            let end = log.end;
+            if offsets.is_empty()
+                && watch == saved.source.watch
+                && log.has_same_messages(&before)
+                && log.end_ms.abs_diff(before.end_ms) < SAVE_PERIOD_MS
+            {
+                return Ok(end);
+            }
+            match self.save_source(set, &mut saved, &master.process, log, watch).await {
+                Err(error) if error.kind == ErrorKind::Conflict => {}
+                outcome => return outcome.map(|()| end),
+            }
         }
+        Err(records::contended("the source of the copy"))
     }
-}
 
-pub(super) fn replaced() -> MqError {
-    MqError::unavailable("the master has changed")
-}
-
-/// A broker reports its uptime in whole seconds, so a smaller skew counts as none.
-fn skew_ms(boot_ms: u64, uptime: &str, asked_ms: u64, answered_ms: u64) -> i64 {
-    let numbers = uptime.split(' ').filter_map(|word| word.parse::<u16>().ok().map(u64::from));
-    let [days, hours, minutes, seconds] = numbers.collect::<Vec<_>>()[..] else { return 0 };
-    let earliest =
-        boot_ms.saturating_add((((days * 24 + hours) * 60 + minutes) * 60 + seconds) * 1_000);
-    let latest = earliest.saturating_add(1_000);
-    match () {
-        () if earliest > answered_ms => latest.wrapping_sub(answered_ms) as i64,
-        () if latest < asked_ms => latest.wrapping_sub(asked_ms) as i64,
-        () => 0,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_uptime_shows_a_wrong_clock() {
-        let uptime = "[ 0 days, 0 hours, 1 minutes, 30 seconds ]";
-        let skew = |now_ms| skew_ms(10_000, uptime, now_ms, now_ms);
-        assert_eq!([100_500, 41_000, 161_000].map(skew), [0, 60_000, -60_000]);
-        assert_eq!(skew_ms(10_000, "", 5, 5), 0);
+    /// Notes that the master may serve while this gate cannot read it.
+    pub(super) async fn end_watch(&self, set: &SetName) -> MqResult<()> {
+        let end = |source: &mut Source| source.watch = 0;
+        if self.source_of(set).await?.source.watch == 0 {
+            return Ok(());
+        }
+        records::update(&self.context.kv, set.key_in("source").into(), end).await
     }
 }

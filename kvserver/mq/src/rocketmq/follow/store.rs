@@ -1,41 +1,28 @@
 //! Writes a master's side of a comparison into the catalog, with marks, history and audit log.
 
-use super::marks::Mark;
-use super::source::Connected;
-use super::tables::{Comparison, Difference, RECORDS_AT_ONCE, Snapshot, Table, number, text};
+use super::master::Connected;
+use super::tables::{Comparison, RECORDS_AT_ONCE, Table};
 use super::{Follow, SetName};
 use crate::catalog::config::same_settings;
 use crate::catalog::layout::{Cluster, Kind as ConfigKind, Subject};
+use crate::context::now_ms;
+use crate::rocketmq::repair::{Difference, Mark, text};
 use flotilla_client::mq::{MqResult, pb};
 use flotilla_client::rocketmq::Kind;
 
 /// The changes of one table in one round that get a transaction of their own, with their history.
 const HISTORY_MAX: usize = 250;
 
-/// The mark for a deletion or a reset that `mqadmin` has made.
-fn mark_of(it: &Difference, snapshot: &Snapshot, copied_ms: u64) -> Option<Mark> {
-    match it.kind {
-        Kind::Topic | Kind::Group | Kind::Forbidden if it.actual.is_none() => {
-            let time_ms = snapshot.version["timestamp"].as_u64().unwrap_or(copied_ms);
-            Some(Mark { is_deletion: true, ..Mark::at(time_ms) })
-        }
-        Kind::Offset => {
-            let (offset, replaced) = (number(&it.actual).unwrap_or(0), number(&it.stored));
-            let mark = Mark { is_deletion: it.actual.is_none(), ..Mark::at(copied_ms) };
-            (Some(offset) < replaced).then_some(Mark { offset, replaced, ..mark })
-        }
-        _ => None,
-    }
-}
-
 impl Follow {
     /// Writes the master's side of the differences. Returns `false`, and writes nothing, if its topics or
     /// groups have changed since they were read, or if a change has not reached it yet.
+    ///
+    /// `log_end` is given for a reconciled master. Only its deletions and resets are confirmed changes.
     pub(super) async fn store(
         &self,
         set: &SetName,
         master: &mut Connected,
-        copied_ms: u64,
+        log_end: Option<u64>,
         Comparison { snapshot, differences }: &Comparison,
     ) -> MqResult<bool> {
         if differences.is_empty() {
@@ -52,7 +39,7 @@ impl Follow {
                 return Ok(false);
             }
         }
-        let marked = |it: &Difference| Some((it.key.clone(), mark_of(it, snapshot, copied_ms)?));
+        let marked = |it: &Difference| Some((it.key.clone(), Mark::seen(it, now_ms(), log_end?)?));
         let marks = differences.iter().filter_map(marked).collect();
         self.mark(set, marks).await?;
         let kv = &self.context.kv;

@@ -3,13 +3,14 @@
 //! The keys of a queue cluster are sorted by name, not by broker. So one scan finds the stored keys of
 //! many brokers, and each comparison then reads only the keys of its own broker.
 
-use super::{SetName, plugin};
-use crate::catalog::config::{is_system_topic, same_settings};
+use super::{Follow, SetName, plugin};
+use crate::catalog::config::same_settings;
 use crate::catalog::records;
 use crate::memory;
 use crate::offsets::queue_of_end;
 use crate::registry::off_thread;
 use crate::rocketmq::import::broker::{Broker, Documents, GROUPS, TOPICS};
+use crate::rocketmq::repair::{Difference, Queue, Records, text};
 use bytes::Bytes;
 use flotilla_client::Client;
 use flotilla_client::mq::{MqError, MqResult};
@@ -24,8 +25,6 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 pub(super) const RECORDS_AT_ONCE: usize = 1_000;
 /// The memory of an entry of an [`Index`], without its key.
 const ENTRY_BYTES: usize = 96;
-const SYSTEM_GROUPS: [&str; 3] = ["TOOLS_CONSUMER", "FILTERSRV_CONSUMER", "SELF_TEST_C_GROUP"];
-const SYSTEM_GROUP_PREFIXES: [&str; 2] = ["CID_ONS", "CID_RMQ_SYS_"];
 
 /// What one request returns.
 #[derive(Clone, Copy, PartialEq)]
@@ -57,16 +56,7 @@ pub(super) struct Snapshot {
     pub queues: HashMap<String, u32>,
     /// Of [`Table::Offsets`]: the topics in which a consumer group has an offset.
     pub consumed: BTreeSet<String>,
-}
-
-/// A record that differs. A value is `None` where the record does not exist.
-#[derive(Clone)]
-pub(super) struct Difference {
-    pub key: Bytes,
-    pub kind: Kind,
-    pub parts: Vec<String>,
-    pub stored: Option<Bytes>,
-    pub actual: Option<Bytes>,
+    pub has_prohibitions: bool,
 }
 
 pub(super) struct Comparison {
@@ -75,8 +65,12 @@ pub(super) struct Comparison {
 }
 
 impl Table {
-    fn of(key: &keys::Key) -> Option<Table> {
-        match key.kind.file(&key.parts) {
+    pub(super) fn has(self, it: &Difference) -> bool {
+        Table::of(it.kind, &it.parts) == Some(self)
+    }
+
+    fn of(kind: Kind, parts: &[String]) -> Option<Table> {
+        match kind.file(parts) {
             "topics.json" | "topicQueueMapping.json" => Some(Table::Topics),
             "subscriptionGroup.json" => Some(Table::Groups),
             "consumerOffset.json" => Some(Table::Offsets),
@@ -129,19 +123,29 @@ impl Snapshot {
         contents.documents = documents;
         let records = diff::records(&prefix, &set.broker, contents).map_err(MqError::refused)?;
         let (mut index, mut index_bytes) = (Index::with_capacity(records.len()), 0);
-        let mut consumed = BTreeSet::new();
+        let (mut consumed, mut has_prohibitions) = (BTreeSet::new(), false);
         for (key, value) in &records {
             index.insert(key.clone(), hash(value));
             index_bytes += key.len() + ENTRY_BYTES;
             let Some(keys::Key { kind, mut parts, .. }) = keys::decode(&prefix, key) else {
                 continue;
             };
+            has_prohibitions |= kind == Kind::Forbidden;
             if kind == Kind::Offset {
                 consumed.insert(parts.swap_remove(1));
             }
         }
         index_bytes += queues.len() * ENTRY_BYTES;
-        Ok(Snapshot { table, version, records, index, index_bytes, queues, consumed })
+        Ok(Snapshot {
+            table,
+            version,
+            records,
+            index,
+            index_bytes,
+            queues,
+            consumed,
+            has_prohibitions,
+        })
     }
 
     /// The offsets that the master's plug-in reports as changed, without the other records of their file.
@@ -205,13 +209,38 @@ impl Snapshot {
 }
 
 impl Comparison {
+    /// The master's offsets that have changed, or `all` of them.
+    pub(super) fn offsets(&self, set: &SetName, all: bool) -> Vec<(Queue, i64)> {
+        let (records, mut offsets) = (&self.snapshot.records, Vec::new());
+        let position = |(key, value): (&Bytes, &Bytes)| {
+            set.difference(key, None, Some(value.clone()))?.position()
+        };
+        // The newest landmark may have been in a deleted topic.
+        let all = all || self.differences.iter().any(|it| it.actual.is_none());
+        match all {
+            true => offsets.extend(records.iter().filter_map(position)),
+            false => offsets.extend(self.differences.iter().filter_map(Difference::position)),
+        }
+        if all || self.differences.iter().any(|it| it.kind == Kind::File) {
+            offsets.extend(set.embedded_offsets(records).iter().filter_map(position));
+        }
+        offsets
+    }
+
+    /// Whether an older table has replaced that of a running master.
+    /// A new master does that with a late answer of the old one, which it had asked as a slave.
+    pub(super) fn has_gone_back(&self, set: &SetName) -> bool {
+        self.differences.iter().any(Difference::has_gone_back)
+            && self.differences.iter().any(|it| set.is_users(it.kind, &it.parts) && it.differs())
+    }
+
     /// Leaves the records that somebody else has written since the last round to the next round. The
     /// snapshot may be older than such a write, for example a reset of offsets.
     pub(super) fn postpone_foreign_writes(&mut self, known: &Index) {
         let index = &mut self.snapshot.index;
         self.differences.retain(|it| {
             let stored = it.stored.as_ref().map(hash);
-            let is_own = known.get(&it.key).copied() == stored;
+            let is_own = [stored, Some(0)].contains(&known.get(&it.key).copied());
             if !is_own {
                 match stored {
                     Some(stored) => index.insert(it.key.clone(), stored),
@@ -233,28 +262,28 @@ async fn yield_sometimes(count: usize) {
     }
 }
 
-/// Whether a record is a configuration or an offset that a broker does not create for its own use.
-pub(super) fn is_users(set: &SetName, kind: Kind, parts: &[String]) -> bool {
-    let topic = |name: &String| {
-        let of_cluster = name.strip_suffix("_REPLY_TOPIC").unwrap_or(name) == set.cluster;
-        !(is_system_topic(name) || of_cluster || *name == set.broker)
-    };
-    let group = |name: &String| {
-        !SYSTEM_GROUPS.contains(&name.as_str())
-            && !SYSTEM_GROUP_PREFIXES.iter().any(|prefix| name.starts_with(*prefix))
-    };
-    match kind {
-        Kind::Topic | Kind::StaticTopic | Kind::RequestMode => topic(&parts[0]),
-        Kind::Group => group(&parts[0]),
-        Kind::Offset | Kind::Forbidden => group(&parts[0]) && topic(&parts[1]),
-        _ => false,
+/// The stored records, and those of the master.
+pub(super) fn both_sides(all: &Comparisons) -> (Records, Records) {
+    let (mut stored, mut actual) = (Records::new(), Records::new());
+    for Comparison { snapshot, differences } in all {
+        stored.append(&mut snapshot.records.clone());
+        actual.append(&mut snapshot.records.clone());
+        for it in differences {
+            match &it.stored {
+                Some(value) => stored.insert(it.key.clone(), value.clone()),
+                None => stored.remove(&it.key),
+            };
+        }
     }
+    (stored, actual)
 }
 
 /// The broker of a key, and its place in that broker's [`Indexes`].
 fn place(prefix: &str, key: &[u8]) -> Option<(String, usize)> {
     match keys::decode(prefix, key) {
-        Some(key) => Table::of(&key).and_then(|table| Some((key.broker?, table as usize))),
+        Some(key) => {
+            Table::of(key.kind, &key.parts).and_then(|table| Some((key.broker?, table as usize)))
+        }
         None => Some((queue_of_end(prefix, key)?.broker, ENDS)),
     }
 }
@@ -291,17 +320,11 @@ pub(super) async fn scan(
     Ok(found)
 }
 
-/// A value as text. It is empty if the record does not exist.
-pub(super) fn text(value: &Option<Bytes>) -> String {
-    String::from_utf8_lossy(value.as_deref().unwrap_or_default()).into_owned()
-}
-
-/// A value as JSON. It is null if the record does not exist.
-pub(super) fn json(value: &Option<Bytes>) -> Value {
-    serde_json::from_slice(value.as_deref().unwrap_or_default()).unwrap_or_default()
-}
-
-/// The value of an offset or a prohibition.
-pub(super) fn number(value: &Option<Bytes>) -> Option<i64> {
-    <[u8; 8]>::try_from(value.as_deref()?).ok().map(i64::from_be_bytes)
+impl Follow {
+    /// The stored keys of one set.
+    pub(super) async fn scan(&self, set: &SetName) -> MqResult<Indexes> {
+        let brokers = BTreeSet::from([set.broker.clone()]);
+        let mut found = scan(&self.context.kv, &self.account, &set.cluster, &brokers).await?;
+        Ok(found.remove(&set.broker).unwrap_or_default())
+    }
 }

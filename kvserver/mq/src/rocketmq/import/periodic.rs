@@ -2,7 +2,7 @@
 //! server of topics alone, so groups and lag have to be fetched.
 
 use super::{Imports, Mode};
-use crate::catalog::live;
+use crate::catalog::live::{Mode as Following, Setting};
 use crate::context::now_ms;
 use crate::jobs::Jobs;
 use crate::keys;
@@ -40,7 +40,7 @@ impl Imports {
         _: pb::GetAutoImportRequest,
     ) -> MqResult<pb::AutoImport> {
         let pb::AutoImport { interval_ms, prune, .. } = self.stored(SETTINGS).await?;
-        let following = live::interval_ms(&self.context.kv).await? > 0;
+        let following = Setting::read(&self.context.kv).await?.interval_ms() > 0;
         Ok(pb::AutoImport { interval_ms, prune, following, ..self.stored(LAST_ROUND).await? })
     }
 
@@ -50,12 +50,14 @@ impl Imports {
 
     async fn round(&self, prune: bool) -> MqResult<()> {
         // Following copies the same brokers. An import would overwrite what it holds for an empty one.
-        if live::interval_ms(&self.context.kv).await? > 0 {
+        let following = Setting::read(&self.context.kv).await?;
+        if following.follows_all() {
             return Ok(());
         }
         let mut round = pb::AutoImport::default();
         let mut masters = self.registry.brokers("").await?;
         masters.retain(|broker| broker.id == 0 && broker.remoting);
+        masters.retain(|broker| following.mode(&broker.cluster) == Following::Off);
         for pb::RegisteredBroker { cluster, name: broker, address, .. } in masters {
             let master = pb::BrokerImport { cluster, broker, address, ..Default::default() };
             let report =

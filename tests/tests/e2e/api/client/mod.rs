@@ -66,7 +66,7 @@ impl Stage {
     /// Merges the region of `key` into its left neighbour.
     async fn merge(&self, key: &'static str) {
         let region = self.locate(key).await.0.region;
-        insist(async || super::ensure_merged(&self.client, region).await).await;
+        insist(async || self.client.scheduling().merge(region).await).await;
     }
 
     async fn transfer_leader(&self, key: &'static str) {
