@@ -42,14 +42,12 @@ pub(super) fn decide(evidence: &Evidence, row: &ConfigRow) -> Option<Verdict> {
 fn may_be_created_again(evidence: &Evidence, it: &Difference) -> bool {
     let mark = evidence.case.mark(it).filter(|_| !evidence.case.is_ordered);
     let Some((mark, table)) = mark.zip(versions(evidence, it)) else { return false };
-    let has_advanced = table.ahead > 0 && !table.is_earlier;
-    match mark.replaces(&it.actual) {
-        // The stored data version counts the deletion, and the master's is later.
-        true => {
-            !mark.is_pending && mark.version != table.stored && has_advanced && table.explains_all()
-        }
-        false => has_advanced || evidence.is_since_start(table.actual_ms),
-    }
+    let has_advanced = table.explains_all() && !table.is_earlier;
+    // The stored data version counts the deletion, and the master's is later.
+    let is_later = !mark.is_pending && mark.version != table.stored && has_advanced;
+    let is_unwatched =
+        evidence.case.age != Age::Current && evidence.is_since_start(table.actual_ms);
+    !mark.replaces(&it.actual) || is_later || is_unwatched
 }
 
 /// No data version counts request modes or lifted prohibitions. A static topic has an epoch instead.
@@ -126,6 +124,14 @@ fn has_prohibitions(evidence: &Evidence, group: &str) -> bool {
     evidence.case.stored.range(prefix.clone()..).next().is_some_and(|it| it.0.starts_with(&prefix))
 }
 
+/// Whether the master has any consumer group of users.
+fn has_groups(Evidence { case, .. }: &Evidence) -> bool {
+    let prefix = Bytes::from(format!("{}{}/", keys::prefix(&case.set.cluster), Kind::Group.word()));
+    let groups = case.actual.range(prefix.clone()..).take_while(|it| it.0.starts_with(&prefix));
+    let mut groups = groups.filter_map(|(key, _)| case.set.difference(key, None, None));
+    groups.any(|it| case.set.is_users(it.kind, &it.parts))
+}
+
 fn same_store(evidence: &Evidence, it: &Difference) -> Verdict {
     let (case, mark) = (&evidence.case, evidence.case.mark(it));
     let lost = match () {
@@ -134,7 +140,12 @@ fn same_store(evidence: &Evidence, it: &Difference) -> Verdict {
         () => (Write, Reason::Older),
     };
     planted!("repair_ignores_later_changes", return lost);
-    let (changed, unclear) = ((Adopt, Reason::Changed), (Doubt, Reason::MayBeChanged));
+    // The stored data version does not count the last changes of `kv mq`. None is dropped silently.
+    let is_undone = mark
+        .zip(versions(evidence, it))
+        .is_some_and(|(mark, table)| mark.version == table.stored && mark.replaces(&it.actual));
+    let unclear = (Doubt, Reason::MayBeChanged);
+    let changed = if is_undone { unclear } else { (Adopt, Reason::Changed) };
     let is_current = case.age == Age::Current;
     if jar_shows_change(evidence, it) {
         return changed;
@@ -153,9 +164,13 @@ fn same_store(evidence: &Evidence, it: &Difference) -> Verdict {
         };
         return if is_lost { lost } else { unclear };
     };
-    // The stored data version does not count the last changes of `kv mq`.
-    let is_undone =
-        mark.is_some_and(|mark| mark.version == table.stored && mark.replaces(&it.actual));
+    // RocketMQ 4 begins the data version of its groups again at every start, so that shows nothing.
+    if case.is_release_4 && it.kind == Kind::Group && case.occasion != Occasion::Running {
+        let has_lost_all = evidence.versions[0].has_gone_back() && !has_groups(evidence);
+        if it.stored.is_none() || !(is_current || has_lost_all) {
+            return unclear;
+        }
+    }
     // The jar would list a change in the moments around a restart, unless its clock has gone back.
     let is_unlisted = case.jar.is_some()
         && case.occasion == Occasion::Restart
@@ -169,25 +184,22 @@ fn same_store(evidence: &Evidence, it: &Difference) -> Verdict {
             || (case.occasion == Occasion::Restart
                 && case.age < Age::Unknown
                 && table.actual_ms < evidence.status.boot_ms);
-        let is_clear = !table.is_earlier && !is_undone && (it.actual.is_some() || is_proven);
+        let is_clear = !table.is_earlier && (it.actual.is_some() || is_proven);
         return if is_clear { changed } else { unclear };
     }
     match () {
         // Only the catalog was changed, while Flotilla did not follow the set.
         () if case.age >= Age::Unknown && it.actual.is_some() && !table.has_gone_back() => changed,
         () if table.ahead > 0 => unclear,
-        // RocketMQ 4 begins the data version of its groups again at every start, so that shows no loss.
-        () if case.is_release_4
-            && it.kind == Kind::Group
-            && (it.actual.is_some() || !evidence.versions[0].has_gone_back()) =>
-        {
-            unclear
-        }
         // Somebody may have repaired a lost table by hand.
         () if it.actual.is_some() && !table.is_earlier && table.actual_ms != table.stored_ms => {
             unclear
         }
-        () if it.actual.is_some() && evidence.is_since_start(table.actual_ms) => unclear,
+        () if (it.actual.is_some() || case.jar.is_none())
+            && evidence.is_since_start(table.actual_ms) =>
+        {
+            unclear
+        }
         () => lost,
     }
 }

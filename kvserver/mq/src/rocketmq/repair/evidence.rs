@@ -88,8 +88,10 @@ pub struct Evidence {
     pub store: Store,
     pub status: Status,
     pub(super) is_tail_lost: bool,
-    /// Offsets are missing, and no other one is as the copy has it.
+    /// Some stored offset is missing.
     pub(super) lacks_offsets: bool,
+    /// Some stored offset is as the copy has it.
+    pub(super) keeps_offsets: bool,
     /// Of the topics, the consumer groups and the offsets.
     pub(super) versions: [Versions; 3],
     pub(super) configs: Vec<ConfigRow>,
@@ -145,8 +147,11 @@ impl Case {
         let jar = self.jar.as_ref().filter(|_| self.occasion != Occasion::Failover)?;
         let (sign, parts) = (if it.actual.is_some() { '+' } else { '-' }, &it.parts);
         let names = match it.kind {
-            Kind::Topic | Kind::StaticTopic => vec![format!("{sign}topic/{}", parts[0])],
-            Kind::Group => vec![format!("{sign}group/{}", parts[0])],
+            // A client can create a deleted topic or consumer group again.
+            Kind::Topic | Kind::StaticTopic => {
+                [sign, '-'].map(|it| format!("{it}topic/{}", parts[0])).into()
+            }
+            Kind::Group => [sign, '-'].map(|it| format!("{it}group/{}", parts[0])).into(),
             Kind::Forbidden => vec![format!("+forbidden/{}@{}", parts[1], parts[0])],
             Kind::RequestMode => vec![format!("{sign}mode/{}@{}", parts[0], parts[1])],
             _ => vec![
@@ -236,8 +241,8 @@ impl Evidence {
         }
         let is_tail_lost = survivors.is_tail_lost();
         let known = || offsets.iter().filter(|it| it.stored.is_some());
-        let lacks_offsets =
-            known().any(|it| it.actual.is_none()) && known().all(|it| it.stored != it.actual);
+        let lacks_offsets = known().any(|it| it.actual.is_none());
+        let keeps_offsets = known().any(|it| it.stored == it.actual);
         offsets.retain(|it| {
             let is_known = it.stored.is_some() || case.mark(it).is_some();
             let may_be_wrong = it.stored != it.actual || is_tail_lost || store != Store::Same;
@@ -250,6 +255,7 @@ impl Evidence {
             status,
             is_tail_lost,
             lacks_offsets,
+            keeps_offsets,
             versions,
             configs: config_rows,
             offsets,

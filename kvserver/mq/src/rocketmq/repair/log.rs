@@ -103,7 +103,7 @@ pub enum Identity {
     Same(Message),
     /// The copy counts no message, and nothing shows that the store is another one.
     Blank,
-    /// All landmarks are before the start of the master's log.
+    /// The first landmark has expired. The others have too, or may have been deleted with their topics.
     Expired,
     Different,
 }
@@ -146,7 +146,7 @@ impl Log {
                 return Ok(Identity::Same(*message));
             }
         }
-        let is_expired = newest.message.position < log_start;
+        let is_expired = self.landmarks[0].message.position < log_start;
         Ok(if is_expired { Identity::Expired } else { Identity::Different })
     }
 

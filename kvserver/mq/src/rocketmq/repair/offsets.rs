@@ -40,7 +40,8 @@ pub(super) fn decide(evidence: &Evidence, row: &OffsetRow) -> Option<(Verdict, i
     };
     // The offset is newer than the copy, but its queue has lost messages since. Only a waiting jar knows
     // where the new messages begin.
-    let is_exact = case.jar.as_ref().is_some_and(|jar| jar.waiting_log_end.is_some());
+    let is_exact = case.jar.as_ref().is_some_and(|jar| jar.waiting_log_end.is_some())
+        && case.mark(it).is_none();
     let beyond = ((Write, Reason::LostMessages), if is_exact { row.end } else { capped });
     let correction = verdict.map(|it| (it, capped)).or((actual > Some(row.end)).then_some(beyond));
     correction.filter(|(_, offset)| Some(*offset) != actual)
@@ -97,8 +98,9 @@ fn ahead(evidence: &Evidence, row: &OffsetRow, actual: i64) -> Option<Verdict> {
     let neighbour = if case.is_release_4 { topics } else { groups };
     let table = if offsets.stored.is_some() { offsets } else { neighbour };
     if table.is_begun_again(evidence.status.boot_ms) {
-        return Some((if is_current { Write } else { Doubt }, Reason::Jumped));
+        let is_lost = offsets.stored.is_some() || evidence.lacks_offsets || !evidence.keeps_offsets;
+        return Some((if is_current && is_lost { Write } else { Doubt }, Reason::Jumped));
     }
-    (is_current && offsets.stored.is_none() && evidence.lacks_offsets)
+    (is_current && offsets.stored.is_none() && evidence.lacks_offsets && !evidence.keeps_offsets)
         .then_some((Doubt, Reason::Jumped))
 }

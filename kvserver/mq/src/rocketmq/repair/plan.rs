@@ -80,6 +80,9 @@ impl Plan<'_> {
     fn add(&mut self, record: &Difference, verdict: Verdict, value: Option<Bytes>) {
         let Case { age, is_ordered, .. } = *self.case;
         planted!("repair_trusts_any_age", let age = Age::Current);
+        // The catalog has this value only because an earlier master lacked the record.
+        let is_doubtful =
+            self.case.doubts.get(&record.key).is_some_and(|it| it.stored == record.stored);
         let owners = self.case.set.owners(record);
         let obstacles = owners.iter().filter_map(|owner| self.obstacle(owner));
         let (action, reason) = match (verdict, obstacles.max_by_key(|it| it.0 == Action::Adopt)) {
@@ -91,6 +94,9 @@ impl Plan<'_> {
             _ if is_ordered => (Action::Write, Reason::Ordered),
             _ if age == Age::Restored => (Action::Doubt, Reason::Restored),
             _ if age == Age::Unknown => (Action::Doubt, Reason::UnknownAge),
+            ((_, Reason::Older | Reason::LostChange), _) if is_doubtful => {
+                (Action::Doubt, Reason::MayBeChanged)
+            }
             _ => verdict,
         };
         self.places.insert(record.key.clone(), self.steps.len());
