@@ -70,7 +70,11 @@ impl Unpacked {
             until(WAIT_MAX, || matches!(http::get(address, "/readyz"), Ok((200, _)))).unwrap();
         }
         let placement = format!("127.0.0.1:{}", ports[0] + 1);
-        (peers, Continued { version: self.version, name: self.name, placement })
+        let cluster = Continued { version: self.version, name: self.name, placement };
+        // A peer is ready before placement knows its new address.
+        until(WAIT_MAX, || cluster.store_addresses().iter().all(|it| addresses.contains(it)))
+            .unwrap();
+        (peers, cluster)
     }
 }
 
