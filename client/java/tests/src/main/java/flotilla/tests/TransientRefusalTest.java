@@ -51,7 +51,7 @@ class TransientRefusalTest {
         @Override
         public void routes(RoutesRequest request, StreamObserver<RoutesResponse> answer) {
             RoutesResponse.Builder routes = RoutesResponse.newBuilder().setCluster("00112233445566778899aabbccddeeff");
-            routes.addRegionsBuilder().setRegion(1);
+            routes.addRegionsBuilder().setRegion(1).addReplicasBuilder().setReplica(1).setStore(1);
             answer.onNext(routes.build());
             answer.onCompleted();
         }
