@@ -1,4 +1,4 @@
-// Every file of `bin` includes this: the program with its name is `bench` with that name as the
+// Each alias in `bin` includes this: the program with its name is `bench` with that name as the
 // subcommand. It replaces itself, so that process id, signals and exit code are those of one
 // process.
 

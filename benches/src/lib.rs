@@ -6,9 +6,10 @@
 //!    [`plots`], or renews the [`summary`] in the manual. [`markdown`] renders their tables.
 //!
 //! [`loaded`] is a cluster under load that is measured from outside: [`marks`] records the load's
-//! progress, and [`perf`] samples stacks. [`cases`] are the micro-benchmarks.
+//! progress, and [`perf`] samples stacks. [`cases`] are the micro-benchmarks, and [`counts`] counts their instructions.
 
 pub mod cases;
+pub mod counts;
 pub mod document;
 pub mod loaded;
 pub mod markdown;

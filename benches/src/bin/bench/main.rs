@@ -9,7 +9,6 @@ mod api;
 mod backup;
 mod budget;
 mod compare;
-mod counts;
 
 mod demo_pulsar;
 mod demo_rocketmq;
@@ -30,6 +29,7 @@ mod ttls;
 
 use clap::Parser;
 
+use flotilla_benches::counts;
 use flotilla_benches::program::{block_on, exit_code, or_interrupted};
 use std::process::ExitCode;
 
@@ -51,6 +51,7 @@ enum Cli {
     Backup(backup::Cli),
     Budget(budget::Cli),
     Compare(compare::Cli),
+    #[command(version = flotilla_base::version!())]
     Counts(counts::Cli),
     #[command(version = flotilla_base::version!())]
     Demo(flotilla_demo::Cli),

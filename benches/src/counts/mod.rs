@@ -12,9 +12,9 @@
 
 mod table;
 
+use crate::cases::{COUNTED, Counted};
+use crate::{Error, files};
 use clap::{Parser, Subcommand};
-use flotilla_benches::cases::{COUNTED, Counted};
-use flotilla_benches::{Error, files};
 use flotilla_harness::programs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -27,7 +27,7 @@ const RUNS: usize = 10;
 
 /// Counts instructions an operation and compares them with the table in the repository.
 #[derive(Debug, Parser)]
-#[command(name = "counts", version = flotilla_base::version!())]
+#[command(name = "counts")]
 pub struct Cli {
     #[command(subcommand)]
     action: Action,

@@ -1,6 +1,6 @@
 //! The table of counts: writes, parses and compares it.
 
-use flotilla_benches::markdown::Table;
+use crate::markdown::Table;
 use std::fmt;
 
 const COMPILER: &str = "Counted with ";
