@@ -42,14 +42,15 @@ public final class BrokerHook extends AbstractTransactionalMessageCheckListener 
     public void setBrokerController(BrokerController broker) {
         hidden.setBrokerController(broker);
         String release = Releases.running();
-        if (!Releases.isServed(release)) {
-            Releases.decline(broker, release);
-            return;
-        }
+        Releases.checkCredentials(broker, release);
+        boolean isServed = Releases.isServed(release);
         try {
-            BrokerPlugin.install(broker);
+            BrokerPlugin.install(broker, isServed);
+            if (!isServed) {
+                Releases.decline(release, "flotillaReconcile is off");
+            }
         } catch (LinkageError error) {
-            Releases.decline(broker, "a modified " + release + " (" + error + ")");
+            Releases.decline(isServed ? "a modified " + release : release, "flotillaReconcile and flotillaMetering are off (" + error + ")");
         }
     }
 

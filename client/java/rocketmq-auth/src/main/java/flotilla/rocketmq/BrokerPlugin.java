@@ -26,9 +26,9 @@ final class BrokerPlugin implements BrokerAttachedPlugin {
     private final GateRequests gate;
     private final Meter meter;
 
-    private BrokerPlugin(BrokerController broker) {
+    private BrokerPlugin(BrokerController broker, boolean mayReconcile) {
         long waitMs = Long.parseLong(setting(broker, "flotillaReconcileWaitMs", "15000", "[1-9]\\d{3,4}", "1000 to 99999"));
-        admission = isOn(broker, RECONCILE) ? new Admission(new LocalBroker(broker), waitMs, BrokerPlugin::nowMs) : null;
+        admission = isOn(broker, RECONCILE) && mayReconcile ? new Admission(new LocalBroker(broker), waitMs, BrokerPlugin::nowMs) : null;
         changes = admission == null ? null : new AdminChanges(broker.getMessageStoreConfig().getStorePathRootDir());
         gate = admission == null ? null : new GateRequests(broker, admission, changes);
         meter = isOn(broker, "flotillaMetering") ? new Meter() : null;
@@ -39,8 +39,8 @@ final class BrokerPlugin implements BrokerAttachedPlugin {
     }
 
     /** If this throws, the broker is unchanged. */
-    static void install(BrokerController broker) {
-        BrokerPlugin plugin = new BrokerPlugin(broker);
+    static void install(BrokerController broker, boolean mayReconcile) {
+        BrokerPlugin plugin = new BrokerPlugin(broker, mayReconcile);
         if (plugin.admission == null && plugin.meter == null) {
             return;
         }

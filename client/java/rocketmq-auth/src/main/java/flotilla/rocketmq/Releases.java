@@ -8,6 +8,7 @@ import org.apache.rocketmq.common.MQVersion;
 final class Releases {
     /** A later release can have requests that {@link AdminChanges} and {@link Refusals} do not know. */
     private static final Pattern SERVED = Pattern.compile("5\\.(3\\.[3-9]|[45]\\.\\d+)(\\.SNAPSHOT)?");
+    private static final String MISMATCH = "Flotilla's jar needs RocketMQ 5.3.3 to 5.5.x, and this broker is ";
     private static final String PROVIDER = "/org/apache/rocketmq/auth/authentication/provider/AuthenticationProvider.class";
     private static final String[] LOGGER_PACKAGES = {"org.apache.rocketmq.logging.org.slf4j", "org.slf4j"};
 
@@ -23,13 +24,15 @@ final class Releases {
         return SERVED.matcher(release).matches();
     }
 
-    /** Reports that the plug-in is off. Throws if the broker would ignore the jar's providers and accept everybody. */
-    static void decline(Object broker, String release) {
-        String reason = "Flotilla's jar needs RocketMQ 5.3.3 to 5.5.x, and this broker is " + release;
+    /** Throws if the broker would ignore the jar's providers and accept everybody. */
+    static void checkCredentials(Object broker, String release) {
         if (Releases.class.getResource(PROVIDER) == null && wantsCredentials(settingsOf(broker))) {
-            throw new IllegalStateException(reason + ": it does not start, because it would check no credentials");
+            throw new IllegalStateException(MISMATCH + release + ": it does not start, because it would check no credentials");
         }
-        report(reason + ": flotillaReconcile and flotillaMetering are off");
+    }
+
+    static void decline(String release, String consequence) {
+        report(MISMATCH + release + ": " + consequence);
     }
 
     static boolean wantsCredentials(Properties settings) {
