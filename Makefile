@@ -36,8 +36,9 @@ export RUSTC_WORKSPACE_WRAPPER = $(shell [ ! -e '$(WRAPPER)' ] || echo '$(WRAPPE
 unexport QUICK_BUILD
 # jemalloc would compile with full debug information.
 export CFLAGS ?= -g0
-BIN := $(CARGO_TARGET_DIR)/release
 DEV_BIN := $(CARGO_TARGET_DIR)/debug
+## FLOTILLA_DEV: FLOTILLA_DEV=yes, the system tests use the programs of `make test`, and skip rustdoc and the lints of single crates
+BIN := $(if $(FLOTILLA_DEV),$(DEV_BIN),$(CARGO_TARGET_DIR)/release)
 DIST := $(CARGO_TARGET_DIR)/dist
 # The programs that tests start.
 export FLOTILLA_BIN := $(BIN)
@@ -48,6 +49,10 @@ REPORTS := $(CARGO_TARGET_DIR)/reports
 RELEASE_FLAGS := --release --locked
 # For some of the programs. With an example cargo resolves the same features as for `make build`.
 SOME_PROGRAMS := $(RELEASE_FLAGS) --workspace --example counter
+# It optimises only the crates that a put or get passes through, and replaces no program of `make build`.
+BUILD_QUICKLY := QUICK_BUILD=yes CARGO_BUILD_BUILD_DIR='$(CARGO_TARGET_DIR)' \
+  cargo build $(SOME_PROGRAMS) --target-dir '$(CARGO_TARGET_DIR)/demo'
+QUICK_BIN := $(CARGO_TARGET_DIR)/demo/release
 # Test code has the planted bugs compiled in. A bug is active only on a thread that plants it.
 TEST_FLAGS := --locked --workspace --features flotilla-sim/mutants
 
@@ -110,13 +115,13 @@ prepare-source: deps-build claim
 	@scripts/rocksdb '$(ROCKSDB_LIB_DIR)' source
 
 build: prepare ## build all programs
-	cargo build $(RELEASE_FLAGS) --workspace --bins --examples
+	cargo build $(if $(FLOTILLA_DEV),$(TEST_FLAGS),$(RELEASE_FLAGS) --workspace) --bins --examples
 
 PROGRAMS := kvserver placement kv mqgate
 
 install: prepare-source ## install kvserver, placement, kv and mqgate into PREFIX/bin (default ~/.cargo/bin)
 	cargo build $(SOME_PROGRAMS) $(PROGRAMS:%=--bin %)
-	install -D --target-directory '$(PREFIX)/bin' $(PROGRAMS:%='$(BIN)/%')
+	install -D --target-directory '$(PREFIX)/bin' $(PROGRAMS:%='$(CARGO_TARGET_DIR)/release/%')
 
 # The packages with debug symbols have line tables.
 dist: export CARGO_PROFILE_RELEASE_DEBUG := line-tables-only
@@ -126,9 +131,8 @@ dist: prepare-source ## build the programs to deploy, with link-time optimisatio
 	@[ '$(PGO)' = no ] || scripts/pgo '$(DIST)'
 
 demo: prepare ## run a cluster on real metadata, and kill a store (2 minutes after the build)
-	QUICK_BUILD=yes CARGO_BUILD_BUILD_DIR='$(CARGO_TARGET_DIR)' cargo build $(SOME_PROGRAMS) \
-	  --target-dir '$(CARGO_TARGET_DIR)/demo' --bin kvserver --bin placement --bin kv --bin demo
-	@$(CARGO_TARGET_DIR)/demo/release/demo
+	$(BUILD_QUICKLY) --bin kvserver --bin placement --bin kv --bin demo
+	@$(QUICK_BIN)/demo
 
 rocketmq: claim ## fetch RocketMQ 5.5.0, 5.3.3 and 4.9.7 into the build directory; needs Java and Maven
 	@scripts/deps-rocketmq '$(CARGO_TARGET_DIR)/rocketmq'
@@ -195,7 +199,7 @@ test: $(TEST_STEPS) ## unit tests, simulations and the main end-to-end tests; wi
 test-system: deps claim ## the other end-to-end tests, Python, Java, the browser and earlier releases; needs root
 	@scripts/steps.py '$(REPORTS)' 'lint-scripts licences prepare' \
 	  'test-code released | build | test-peers java' \
-	  'system-tests | python java-tests | idle: sweep-short crates doc' 'counts'
+	  'system-tests | python java-tests | idle: sweep-short $(if $(FLOTILLA_DEV),crate-lists,crates doc)' 'counts'
 	@echo 'make test-system: all passed'
 
 hunt: prepare ## simulate fresh seeds of every scenario for HUNT_SECONDS, with overflow checks
@@ -230,8 +234,13 @@ ONCE := $(if $(CI),CARGO_INCREMENTAL=0)
 clippy: prepare ## lint all Rust code; warnings are errors
 	$(ONCE) cargo clippy $(TEST_FLAGS) --all-targets -- -D warnings
 
-crates: prepare ## check the dependencies of the client library, placement and the MQ services
-	@$(ONCE) scripts/crates
+.PHONY: crate-lists
+crate-lists:
+	@scripts/crates
+
+crates: prepare crate-lists ## check the dependencies of the client library, placement and the MQ services
+	$(ONCE) cargo clippy --locked --package flotilla-client --no-default-features -- -D warnings
+	$(ONCE) cargo clippy --locked --package flotilla-placement --package flotilla-mq -- -D warnings
 
 doc: prepare ## build the API documentation; warnings are errors
 	$(ONCE) RUSTDOCFLAGS=-Dwarnings cargo doc $(TEST_FLAGS) --no-deps

@@ -141,13 +141,17 @@ inside: build ## the engine alone: requests made inside three store processes (2
 microbench: prepare ## micro-benchmarks by time (at most 5 minutes)
 	cargo bench --locked --workspace --bench '*' -- --noplot
 
-counts: build ## instructions an operation, compared with docs/internals/instructions.md (2 minutes)
-	@scripts/tool valgrind valgrind
-	$(BIN)/counts check
+.PHONY: counts-program
+counts-program: prepare
+	$(BUILD_QUICKLY) --bin counts
 
-counts-update: build ## write docs/internals/instructions.md again
+counts: counts-program ## instructions an operation, compared with docs/internals/instructions.md (2 minutes)
 	@scripts/tool valgrind valgrind
-	$(BIN)/counts update
+	$(QUICK_BIN)/counts check
+
+counts-update: counts-program ## write docs/internals/instructions.md again
+	@scripts/tool valgrind valgrind
+	$(QUICK_BIN)/counts update
 
 # Line tables name the functions that were inlined.
 profile budget timeline: export CARGO_PROFILE_RELEASE_DEBUG := line-tables-only
