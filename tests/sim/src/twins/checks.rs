@@ -44,6 +44,19 @@ struct Deliveries {
 }
 
 impl Deliveries {
+    /// A replica's queue can lack messages. A group that receives later ones has passed them.
+    fn note_hidden(&mut self, past: &[Event], group: Name, queue: Queue, received: &[MessageId]) {
+        for event in past {
+            if let Event::Send { queue: to, first, count } = *event
+                && to == queue
+            {
+                let earlier = (first..first + count).filter(|id| Some(id) < received.last());
+                self.passed
+                    .extend(earlier.map(|id| (group, id)).filter(|it| !self.received.contains(it)));
+            }
+        }
+    }
+
     fn of(plan: &Plan, steps: &[Step], diverged: &BTreeSet<Record>) -> Deliveries {
         let mut all = Deliveries::default();
         for (at, (event, step)) in plan.events.iter().zip(steps).enumerate() {
@@ -62,10 +75,15 @@ impl Deliveries {
             }
             match (*event, &step.outcome) {
                 (Event::Consume { group, queue, .. }, _)
-                    if diverged.iter().any(|it| Record::Offset(group, queue).is_offset_of(*it)) => {
-                }
+                    if diverged.contains(&Record::Offset(group, queue))
+                        || diverged
+                            .iter()
+                            .any(|it| Record::Offset(group, queue).is_offset_of(*it)) => {}
                 (Event::Consume { group, queue, .. }, Outcome::Consumed(ids, offset)) => {
                     all.received.extend(ids.iter().map(|id| (group, *id)));
+                    if plan.setup.is_replicated {
+                        all.note_hidden(&plan.events[..at], group, queue, ids);
+                    }
                     for it in before(group, queue, *offset).filter(|it| !all.received.contains(it))
                     {
                         all.skipped.entry(it).or_insert(at);
@@ -91,8 +109,11 @@ struct Losses {
     ever_deleted: BTreeSet<(bool, Record)>,
     /// These have a different past in the twins, so their skips cannot be compared.
     diverged: BTreeSet<Record>,
-    /// The topics in which a group has been further with Flotilla than without it.
-    ahead: BTreeSet<Name>,
+    /// The offsets beyond 0 that the twin with Flotilla has had.
+    offsets: BTreeSet<(Record, i64)>,
+    /// Those whose topic was deleted afterwards. Release 4, a slave and an older file keep such an offset,
+    /// and RocketMQ skips that many new messages. A twin that has lost it is better off by chance.
+    orphans: BTreeSet<(Record, i64)>,
     /// What `kv mq` has accepted since the last round.
     accepted: BTreeSet<(bool, Record)>,
     /// What the twin with Flotilla has stored since the last deletion of the topic.
@@ -108,17 +129,16 @@ impl Losses {
             {
                 self.diverged.insert(Record::Topic(topic));
             }
-            if let Record::Offset(_, (topic, _)) = record
-                && without.records.get(record) < Some(offset)
-            {
-                self.ahead.insert(topic);
+            if *offset > 0 && matches!(record, Record::Offset(..)) {
+                self.offsets.insert((*record, *offset));
+                let is_ahead = without.records.get(record) < Some(offset);
+                self.diverged.extend(
+                    (is_ahead && self.orphans.contains(&(*record, *offset))).then_some(*record),
+                );
             }
         }
         for &(_, record) in &self.ever_deleted {
             let has_diverged = match record {
-                // Release 4, a slave and an older file keep the offsets of a deleted topic. RocketMQ then skips
-                // that many new messages, and so more if Flotilla has saved those offsets from an earlier loss.
-                Record::Topic(name) if self.ahead.contains(name) => true,
                 Record::Topic(name) => [(name, 0), (name, 1)]
                     .iter()
                     .any(|it| without.queues.get(it) != with.queues.get(it)),
@@ -141,7 +161,13 @@ impl Losses {
             Event::Kv(record, _) => self.accepted.extend([(volume, record)]),
             Event::Round => self.accepted.clear(),
             // A change that still waits for the master is lost with Flotilla.
-            Event::Restore => self.deleted.extend(&self.accepted),
+            Event::Restore => {
+                self.deleted.extend(&self.accepted);
+                let exists =
+                    |it| with.view.as_ref().is_some_and(|view| view.records.contains_key(&it));
+                let is_lost = |it| self.accepted.contains(&(volume, it)) && !exists(it);
+                self.stored.retain(|(queue, _)| !is_lost(Record::Topic(queue.0)));
+            }
             // These files can be from the time in which a record was deleted.
             Event::OlderFiles(_) | Event::Failover => self.deleted.extend(&self.ever_deleted),
             _ => {}
@@ -156,6 +182,9 @@ impl Losses {
             (Event::Admin(record, None) | Event::Kv(record, None), ..) => {
                 self.deleted.insert((volume, record));
                 self.ever_deleted.insert((volume, record));
+                if let Record::Topic(_) = record {
+                    self.orphans.extend(self.offsets.iter().filter(|it| it.0.is_offset_of(record)));
+                }
                 self.stored.retain(|(queue, _)| Record::Topic(queue.0) != record);
             }
             (Event::Admin(record, _) | Event::Kv(record, _), ..) => {
@@ -165,8 +194,11 @@ impl Losses {
                 let sent = (first..first + count).map(|id| (queue, id));
                 self.stored.extend(sent.filter(|it| has(view, *it)));
             }
-            (Event::Consume { group, .. }, ..) => {
-                if matches!(&with.outcome, Outcome::Consumed(ids, _) if !ids.is_empty()) {
+            (Event::Consume { group, queue, .. }, ..) => {
+                let Outcome::Consumed(ids, end) = &with.outcome else { return Ok(()) };
+                let start = (Record::Offset(group, queue), end - ids.len() as i64);
+                self.diverged.extend(self.orphans.contains(&start).then_some(start.0));
+                if !ids.is_empty() {
                     self.deleted.remove(&(volume, Record::Group(group)));
                 }
             }

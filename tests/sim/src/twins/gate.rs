@@ -3,7 +3,7 @@
 
 use super::broker::Broker;
 use super::events::{Record, Version};
-use super::wire::Codec;
+use super::wire::{Codec, deliver};
 use flotilla_client::mq::MqResult;
 use flotilla_client::rocketmq::Kind;
 use flotilla_mq::repair::{self, Action, Age, Case, Difference, Doubts, Evidence, Identity, Jar};
@@ -46,6 +46,7 @@ pub struct Gate {
     codec: Rc<Codec>,
     copy: StoredCopy,
     kept: Vec<StoredCopy>,
+    round_log_end: u64,
     /// Following was off since the last round.
     pub was_off: bool,
 }
@@ -54,7 +55,7 @@ impl Gate {
     pub fn new(codec: Codec) -> Gate {
         let (source, log, records, marks, pending, doubts) = Default::default();
         let copy = StoredCopy { source, log, age: Age::Restored, records, marks, pending, doubts };
-        Gate { codec: Rc::new(codec), copy, kept: Vec::new(), was_off: false }
+        Gate { codec: Rc::new(codec), copy, kept: Vec::new(), round_log_end: 0, was_off: false }
     }
 
     pub fn has_doubts(&self) -> bool {
@@ -87,9 +88,13 @@ impl Gate {
             (stored != actual || !is_trusted).then(|| set.difference(key, stored, actual))?
         };
         let rows: Vec<Difference> = actual.keys().chain(gone).filter_map(row).collect();
-        at_once(
-            copy.log.extend(master, &Vec::from_iter(rows.iter().filter_map(Difference::position))),
-        );
+        let mut offsets = Vec::from_iter(rows.iter().filter_map(Difference::position));
+        if rows.iter().any(|it| it.kind == Kind::Offset && it.actual.is_none()) {
+            let all = actual.iter().filter_map(|it| set.difference(it.0, None, Some(it.1.clone())));
+            offsets = all.filter_map(|it| it.position()).collect();
+        }
+        at_once(copy.log.extend(master, &offsets));
+        let growth = std::mem::replace(&mut self.round_log_end, copy.log.end)..copy.log.end;
         copy.doubts.retain(|key, doubt| {
             let it = set.difference(key, None, actual.get(key).cloned());
             !it.is_some_and(|it| doubt.is_settled(it.kind, &it.actual))
@@ -98,7 +103,8 @@ impl Gate {
             if copy.doubts.get(&it.key).is_some_and(|doubt| doubt.retains(&it)) {
                 continue;
             }
-            if let Some(mark) = Mark::seen(&it, 0, copy.log.end).filter(|_| is_trusted) {
+            let was_kept = copy.doubts.get(&it.key).is_some_and(|doubt| doubt.has_kept(&it));
+            if let Some(mark) = Mark::seen(&it, 0, &growth).filter(|_| is_trusted && !was_kept) {
                 copy.marks.insert(it.key.clone(), mark);
             }
             copy.store(&it.key, it.actual);
@@ -219,7 +225,7 @@ impl Gate {
             }
         } else {
             let is_based = before == actual || (actual.is_none() && copy.doubts.contains_key(&key));
-            if is_trusted && !((is_based || value.is_none()) && master.write(record, value)) {
+            if is_trusted && !((is_based || value.is_none()) && deliver(master, record, value)) {
                 return false;
             }
             let version = copy.records.get(&self.codec.set.version_key(it.kind)).cloned();

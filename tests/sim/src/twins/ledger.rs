@@ -9,7 +9,7 @@ use super::events::{
     View,
 };
 use super::plan::Step;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What is known about one message store.
 #[derive(Default)]
@@ -19,7 +19,14 @@ struct Volume {
     history: BTreeSet<(Record, i64)>,
     /// The offsets that an administrator has reset or deleted, or whose messages were lost.
     moved: BTreeSet<Record>,
-
+    /// The first message that was sent after the last commit of each offset.
+    unread: BTreeMap<Record, MessageId>,
+    /// Flotilla must not repeat the deletion of these: no gate has seen it, or the copy was restored since.
+    unconfirmed_deletions: BTreeSet<Record>,
+    /// The newest message that an offset has counted in the last round.
+    last_counted: MessageId,
+    /// The earlier messages have expired.
+    first_kept: MessageId,
     /// The last round has left no doubt.
     is_settled: bool,
     since_round: SinceRound,
@@ -35,7 +42,6 @@ struct SinceRound {
     pending: BTreeSet<Record>,
     first_lost: Option<MessageId>,
     is_unwatched: bool,
-
     /// `mqadmin` has made a change.
     is_changed: bool,
 }
@@ -46,6 +52,7 @@ pub struct Ledger {
     volumes: [Volume; 2],
     is_on_second_volume: bool,
     is_in_outage: bool,
+    next_id: MessageId,
 }
 
 impl Ledger {
@@ -55,14 +62,23 @@ impl Ledger {
             volumes: Default::default(),
             is_on_second_volume: false,
             is_in_outage: false,
+            next_id: 0,
         }
     }
 
     pub fn check(&mut self, event: Event, without: &Step, with: &Step) -> Result<(), String> {
+        self.note_unconfirmed_deletions(event);
         let volume = &mut self.volumes[0];
         match event {
             Event::Kv(record, value) if with.outcome == Outcome::Accepted => {
-                let written = volume.write(record, value, self.setup);
+                let mut written = volume.write(record, value, self.setup);
+                // Flotilla sets the offsets that a deletion leaves behind to 0.
+                let left =
+                    volume.latest.keys().filter(|it| value.is_none() && it.is_offset_of(record));
+                for offset in Vec::from_iter(left.copied()) {
+                    volume.set(offset, 0);
+                    written.push(offset);
+                }
                 if with.view.as_ref().is_none_or(|it| it.records.get(&record) != value.as_ref()) {
                     volume.since_round.pending.extend(written);
                 }
@@ -75,11 +91,18 @@ impl Ledger {
             {
                 self.administer(record, value);
             }
-            Event::Send { .. } | Event::Consume { .. } => volume.serve(event, with),
-
+            Event::Send { first, count, .. } => {
+                self.next_id = first + count;
+                volume.serve(event, with);
+            }
+            Event::Consume { group, queue, .. } => {
+                volume.unread.insert(Record::Offset(group, queue), self.next_id);
+                volume.serve(event, with);
+            }
             Event::Kill => volume.lose(Files::Offsets),
             Event::Failover => volume.lose(Files::All),
             Event::LoseFiles(files) | Event::OlderFiles(files) => volume.lose(files),
+            Event::Expire(id) => volume.first_kept = volume.first_kept.max(id),
             Event::LoseTail(id) => volume.since_round.first_lost = Some(id),
             Event::SwapVolume | Event::SwapNamesake => {
                 self.volumes.swap(0, 1);
@@ -96,6 +119,21 @@ impl Ledger {
             _ => {}
         }
         Ok(())
+    }
+
+    fn note_unconfirmed_deletions(&mut self, event: Event) {
+        let ends_process = matches!(event, Event::Stop | Event::Kill | Event::Failover);
+        for Volume { history, latest, since_round, unconfirmed_deletions, .. } in &mut self.volumes
+        {
+            unconfirmed_deletions.retain(|it| !latest.contains_key(it));
+            let deleted = history.iter().map(|it| it.0).filter(|it| !latest.contains_key(it));
+            if event == Event::Restore {
+                unconfirmed_deletions.extend(deleted);
+            } else if ends_process {
+                unconfirmed_deletions
+                    .extend(deleted.filter(|it| since_round.unconfirmed.contains(it)));
+            }
+        }
     }
 
     fn administer(&mut self, record: Record, value: Option<i64>) {
@@ -126,7 +164,9 @@ impl Ledger {
         // A topic or group that a client creates raises a data version as a change does.
         let is_changed = since.is_changed
             || (is_in_doubt && since.unconfirmed.iter().any(|it| it.file() != Files::Offsets));
-        let is_watched = volume.is_settled && !since.is_unwatched && !is_changed;
+        // Nothing may identify the store, and then only a doubt is safe.
+        let is_unknown = is_in_doubt && volume.last_counted < volume.first_kept;
+        let is_watched = volume.is_settled && !since.is_unwatched && !is_changed && !is_unknown;
         for &record in volume.latest.keys().chain(with.records.keys()) {
             let [latest, plain, value] = [&volume.latest, &without.records, &with.records]
                 .map(|it| it.get(&record).copied());
@@ -155,7 +195,7 @@ impl Ledger {
                     // In a new store every group starts at the first message.
                     let is_rewound = self.is_on_second_volume && value == Some(0) && !is_confirmed;
                     let is_capped = since.at_risk.contains(&record)
-                        && volume.moved.contains(&record)
+                        && (volume.moved.contains(&record) || since.first_lost.is_some())
                         && volume.history.iter().any(|it| it.0 == record && Some(it.1) > value);
                     // After a reset, an older file can look like progress.
                     (
@@ -166,7 +206,8 @@ impl Ledger {
                 // A deletion is not repeated if the record may be in use.
                 _ => (
                     self.is_on_second_volume && value.is_some() && was_in(other),
-                    latest.is_some() || !is_in_doubt,
+                    latest.is_some()
+                        || !(is_in_doubt || volume.unconfirmed_deletions.contains(&record)),
                 ),
             };
             let is_at_risk = since.at_risk.contains(&record) || since.pending.contains(&record);
@@ -189,10 +230,19 @@ impl Ledger {
         }
         volume.latest.clone_from(&with.records);
         volume.history.extend(with.records.clone());
+        volume.last_counted = last_counted(with);
         volume.is_settled = !is_in_doubt;
         volume.since_round = SinceRound::default();
         Ok(())
     }
+}
+
+fn last_counted(view: &View) -> MessageId {
+    let counted = |(record, offset): (&Record, &i64)| match record {
+        Record::Offset(_, queue) => view.queues.get(queue)?.iter().rfind(|it| it.0 < *offset),
+        _ => None,
+    };
+    view.records.iter().filter_map(counted).map(|it| it.1).max().unwrap_or(0)
 }
 
 impl Volume {
@@ -211,8 +261,16 @@ impl Volume {
         let may_be_stale = self.moved.contains(&record) && is_unsure;
         let is_unseen_after_loss =
             since.unconfirmed.contains(&record) && since.at_risk.contains(&record);
-        let may_go_back =
-            since.first_lost.is_some() || is_beyond || may_be_stale || is_unseen_after_loss;
+        // The queue was deleted and filled again since the last commit.
+        let is_refilled = messages
+            .first()
+            .zip(self.unread.get(&record))
+            .is_some_and(|(first, unread)| first.0 == 0 && first.1 >= *unread);
+        let may_go_back = since.first_lost.is_some()
+            || is_refilled
+            || is_beyond
+            || may_be_stale
+            || is_unseen_after_loss;
         // No request deletes a single offset.
         (may_go_back && value < latest)
             || (may_be_stale && latest.is_none())

@@ -80,13 +80,24 @@ impl Codec {
             Record::Offset(..) => repair::number(value),
             _ => config[field(record)].as_i64(),
         };
-        assert!(broker.write(record, number), "the master rejects {record:?}");
+        assert!(deliver(broker, record, number), "the master rejects {record:?}");
         if let (Record::Topic(name), Some(read)) = (record, config["readQueueNums"].as_i64())
             && Some(read) != number
         {
             broker.tables.records.insert(Record::ReadQueues(name), read);
         }
     }
+}
+
+/// A write by Flotilla, which also sets the offsets that a deletion leaves behind to 0.
+pub fn deliver(broker: &mut Broker, record: Record, value: Option<i64>) -> bool {
+    let is_accepted = broker.write(record, value);
+    for (it, offset) in &mut broker.tables.records {
+        if value.is_none() && it.is_offset_of(record) {
+            *offset = 0;
+        }
+    }
+    is_accepted
 }
 
 fn topic_config(read: i64, write: i64) -> Bytes {

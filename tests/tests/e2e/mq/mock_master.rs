@@ -34,6 +34,9 @@ pub struct State {
     /// The messages from this offset on were stored by this process, and have replaced earlier ones.
     pub rewritten: Option<(i64, u32)>,
     pub rejects_changes: bool,
+    pub fails_lookups: bool,
+    /// It has the version number of RocketMQ 4.9.7, and keeps the offsets of a deleted topic.
+    pub is_release_4: bool,
     pub is_silent: bool,
     /// It is RocketMQ 4.9.7, and every consumer group has running consumers.
     pub is_old_and_consumed: bool,
@@ -116,12 +119,17 @@ impl State {
             21 => return self.page(request, 0),
             201 => return self.page(request, 1),
             28 => {
+                let success = Command {
+                    version: if self.is_release_4 { 407 } else { success.version },
+                    ..success
+                };
                 return success.with_json(&json!({"table": {
                     "bootTimestamp": boot_ms(self.process).to_string(),
                     "commitLogMaxOffset": (self.end * MESSAGE_BYTES).to_string(),
                 }}));
             }
             33 => return success.with_body(self.message(number("offset") / MESSAGE_BYTES)),
+            321 if self.fails_lookups => return Command::error(code::SYSTEM_ERROR, "IOException"),
             321 if number("index") >= self.end => return success,
             321 => {
                 let unit = json!({"physicOffset": number("index") * MESSAGE_BYTES});
@@ -158,7 +166,9 @@ impl State {
             }
             215 => {
                 self.topics.remove(text("topic"));
-                self.offsets.retain(|row, _| !row.starts_with(&format!("{}@", text("topic"))));
+                self.offsets.retain(|row, _| {
+                    self.is_release_4 || !row.starts_with(&format!("{}@", text("topic")))
+                });
                 self.counters[0] += 1;
             }
             200 => {
@@ -170,7 +180,7 @@ impl State {
                 self.offsets.retain(|row, _| !row.ends_with(&format!("@{}", text("groupName"))));
                 self.counters[1] += 1;
             }
-            15 if !self.topics.contains_key(text("topic"))
+            15 if !(self.is_release_4 || self.topics.contains_key(text("topic")))
                 || !self.groups.contains_key(text("consumerGroup")) =>
             {
                 return Command::error(code::SYSTEM_ERROR, "the topic or group does not exist");

@@ -159,3 +159,48 @@ async fn a_loaded_dump_repeats_no_deletion(site: &Site) {
     assert_eq!(site.restart(site.files()).await.writes, 0);
     setup.state_of("broker-a", "following").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_failure_or_needless_command_changes_a_master() {
+    let site = Site::start("").await;
+    a_failed_lookup_proves_nothing(&site).await;
+    a_backup_of_the_broker_keeps_a_deleted_topic(&site).await;
+    a_restore_undoes_nothing_on_a_healthy_master(&site).await;
+}
+
+async fn a_failed_lookup_proves_nothing(site: &Site) {
+    let offsets = serde_json::Map::new();
+    site.master.restart(State { fails_lookups: true, offsets, ..site.files() });
+    site.setup.state_of("broker-a", "cannot read a queue").await;
+    assert_eq!(site.files().writes, 0);
+    site.master.state().fails_lookups = false;
+    site.is_copied().await;
+    assert_eq!(billing(&site.files()), json!({"0": 10, "1": 20}));
+}
+
+async fn a_backup_of_the_broker_keeps_a_deleted_topic(site: &Site) {
+    let backup = site.files();
+    site.master.state().end += 10;
+    site.setup.ok("topic delete audit");
+    site.is_copied().await;
+    assert_eq!(site.restart(backup).await.writes, 0);
+    site.setup.state_of("broker-a", "1 record is in doubt").await;
+    site.setup.ok("follow accept broker-a");
+}
+
+async fn a_restore_undoes_nothing_on_a_healthy_master(site: &Site) {
+    // Without a registration, the gate does not look at the topics for many rounds.
+    site.master.state().put_topic("orders", 7);
+    site.setup.ok("follow restore broker-a");
+    assert_eq!(site.files().writes, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_topic_leaves_no_progress_on_release_4() {
+    let site = Site::start("").await;
+    site.restart(State { is_release_4: true, ..site.files() }).await;
+    site.setup.ok("topic delete orders");
+    assert_eq!(billing(&site.files()), json!({"0": 0, "1": 0}));
+    let rewinds = json!([["billing/orders/0", "10", "0"], ["billing/orders/1", "20", "0"]]);
+    assert_eq!(site.journal("confirmed"), rewinds);
+}

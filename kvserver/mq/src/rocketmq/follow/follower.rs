@@ -18,6 +18,7 @@ use flotilla_server::budget::Charge;
 use parking_lot::Mutex;
 use prost::Message;
 use serde_json::Value;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -78,6 +79,8 @@ struct Link {
     is_admitted: bool,
     /// Of the topics and of the groups, as last copied.
     versions: [Option<Value>; 2],
+    /// Of the commit log, when all offsets were last copied.
+    log_end: Option<u64>,
     checked: Instant,
     reread: Instant,
 }
@@ -177,7 +180,7 @@ impl Follower {
         offsets.postpone_foreign_writes(&known);
         let log_end =
             follow.advance_source(set, master, &offsets.offsets(set, false), None).await?;
-        follow.store(set, master, Some(log_end), &offsets).await?;
+        follow.store(set, master, Some(&(log_end..log_end)), &offsets).await?;
         index.extend(offsets.snapshot.index);
         Ok(())
     }
@@ -198,6 +201,7 @@ impl Follower {
                 next_attempt: Instant::now(),
                 is_admitted: false,
                 versions: [None, None],
+                log_end: None,
                 checked: Instant::now(),
                 reread: Instant::now(),
             },
@@ -282,7 +286,10 @@ impl Follower {
             let known = &self.indexes[Table::Delays as usize];
             comparisons.push(delays.compare(&follow.context.kv, set, known, is_due).await?);
         }
-        self.store(link, comparisons, log_end.filter(|_| !has_gone_back)).await?;
+        let previous = link.log_end.or(saved.source.log.as_ref().map(|it| it.end));
+        let growth = log_end.filter(|_| !has_gone_back).map(|end| previous.unwrap_or(end)..end);
+        self.store(link, comparisons, growth.as_ref()).await?;
+        link.log_end = log_end;
         let is_complete = link.versions.iter().all(Option::is_some);
         // A new process becomes the source last. Until then, the catalog has records that it never had.
         if !is_trusted {
@@ -400,13 +407,13 @@ impl Follower {
         &mut self,
         link: &mut Link,
         mut comparisons: Vec<Comparison>,
-        log_end: Option<u64>,
+        growth: Option<&Range<u64>>,
     ) -> MqResult<()> {
         let doubts = self.follow.review_doubts(&self.set, &mut comparisons).await?;
         self.status.held = marks::describe(&self.set, &doubts);
         for comparison in comparisons {
             let is_stored =
-                self.follow.store(&self.set, &mut link.connected, log_end, &comparison).await?;
+                self.follow.store(&self.set, &mut link.connected, growth, &comparison).await?;
             let snapshot = comparison.snapshot;
             match snapshot.table {
                 Table::Topics => self.ends.queues = snapshot.queues,

@@ -124,6 +124,13 @@ impl Master for Connected {
                 asked.push(request.with("count", 1).with("consumerGroup", "TOOLS_CONSUMER"));
             }
             for answer in self.broker.call_all(asked).await? {
+                // A failed lookup must not pass for an expired message, which an offset may count.
+                if answer.code == code::SYSTEM_ERROR && !answer.remark.contains("not exist") {
+                    return Err(MqError::busy(format!(
+                        "it cannot read a queue: {:.200}",
+                        answer.remark
+                    )));
+                }
                 let body = if_found(answer)?.and_then(|it| it.json::<Value>().ok());
                 positions.push(body.and_then(|it| it["queueData"][0]["physicOffset"].as_u64()));
             }

@@ -25,6 +25,7 @@
 //! | `lock/CLUSTER` | the lock for changes of topics and groups |
 
 mod copies;
+mod deletion;
 mod drift;
 mod ends;
 mod follower;

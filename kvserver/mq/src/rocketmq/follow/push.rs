@@ -6,7 +6,7 @@ use crate::catalog::config::same_settings;
 use crate::catalog::layout::Kind;
 use crate::catalog::live::{self, Brokers, Masters, Mode, Order, Reply, Setting};
 use crate::context::now_ms;
-use crate::rocketmq::import::broker::{Broker, GROUPS};
+use crate::rocketmq::import::broker::GROUPS;
 use crate::rocketmq::repair::{Difference, Doubts, Mark, Master, Reason, offset_value, text};
 use bytes::Bytes;
 use flotilla_client::LockGuard;
@@ -20,7 +20,6 @@ use tokio::sync::Semaphore;
 
 /// For all requests of one change to one master.
 const TIMEOUT: Duration = Duration::from_secs(15);
-const SLAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many replaced configurations a mark remembers.
 const EARLIER_MAX: usize = 8;
 const REASON: &str = "a change through `kv mq` or the catalog's API";
@@ -243,10 +242,9 @@ impl Follow {
         self.mark_config(set, it, mark).await.map_err(unconfirmed)?;
         if kind == Kind::Topic {
             self.publish_order(set, name, before, &after).await?;
-            if after.is_empty() {
-                self.delete_on_slaves(set, it).await;
-                self.delete_route(&set.broker, name.clone()).await?;
-            }
+        }
+        if after.is_empty() {
+            self.complete_deletion(set, master, it).await?;
         }
         Ok(())
     }
@@ -261,28 +259,6 @@ impl Follow {
         let mark = Mark { time_ms: now_ms(), earlier, version, ..mark };
         self.mark(set, vec![(it.key.clone(), mark)]).await?;
         self.delete_all(vec![set.doubt_key(&it.key)]).await
-    }
-
-    /// A slave drops a topic that its master has deleted, but keeps its queues. It would serve their old
-    /// messages after a failover, if the topic is created again. So `mqadmin` deletes on slaves too.
-    pub(super) async fn delete_on_slaves(&self, set: &SetName, it: &Difference) {
-        let topic = it.parts[0].as_str();
-        let mut slaves = self.registry.brokers(&set.cluster).await.unwrap_or_default();
-        slaves.retain(|it| it.remoting && it.name == set.broker && it.id != 0);
-        for pb::RegisteredBroker { address, .. } in slaves {
-            let delete = async {
-                let mut slave = Broker::open(&address, &self.context.settings, None).await?;
-                slave.check_name(&set.cluster, &set.broker).await?;
-                let request = requests::config(Kind::Topic, topic, "", "")?;
-                let entry = journal::entry(&address, it, "the topic was deleted on its master");
-                self.journaled(set, entry, async { slave.call(request).await?.ok().map(drop) })
-                    .await
-            };
-            let deleted = tokio::time::timeout(SLAVE_TIMEOUT, delete).await;
-            if !matches!(deleted, Ok(Ok(_))) {
-                tracing::warn!(address, topic, "a slave may keep the messages of a deleted topic");
-            }
-        }
     }
 }
 

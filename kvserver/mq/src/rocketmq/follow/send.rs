@@ -176,9 +176,8 @@ impl<'a> Sender<'a> {
             _ => requests::request_mode(stored),
         };
         self.master.broker.call(request).await?.ok()?;
-        if it.kind == Kind::Topic && it.stored.is_none() {
-            self.follow.delete_on_slaves(self.set, it).await;
-            self.follow.delete_route(&self.set.broker, name.clone()).await?;
+        if matches!(it.kind, Kind::Topic | Kind::Group) && it.stored.is_none() {
+            self.follow.complete_deletion(self.set, self.master, it).await?;
         }
         Ok(())
     }

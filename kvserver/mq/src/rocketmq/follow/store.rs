@@ -9,6 +9,7 @@ use crate::context::now_ms;
 use crate::rocketmq::repair::{Difference, Mark, text};
 use flotilla_client::mq::{MqResult, pb};
 use flotilla_client::rocketmq::Kind;
+use std::ops::Range;
 
 /// The changes of one table in one round that get a transaction of their own, with their history.
 const HISTORY_MAX: usize = 250;
@@ -17,12 +18,12 @@ impl Follow {
     /// Writes the master's side of the differences. Returns `false`, and writes nothing, if its topics or
     /// groups have changed since they were read, or if a change has not reached it yet.
     ///
-    /// `log_end` is given for a reconciled master. Only its deletions and resets are confirmed changes.
+    /// The `growth` of the log is given for a reconciled master. Only its deletions and resets are confirmed changes.
     pub(super) async fn store(
         &self,
         set: &SetName,
         master: &mut Connected,
-        log_end: Option<u64>,
+        growth: Option<&Range<u64>>,
         Comparison { snapshot, differences }: &Comparison,
     ) -> MqResult<bool> {
         if differences.is_empty() {
@@ -39,8 +40,13 @@ impl Follow {
                 return Ok(false);
             }
         }
-        let marked = |it: &Difference| Some((it.key.clone(), Mark::seen(it, now_ms(), log_end?)?));
-        let marks = differences.iter().filter_map(marked).collect();
+        let marked = |it| Some((it, Mark::seen(it, now_ms(), growth?)?));
+        let mut marks = Vec::from_iter(differences.iter().filter_map(marked));
+        if !marks.is_empty() {
+            let doubts = self.doubts(set).await?;
+            marks.retain(|(it, _)| !doubts.get(&it.key).is_some_and(|doubt| doubt.has_kept(it)));
+        }
+        let marks = marks.into_iter().map(|(it, mark)| (it.key.clone(), mark)).collect();
         self.mark(set, marks).await?;
         let kv = &self.context.kv;
         // The data versions come last. After an interruption they still explain the deletions.

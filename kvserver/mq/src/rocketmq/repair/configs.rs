@@ -13,7 +13,7 @@ pub(super) fn decide(evidence: &Evidence, row: &ConfigRow) -> Option<Verdict> {
     let (case, it) = (&evidence.case, &row.record);
     let is_pending = case.mark(it).is_some_and(|mark| mark.is_pending);
     let is_masters_own = it.stored.is_none() && case.mark(it).is_none() && !case.is_forced(it);
-    if is_masters_own || (case.occasion == Occasion::Pending && !is_pending) {
+    if is_masters_own || case.is_out_of_scope(it) {
         return None;
     }
     // A request may not name the retry topic `%RETRY%GROUP+TOPIC` of POP.
@@ -38,16 +38,23 @@ pub(super) fn decide(evidence: &Evidence, row: &ConfigRow) -> Option<Verdict> {
     Some(if is_in_use && verdict.0 != Adopt { (Doubt, Reason::InUse) } else { verdict })
 }
 
-/// Whether the master's record can be a new one with the name of a deleted one.
+/// Whether the master's record can have been brought back on purpose after its deletion.
 fn may_be_created_again(evidence: &Evidence, it: &Difference) -> bool {
     let mark = evidence.case.mark(it).filter(|_| !evidence.case.is_ordered);
     let Some((mark, table)) = mark.zip(versions(evidence, it)) else { return false };
     let has_advanced = table.explains_all() && !table.is_earlier;
     // The stored data version counts the deletion, and the master's is later.
     let is_later = !mark.is_pending && mark.version != table.stored && has_advanced;
-    let is_unwatched =
-        evidence.case.age != Age::Current && evidence.is_since_start(table.actual_ms);
-    !mark.replaces(&it.actual) || is_later || is_unwatched
+    // A start changes the table of the topics, but not that of the consumer groups.
+    let is_unexplained =
+        it.kind == Kind::Group && (evidence.case.is_release_4 || table.ahead > table.differences);
+    let is_changed = evidence.is_since_start(table.actual_ms)
+        && (evidence.case.age != Age::Current || is_unexplained);
+    // An administrator may have restored a backup of the broker, to undo the deletion.
+    let is_restored =
+        !mark.is_pending && evidence.is_tail_lost && evidence.case.occasion == Occasion::Restart;
+    let is_listed = jar_shows_change(evidence, it);
+    !mark.replaces(&it.actual) || is_later || is_changed || is_restored || is_listed
 }
 
 /// No data version counts request modes or lifted prohibitions. A static topic has an epoch instead.
@@ -175,7 +182,12 @@ fn same_store(evidence: &Evidence, it: &Difference) -> Verdict {
     let is_unlisted = case.jar.is_some()
         && case.occasion == Occasion::Restart
         && case.copied_ms <= evidence.status.boot_ms;
-    if is_current && (is_undone || is_unlisted || !table.explains_all()) {
+    let is_clock_steady =
+        [table.stored_ms.saturating_sub(1_000), case.copied_ms, evidence.status.boot_ms]
+            .is_sorted();
+    let is_older = (table.is_earlier && is_clock_steady)
+        || (is_undone && table.ahead < table.uncounted + table.differences);
+    if is_current && (is_older || is_unlisted || !table.explains_all()) {
         return lost;
     }
     if table.explains_all() {

@@ -141,6 +141,32 @@ impl Case {
         self.is_ordered && self.doubts.contains_key(&it.key)
     }
 
+    /// A reconciled master is newer than its copy. So an order decides only the doubts about it.
+    pub(super) fn is_out_of_scope(&self, it: &Difference) -> bool {
+        let is_reconciled = self.occasion == Occasion::Pending
+            || (self.is_ordered && self.occasion == Occasion::Running && self.age < Age::Restored);
+        is_reconciled && !self.is_forced(it) && !self.mark(it).is_some_and(|mark| mark.is_pending)
+    }
+
+    /// The mark of the changes that `kv mq` has made to a record on the master since the last round.
+    fn uncounted(&self, key: &Bytes, kind: Kind) -> Option<&Mark> {
+        let mark = self.marks.get(key).filter(|it| !it.is_pending && it.version.is_some())?;
+        let is_uncounted = mark.version.as_ref() == self.stored.get(&self.set.version_key(kind));
+        (is_uncounted && self.set.difference(key, None, None)?.kind == kind).then_some(mark)
+    }
+
+    /// Whether `kv mq` has deleted an offset with its topic or consumer group since the last round.
+    pub(super) fn is_deleted_with_owner(&self, offset: &Difference) -> bool {
+        [Kind::Group, Kind::Topic].into_iter().zip(&offset.parts).any(|(kind, name)| {
+            let owner = self.set.record(kind, &[name]);
+            // The mark of a pending creation hides that of the deletion.
+            let creates =
+                |it: &Mark| it.is_pending && it.earlier.first().is_some_and(Bytes::is_empty);
+            self.uncounted(&owner, kind).is_some_and(Mark::has_deleted)
+                || self.marks.get(&owner).is_some_and(creates)
+        })
+    }
+
     /// When an administrator has given the master its version of a record, by the master's clock.
     pub(super) fn changed_ms(&self, it: &Difference) -> Option<u64> {
         // After a failover, the times of the copy are by another clock.
@@ -200,7 +226,9 @@ impl Case {
         let counts =
             |it: &&Difference| it.kind == kind && !self.mark(it).is_some_and(|it| it.is_pending);
         let differences = configs.iter().filter(counts).count() as i64;
-        Versions { differences, ..Versions::new(kind, stored, actual, is_same_machine) }
+        let marks = self.marks.keys().filter_map(|key| self.uncounted(key, kind));
+        let uncounted = marks.map(|mark| mark.earlier.len() as i64).sum();
+        Versions { differences, uncounted, ..Versions::new(kind, stored, actual, is_same_machine) }
     }
 }
 
@@ -246,7 +274,7 @@ impl Evidence {
         offsets.retain(|it| {
             let is_known = it.stored.is_some() || case.mark(it).is_some();
             let may_be_wrong = it.stored != it.actual || is_tail_lost || store != Store::Same;
-            case.occasion != Occasion::Pending && is_known && may_be_wrong
+            !case.is_out_of_scope(it) && is_known && may_be_wrong
         });
         let offsets = offset_rows(&case, offsets, survivors).await?;
         Ok(Evidence {

@@ -4,6 +4,7 @@ use super::records::{Difference, is_same, number};
 use bytes::Bytes;
 use flotilla_client::rocketmq::Kind;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// A confirmed change that a comparison of values cannot show: `kv mq` has accepted it, or a gate has
 /// seen it on a reconciled master.
@@ -56,8 +57,11 @@ pub type Marks = BTreeMap<Bytes, Mark>;
 pub type Doubts = BTreeMap<Bytes, Doubt>;
 
 impl Mark {
-    /// The mark for a deletion or a reset that a gate sees on a reconciled master.
-    pub fn seen(it: &Difference, time_ms: u64, log_end: u64) -> Option<Mark> {
+    /// The mark for a deletion or a reset that a gate sees on a reconciled master. `growth` is the part of
+    /// the commit log since the previous round.
+    pub fn seen(it: &Difference, time_ms: u64, growth: &Range<u64>) -> Option<Mark> {
+        // The topic of a deleted offset can have been created again, and filled, within one round.
+        let log_end = if it.kind == Kind::Offset { growth.start } else { growth.end };
         let is_deletion = it.actual.is_none();
         let mark = Mark { time_ms, is_deletion, log_end: Some(log_end), ..Mark::default() };
         match it.kind {
@@ -73,6 +77,11 @@ impl Mark {
         }
     }
 
+    /// Whether one of its changes was a deletion.
+    pub(super) fn has_deleted(&self) -> bool {
+        self.is_deletion || self.earlier.iter().skip(1).any(Bytes::is_empty)
+    }
+
     /// Whether the change has replaced this configuration.
     pub(super) fn replaces(&self, config: &Option<Bytes>) -> bool {
         self.earlier.iter().any(|it| is_same(&(!it.is_empty()).then(|| it.clone()), config))
@@ -82,7 +91,12 @@ impl Mark {
 impl Doubt {
     /// Whether the catalog has the record only because of this doubt.
     pub fn retains(&self, it: &Difference) -> bool {
-        self.actual.is_none() && it.actual.is_none() && it.stored == self.stored
+        it.actual.is_none() && self.has_kept(it)
+    }
+
+    /// Whether the stored side is one that the master has lacked. Its replacement is no change on the master.
+    pub fn has_kept(&self, it: &Difference) -> bool {
+        self.actual.is_none() && it.stored == self.stored
     }
 
     /// Whether the master has reached the kept value by itself. A consumer without an offset may have

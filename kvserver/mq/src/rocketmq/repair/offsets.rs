@@ -25,7 +25,15 @@ pub(super) fn decide(evidence: &Evidence, row: &OffsetRow) -> Option<(Verdict, i
             let is_foreign = actual.is_none_or(|it| it > row.end || evidence.store == Store::New);
             is_foreign.then_some((Write, Reason::OtherStore))
         }
+        _ if actual < Some(capped) && case.is_deleted_with_owner(it) => None,
         None if is_reset_since && !case.is_ordered => None,
+        // The queue has never had so many messages. The offset is from an earlier topic of this name.
+        _ if number(&it.stored) > Some(row.end)
+            && !evidence.is_tail_lost
+            && actual.unwrap_or(row.start) < capped =>
+        {
+            Some((Doubt, Reason::MayBeChanged))
+        }
         None => Some(unless_created_again(evidence, Reason::Missing)),
         // The offsets of the running source are newer than the copy.
         Some(_) if case.occasion == Occasion::Running => return None,
@@ -49,7 +57,7 @@ pub(super) fn decide(evidence: &Evidence, row: &OffsetRow) -> Option<(Verdict, i
 
 /// A topic or consumer group that was deleted and created again has new offsets, but looks unchanged.
 fn unless_created_again(evidence: &Evidence, reason: Reason) -> Verdict {
-    let may_be = |table: &Versions| table.ahead >= 2 && table.explains_all();
+    let may_be = |table: &Versions| table.ahead - table.uncounted >= 2 && table.explains_all();
     let is_ruled_out = evidence.case.age == Age::Current
         && (evidence.case.jar.is_some() || evidence.case.occasion == Occasion::Failover);
     match !is_ruled_out && evidence.versions[..2].iter().any(may_be) {

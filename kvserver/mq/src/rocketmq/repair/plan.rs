@@ -83,6 +83,13 @@ impl Plan<'_> {
         // The catalog has this value only because an earlier master lacked the record.
         let is_doubtful =
             self.case.doubts.get(&record.key).is_some_and(|it| it.stored == record.stored);
+        // The copy has followed an offset that may have skipped messages.
+        let may_skip = record.kind == Kind::Offset
+            && self
+                .case
+                .doubts
+                .get(&record.key)
+                .is_some_and(|it| number(&it.value) < number(&it.actual).min(number(&value)));
         let owners = self.case.set.owners(record);
         let obstacles = owners.iter().filter_map(|owner| self.obstacle(owner));
         let (action, reason) = match (verdict, obstacles.max_by_key(|it| it.0 == Action::Adopt)) {
@@ -95,6 +102,9 @@ impl Plan<'_> {
             _ if age == Age::Restored => (Action::Doubt, Reason::Restored),
             _ if age == Age::Unknown => (Action::Doubt, Reason::UnknownAge),
             ((_, Reason::Older | Reason::LostChange), _) if is_doubtful => {
+                (Action::Doubt, Reason::MayBeChanged)
+            }
+            ((_, Reason::Older | Reason::Missing), _) if may_skip => {
                 (Action::Doubt, Reason::MayBeChanged)
             }
             _ => verdict,

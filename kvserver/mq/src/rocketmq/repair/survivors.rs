@@ -164,7 +164,9 @@ impl<'a, M: Master> Survivors<'a, M> {
             let is_early = is_by_source && it.store_ms <= log.end_ms.saturating_add(moment_ms);
             let is_late =
                 is_by_master && self.status.now_ms <= it.store_ms.saturating_add(moment_ms);
-            if !is_early && !is_late {
+            // After a failover without messages, the newest landmark does not show the source's address.
+            let is_near = |time_ms: u64| it.store_ms.abs_diff(time_ms) <= moment_ms;
+            if !is_early && !is_late && !is_near(log.end_ms) && !is_near(self.status.now_ms) {
                 return Ok(true);
             }
         }

@@ -14,6 +14,8 @@ pub(super) struct Versions {
     pub ahead: i64,
     /// How many records of the table differ.
     pub differences: i64,
+    /// How many changes `kv mq` has made on the master since the stored version.
+    pub uncounted: i64,
     /// The same machine has made the master's version before the stored one. A loss resets the counter,
     /// so a file from before an earlier loss can have a greater one.
     pub is_earlier: bool,
@@ -30,7 +32,7 @@ impl Versions {
         let ahead = changes_between(&stored, &actual, kind == Kind::Topic);
         let [stored_ms, actual_ms] = both.map(|it| it["timestamp"].as_u64().unwrap_or(0));
         let is_earlier = is_same_machine && actual_ms < stored_ms;
-        Versions { stored, stored_ms, actual_ms, ahead, differences: 0, is_earlier }
+        Versions { stored, stored_ms, actual_ms, ahead, is_earlier, ..Versions::default() }
     }
 
     /// Each change raises the counter. A table that has lost something has more differences than its

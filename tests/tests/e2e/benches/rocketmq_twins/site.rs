@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 const SET: &str = "broker-a";
 const SETTINGS: &str = "brokerFastFailureEnable=false\nregisterNameServerPeriod=10000\n\
-    mappedFileSizeCommitLog=1048576\nmappedFileSizeConsumeQueue=20000\ntimerWheelEnable=false";
+    mappedFileSizeCommitLog=1048576\nmappedFileSizeConsumeQueue=20000";
 /// The paused slave must stay in sync.
 const PATIENT: &str = "haMaxTimeSlaveNotCatchup=600000\nhaHousekeepingInterval=600000\n\
     controllerHeartBeatTimeoutMills=120000\nbrokerNotActiveTimeoutMillis=120000";
@@ -54,6 +54,8 @@ impl Site {
             SETTINGS,
             if setup.is_replicated { PATIENT } else { "" },
             if setup.has_jar && with_flotilla { "flotillaReconcile=true" } else { "" },
+            // Only POP needs the timer wheel, which takes long to start.
+            if setup.kind == QueueKind::Pop { "" } else { "timerWheelEnable=false" },
             match setup.kind {
                 QueueKind::Light => "enableLmq=true\nenableMultiDispatch=true",
                 QueueKind::RocksDb => "storeType=defaultRocksDB",

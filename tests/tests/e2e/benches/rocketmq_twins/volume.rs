@@ -57,6 +57,7 @@ impl Volume {
         while let size @ 1.. = u32::from_be_bytes(log[at..at + 4].try_into().unwrap()) as usize {
             if ids_in(&log[at..at + size]) == [first_lost] {
                 log[at..].fill(0);
+                cut_queues(&self.dir.join("consumequeue"), at as u64);
                 return fs::write(path, log).unwrap();
             }
             at += size;
@@ -71,6 +72,22 @@ impl Volume {
             fs::rename(from, to).unwrap();
         }
     }
+}
+
+/// Erases the entries that point behind `log_end`. A broker only ignores them until its next start, and
+/// then serves arbitrary bytes.
+fn cut_queues(path: &Path, log_end: u64) {
+    const ENTRY_BYTES: usize = 20;
+    if let Ok(children) = fs::read_dir(path) {
+        return children.for_each(|it| cut_queues(&it.unwrap().path(), log_end));
+    }
+    let mut queue = fs::read(path).unwrap();
+    for entry in queue.chunks_mut(ENTRY_BYTES) {
+        if u64::from_be_bytes(*entry.first_chunk().unwrap()) >= log_end {
+            entry.fill(0);
+        }
+    }
+    fs::write(path, queue).unwrap();
 }
 
 /// A broker reads the `.bak` file in place of a missing one.
