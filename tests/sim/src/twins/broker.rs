@@ -127,6 +127,13 @@ impl Broker {
         self.tables.records.retain(|record, _| row(record).is_some_and(|it| !rows.contains(&it)));
         self.tables.records.extend(&master.tables.records);
         self.tables.versions = master.tables.versions;
+        // Release 5.3.3 deletes and writes each row again, RocketMQ's own too, and counts that as changes.
+        if self.setup.broker == Version::V5_3_3 {
+            for version in &mut self.tables.versions[..2] {
+                *version =
+                    DataVersion { counter: version.counter + 20, time_ms: self.now_ms, epoch: 0 };
+            }
+        }
         self.store.replicate(&master.store);
         self.flush();
     }

@@ -17,6 +17,8 @@ const UNWATCHED_MOMENT_MS: u64 = 20_000;
 const SAMPLED_QUEUES: usize = 8;
 /// A store is new for so long after its first start, and while its clients wait.
 const NEW_FOR_MS: u64 = 60_000;
+/// A broker has at least so many topics, and as many consumer groups, for its own use.
+const ROWS_MIN: usize = 8;
 const QUEUES_MAX: u64 = 65_536;
 
 /// Why a master is compared with the copy.
@@ -228,7 +230,19 @@ impl Case {
         let differences = configs.iter().filter(counts).count() as i64;
         let marks = self.marks.keys().filter_map(|key| self.uncounted(key, kind));
         let uncounted = marks.map(|mark| mark.earlier.len() as i64).sum();
-        Versions { differences, uncounted, ..Versions::new(kind, stored, actual, is_same_machine) }
+        let mut versions = Versions {
+            differences,
+            uncounted,
+            ..Versions::new(kind, stored, actual, is_same_machine)
+        };
+        // A slave of release 5.3.3 counts each row that it copies as a change. Such a counter shows nothing.
+        if self.occasion == Occasion::Failover && self.age == Age::Current && kind != Kind::Offset {
+            let rows = self.actual.keys().filter_map(|key| self.set.difference(key, None, None));
+            if versions.ahead >= rows.filter(|it| it.kind == kind).count().max(ROWS_MIN) as i64 {
+                versions.ahead = 0;
+            }
+        }
+        versions
     }
 }
 

@@ -16,6 +16,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
+const LARGE_COUNTER: i64 = 20;
+
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
     RUNTIME.block_on(future)
@@ -51,7 +53,16 @@ fn compare_twins(seed: u64) {
 
 fn compare_with_model(plan: &Plan, real: &[Step]) -> Result<(), String> {
     let model = plan.run(&mut BrokerSet::new(plan.setup));
-    match (0..real.len()).find(|at| real[*at] != model[*at]) {
+    // A slave of 5.3.3 counts each row that it copies. The model knows only that this makes its counters large.
+    let is_inexact = plan.setup.is_replicated && plan.setup.broker == Version::V5_3_3;
+    let comparable = |mut step: Step| {
+        if let Some(view) = step.view.as_mut().filter(|_| is_inexact) {
+            view.counters = view.counters.map(|it| it.min(LARGE_COUNTER));
+        }
+        step
+    };
+    match (0..real.len()).find(|at| comparable(real[*at].clone()) != comparable(model[*at].clone()))
+    {
         Some(at) => Err(format!("event {at} gives {:?}, in the model {:?}", real[at], model[at])),
         None => Ok(()),
     }

@@ -121,7 +121,7 @@ impl Site {
             std::thread::sleep(std::time::Duration::from_millis(500));
             let [master, slave] = [0, 1].map(|index| self.broker(index).tables());
             let has_all = master.0.iter().all(|(record, it)| slave.0.get(record) == Some(it));
-            (has_all && master.1 == slave.1).then_some(())
+            (has_all && master.1[0] <= slave.1[0] && master.1[1] <= slave.1[1]).then_some(())
         });
         self.volume(1).flush(&self.broker(1).table(GET_OFFSETS).body);
         self.brokers[1].signal(Signal::STOP);
