@@ -2,11 +2,13 @@
 
 use crate::config::Settings;
 use crate::disk_metrics::DiskMetrics;
-use crate::driver::Driver;
+use crate::driver::{Driver, Survival};
 use crate::observe::Symptom;
 use crate::replicated::ReplicatedMap;
 use crate::state::ClusterMap;
 use flotilla_raftstore::Nanos;
+use prometheus::core::Collector;
+use prometheus::proto::MetricFamily;
 use prometheus::{
     Gauge, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
 };
@@ -30,6 +32,9 @@ const OPERATORS: &str = "flotilla_placement_operators";
 const OPERATORS_ENDED: &str = "flotilla_placement_operators_ended_total";
 const PASS_SECONDS: &str = "flotilla_placement_pass_seconds";
 const MAP_INVALID: &str = "flotilla_placement_map_invalid";
+const FAILURES_SURVIVED: &str = "flotilla_placement_failures_survived";
+const FAILURES_POSSIBLE: &str = "flotilla_placement_possible_failures_survived";
+const REPLICAS_MIN: &str = "flotilla_placement_region_replicas_min";
 
 /// Counters that the service increases, and gauges that are set when the metrics are read.
 pub(crate) struct Metrics {
@@ -124,9 +129,10 @@ impl Metrics {
     }
 
     /// Everything in Prometheus' text format.
-    pub(crate) fn text(&self, replicated: &ReplicatedMap) -> String {
+    pub(crate) fn text(&self, replicated: &ReplicatedMap, survival: Option<Survival>) -> String {
         self.leads.set(replicated.is_leader().into());
         let mut families = self.registry.gather();
+        families.extend(survival.iter().flat_map(survival_gauges));
         families.extend(self.server.gather());
         families.extend(replicated.store().metrics().gather());
         let text = TextEncoder::new().encode_to_string(&families);
@@ -176,6 +182,29 @@ impl Metrics {
         self.broken_links.set(observed.broken_links(now) as i64);
         self.map_invalid.set(driver.violation().is_some().into());
     }
+}
+
+/// These are in no registry: a member that does not know them must not report 0.
+fn survival_gauges(survival: &Survival) -> Vec<MetricFamily> {
+    let gauges = [
+        (
+            FAILURES_SURVIVED,
+            "Failures that every region and placement survive.",
+            survival.failures(),
+        ),
+        (
+            FAILURES_POSSIBLE,
+            "Failures survived after the `kv rules set` that `kv status` prints.",
+            survival.possible,
+        ),
+        (REPLICAS_MIN, "The fewest voters of a region.", survival.replicas),
+    ];
+    let collect = |(name, help, value): (&str, &str, usize)| {
+        let gauge = IntGauge::new(name, help).expect("the name is valid");
+        gauge.set(value as i64);
+        gauge.collect()
+    };
+    gauges.into_iter().flat_map(collect).collect()
 }
 
 #[cfg(test)]

@@ -17,8 +17,12 @@ pub use index::Regions;
 pub(crate) use key_group::KeyGroup;
 pub use key_group::{Declaration, KeyGroups};
 pub use policy::{Limit, Policy, Scheduler};
+pub(crate) use region::spare_voters;
 pub use region::{Epoch, MEMBERS_AS_CREATED, Region};
-pub use rule::{ISOLATION_LEVELS, Labels, Rule, Selector, VOTERS_MAX, check_labels, parse_labels};
+pub(crate) use rule::PEERS_RULE;
+pub use rule::{
+    ISOLATION_LEVELS, Labels, Lowered, Rule, Selector, VOTERS_MAX, check_labels, parse_labels,
+};
 pub use store::{STORE_MAX, StoreChange, StoreRecord};
 
 use crate::keys;
@@ -33,6 +37,8 @@ use std::collections::BTreeMap;
 pub const SCHEDULING_LEVEL: u32 = 2;
 /// The feature level from which the policy has key groups and retired rules.
 pub const KEY_GROUPS_LEVEL: u32 = 3;
+/// The feature level from which a rule remembers that it was [`Lowered`].
+pub const LOWERED_LEVEL: u32 = 6;
 /// Ids of regions and groups stay below this, and so below that of placement's own group.
 pub const GROUP_MAX: u64 = 1 << 51;
 
@@ -159,6 +165,10 @@ impl ClusterMap {
             Command::SetKeyGroup { declaration } => self.policy.set_key_group(declaration).into(),
             Command::RemoveKeyGroup { prefix } => {
                 self.policy.key_groups.remove(&prefix);
+                CommandResult::Done
+            }
+            Command::RaiseRule { rule, replicas } => {
+                self.policy.raise_rule(&rule, replicas);
                 CommandResult::Done
             }
             Command::ForgetRule { rule } => {

@@ -14,10 +14,16 @@ struct Page {
     member: u64,
     ready: bool,
     feature_level: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hold_feature_level: Option<u32>,
+    /// Programs below this level refuse at least one data directory.
+    prepared_level: u32,
     members: Vec<Member>,
     /// Its `--members`, if it would create a cluster with them after a loss of their disks.
     founding_list: Option<Vec<String>>,
     stores: Vec<Store>,
+    /// The stores that were retired or given up, also those that `stores` no longer lists.
+    removed_stores: Vec<u64>,
     /// The first ones, as many as a cluster can be created with.
     regions: Vec<Region>,
     region_count: usize,
@@ -110,9 +116,14 @@ pub(crate) fn json(shared: &MemberState) -> String {
         member: shared.member,
         ready: shared.check_serving().is_ok(),
         feature_level: shared.level(),
+        hold_feature_level: own.hold,
+        prepared_level: shared.prepared_level_max(),
         members,
         founding_list: may_found.then(|| own.seeds.clone()),
         stores: stores.into_iter().map(store).collect(),
+        removed_stores: replicated.read(|map| {
+            map.stores.iter().filter(|(_, record)| record.lost).map(|(id, _)| id.0).collect()
+        }),
         regions: regions.into_iter().map(region).collect(),
         region_count,
         transfers_under_way,

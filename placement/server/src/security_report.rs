@@ -20,6 +20,13 @@ pub(crate) fn metrics_text(server: &ServerTls) -> String {
 
 pub(crate) fn status(server: &ServerTls) -> Value {
     let (mut status, expiring) = (server.status(), expiring_users(server));
+    status["roles"] = match users().state() {
+        State::Off => "off",
+        State::Unknown => "unknown",
+        State::Report => "report",
+        State::On => "on",
+    }
+    .into();
     status["users_unknown"] = rejects_users().into();
     status["expiring_users"] = expiring.iter().take(NAMED_USERS_MAX).map(|name| &**name).collect();
     status

@@ -120,6 +120,8 @@ impl Console {
             cluster: self.shared.cluster.to_string(),
             ranges,
             sample_interval_ms: heat::SAMPLE_INTERVAL.as_millis() as u64,
+            survival: self.shared.survival().map(report::survival),
+            held_feature_level: self.shared.held_level(),
             ..overview
         })
     }

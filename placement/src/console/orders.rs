@@ -1,7 +1,7 @@
 //! Orders of the public protocol as requests to the driver.
 
 use crate::driver::Request;
-use crate::state::{Declaration, Rule, Selector};
+use crate::state::{Declaration, Lowered, Rule, Selector};
 use flotilla_client::pb;
 use flotilla_client::pb::order_request::Order;
 use flotilla_raftstore::StoreId;
@@ -56,5 +56,8 @@ fn parse_rule(rule: pb::Rule) -> Result<Rule, String> {
         exclusive: rule.exclusive,
         isolate: rule.isolate,
         leaders: selectors(&rule.leaders)?,
+        lowered: rule
+            .lowered
+            .map(|it| Lowered { from: it.from_replicas as usize, store: StoreId(it.store) }),
     })
 }

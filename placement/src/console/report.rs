@@ -1,8 +1,8 @@
 //! The driver's state in the messages of the public protocol.
 
-use crate::driver::{Driver, Operator, StoreSummary};
+use crate::driver::{Driver, Operator, StoreSummary, Survival};
 use crate::plan::{Cohesion, Stats};
-use crate::state::{ClusterMap, Declaration, Limit, Policy, Region, Scheduler};
+use crate::state::{ClusterMap, Declaration, Limit, Policy, Region, Rule, Scheduler};
 use flotilla_client::pb;
 use flotilla_raftstore::Nanos;
 use std::cmp::Reverse;
@@ -152,7 +152,16 @@ pub(super) fn policy(driver: &Driver, policy: &Policy) -> pb::Policy {
         default_value: limit.default_value(),
         about: limit.about().to_owned(),
     });
-    let rules = policy.rules.values().map(|rule| pb::Rule {
+    pb::Policy {
+        schedulers: schedulers.into(),
+        limits: limits.into(),
+        rules: policy.rules.values().map(rule).collect(),
+        key_groups: policy.key_groups.iter().map(|one| key_group(driver, one)).collect(),
+    }
+}
+
+fn rule(rule: &Rule) -> pb::Rule {
+    pb::Rule {
         name: rule.name.clone(),
         prefix: rule.prefix.clone(),
         replicas: rule.replicas.map(|count| count as u32),
@@ -160,12 +169,20 @@ pub(super) fn policy(driver: &Driver, policy: &Policy) -> pb::Policy {
         exclusive: rule.exclusive,
         isolate: rule.isolate.clone(),
         leaders: rule.leaders.iter().map(ToString::to_string).collect(),
-    });
-    pb::Policy {
-        schedulers: schedulers.into(),
-        limits: limits.into(),
-        rules: rules.collect(),
-        key_groups: policy.key_groups.iter().map(|one| key_group(driver, one)).collect(),
+        lowered: rule
+            .lowered
+            .map(|it| pb::LoweredReplicas { from_replicas: it.from as u32, store: it.store.0 }),
+    }
+}
+
+pub(super) fn survival(survival: Survival) -> pb::Survival {
+    pb::Survival {
+        failures: survival.failures() as u32,
+        regions: survival.regions as u32,
+        placement: survival.placement as u32,
+        replicas: survival.replicas as u32,
+        possible: survival.possible as u32,
+        rules: survival.rules.iter().map(rule).collect(),
     }
 }
 

@@ -7,7 +7,7 @@
 //!    whose region the store leads (`operator.rs`).
 //! 3. [`Driver::tick`] ends operators (`operators.rs`), and has the schedulers plan new ones.
 //! 4. [`Driver::request`] checks what a person asks for (`requests.rs`).
-//! 5. `report.rs` tells clients and people what is known.
+//! 5. `report.rs` tells clients and people what is known, and `survival.rs` what can still fail.
 //!
 //! Nothing here needs to survive: an order holds for one epoch of its region, a group finishes what
 //! it has begun, and the next leader plans from what it finds.
@@ -20,10 +20,12 @@ mod request;
 mod requests;
 pub mod stale_replicas;
 mod store_requests;
+mod survival;
 
 pub use operator::{Operator, OperatorState};
 pub use report::{Drain, StoreSummary};
 pub use request::{Accepted, Refusal, Request};
+pub use survival::Survival;
 
 use crate::convert::{region_from_pb, region_to_pb};
 use crate::observe::{Freshness, Observed, Timing};
@@ -37,6 +39,7 @@ use operators::Operators;
 use report::Summary;
 use rustc_hash::FxHashSet;
 use std::cell::Cell;
+use survival::Redundancy;
 
 /// With the longest keys, so many regions still fit into one command.
 pub(crate) const REGIONS_PER_COMMAND: usize = 256;
@@ -52,6 +55,7 @@ pub struct Driver {
     /// Of the last pass.
     plan: Plan,
     summary: Summary,
+    redundancy: Option<Redundancy>,
     passes: usize,
     /// What heartbeats are answered with, and the stores that have got it.
     store_list: Vec<StoreInfo>,
@@ -80,6 +84,7 @@ impl Driver {
             operators: Operators::default(),
             plan: Plan::default(),
             summary: Summary::default(),
+            redundancy: None,
             passes: 0,
             store_list: Vec::new(),
             have_store_list: FxHashSet::default(),
@@ -186,11 +191,11 @@ impl Driver {
         }
         self.observed.forget_merged(map);
         self.operators.advance(map, &mut self.observed, now);
-        let (mut plan, summary) = {
+        let (mut plan, summary, redundancy) = {
             let view = self.view(map, now);
             let plan = plan(&view);
             let summary = Summary::of(&view, &plan);
-            (plan, summary)
+            (plan, summary, Redundancy::of(&view))
         };
         if plan.halted {
             self.operators.halt(now);
@@ -227,7 +232,11 @@ impl Driver {
             }
         }
         commands.extend(plan.forgotten.drain(..).map(|rule| Command::ForgetRule { rule }));
-        (self.plan, self.summary) = (plan, summary);
+        for (rule, replicas) in plan.raised.drain(..) {
+            tracing::info!(rule = rule.name, replicas, "a lowered rule gets replicas back");
+            commands.push(Command::RaiseRule { rule, replicas });
+        }
+        (self.plan, self.summary, self.redundancy) = (plan, summary, redundancy);
         self.passes += 1;
         self.update_store_list(map, now);
         commands.extend(self.ask_for_ids(map, now));

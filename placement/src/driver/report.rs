@@ -103,7 +103,7 @@ impl Summary {
         for (trouble, regions) in [
             ("no leader", &leaderless),
             (
-                "no majority: start its stores, or see `kv admin group recover --help`",
+                "no majority: start its stores, or see `kvserver recover-cluster --help`",
                 &without_majority,
             ),
             ("only one voter, so one disk has the only copy: add stores", &sole_voter),
@@ -312,7 +312,7 @@ pub(super) fn describe(store: StoreId, progress: Progress) -> String {
              data directory"
         ),
         Progress::NoQuorum(group) => format!(
-            "group {group} has no majority: bring stores back, or see `kv admin group recover --help`"
+            "group {group} has no majority: bring stores back, or see `kvserver recover-cluster --help`"
         ),
         Progress::Halted(group) => format!(
             "nothing is replaced, since group {group} has no majority and other stores took its \

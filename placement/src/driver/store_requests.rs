@@ -8,8 +8,8 @@ use crate::plan::fit::Fit;
 use crate::plan::view::{StoreState, StoreView};
 use crate::regions::REPLICAS;
 use crate::state::{
-    ClusterMap, Command, CommandResult, Labels, Rule, Scheduler, Selector, StoreChange,
-    check_labels,
+    ClusterMap, Command, CommandResult, LOWERED_LEVEL, Labels, Rule, Scheduler, Selector,
+    StoreChange, check_labels,
 };
 use bytes::Bytes;
 use flotilla_raftstore::StoreId;
@@ -75,7 +75,7 @@ impl Check<'_> {
             let group = region.group;
             self.object(format!(
                 "group {group} has no majority without store {store}: bring stores back, or see \
-                 `kv admin group recover --help`"
+                 `kvserver recover-cluster --help`"
             ))?;
         }
         if self.driver.observed.liveness(store, self.now) != Liveness::Down {
@@ -91,7 +91,8 @@ impl Check<'_> {
         self.keeps_rules(self.change_store(store, change)?)
     }
 
-    pub fn set_rule(&self, rule: Rule) -> Result<Command, Refusal> {
+    pub fn set_rule(&self, mut rule: Rule) -> Result<Command, Refusal> {
+        rule.lowered = rule.lowered.filter(|_| self.map.level >= LOWERED_LEVEL);
         if let Some(few @ 1..REPLICAS) = rule.replicas {
             self.object(format!(
                 "replicas = {few}: the loss of one store would stop or lose these keys"

@@ -19,6 +19,7 @@ static NO_RULE: Rule = Rule {
     exclusive: false,
     isolate: Vec::new(),
     leaders: Vec::new(),
+    lowered: None,
 };
 
 /// Lower is better.

@@ -34,6 +34,8 @@ pub(crate) struct Plan {
     pub symptoms: BTreeMap<Symptom, Nanos>,
     /// Retired rules that have left no voter behind.
     pub forgotten: Vec<Rule>,
+    /// Lowered rules that have stores for more replicas again, with that number.
+    pub raised: Vec<(Rule, usize)>,
     pub key_groups: BTreeMap<Declaration, Cohesion>,
 }
 

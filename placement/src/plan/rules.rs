@@ -4,7 +4,7 @@ use super::drain::best_successor;
 use super::pass::{Pass, Target};
 use super::ranges::may_split;
 use super::view::Restraint::Free;
-use super::view::{ClusterView, RegionView};
+use super::view::{ClusterView, RegionView, StoreState};
 use super::{Action, PARTS_MAX};
 use crate::state::Rule;
 use bytes::Bytes;
@@ -16,6 +16,7 @@ pub(super) fn enforce_rules(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
     if view.map.policy.rules.is_empty() {
         return;
     }
+    raise_lowered_rules(view, pass);
     cut_at_borders(view, pass);
     for region in view.regions_in_turn() {
         if !pass.may_change(region, Free) {
@@ -34,6 +35,20 @@ pub(super) fn enforce_rules(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
                     pass.report(region, "a replica breaks the rule: add or label a store for it")
                 }
             }
+        }
+    }
+}
+
+/// A machine that replaces a retired one gets its replicas.
+fn raise_lowered_rules(view: &ClusterView<'_>, pass: &mut Pass<'_>) {
+    for fit in &view.fits {
+        let Some(lowered) = fit.rule.lowered else { continue };
+        let holders = view.stores.iter().zip(&fit.holds).filter(|(store, holds)| {
+            **holds && store.state == StoreState::Ready && store.id != lowered.store
+        });
+        let replicas = holders.count().min(lowered.from);
+        if replicas > fit.voters() {
+            pass.plan.raised.push((fit.rule.clone(), replicas));
         }
     }
 }

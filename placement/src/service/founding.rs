@@ -5,7 +5,7 @@ use super::MemberState;
 use crate::driver::REGIONS_PER_COMMAND;
 use crate::recover::RecoveredState;
 use crate::regions::REPLICAS;
-use crate::state::{Command, KEY_GROUPS_LEVEL, Rule, SCHEDULING_LEVEL, Scheduler};
+use crate::state::{Command, KEY_GROUPS_LEVEL, PEERS_RULE, Rule, SCHEDULING_LEVEL, Scheduler};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -40,7 +40,7 @@ impl MemberState {
         self.raise_level(KEY_GROUPS_LEVEL).await?;
         let replicas = Some(self.stores as usize);
         if replicas > Some(REPLICAS) {
-            let rule = Rule { name: "peers".to_owned(), replicas, ..Rule::default() };
+            let rule = Rule { name: PEERS_RULE.to_owned(), replicas, ..Rule::default() };
             self.replicated.execute(&Command::SetRule { rule }).await?;
         }
         Ok(())

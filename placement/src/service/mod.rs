@@ -15,8 +15,9 @@ mod register;
 mod schedule;
 
 use crate::config::{Address, Bootstrap};
-use crate::driver::Driver;
+use crate::driver::{Driver, Survival};
 use crate::folder::FormatFile;
+use crate::members::member_of;
 use crate::members::peers::Peers;
 use crate::metrics::Metrics;
 use crate::observe::Freshness;
@@ -76,7 +77,16 @@ impl MemberState {
         self.with_driver(|driver, map, now| self.metrics.observe(driver, map, now));
         let silent = self.member_list().iter().filter(|member| member.state == "down").count();
         self.metrics.silent_members.set(silent as i64);
-        self.metrics.text(&self.replicated)
+        self.metrics.text(&self.replicated, self.survival())
+    }
+
+    /// `None` unless this member leads, and has heard the stores.
+    pub(crate) fn survival(&self) -> Option<Survival> {
+        self.replicated.check_ready().ok()?;
+        self.follow_term();
+        let (group, up) = (self.replicated.view()?, self.peers.up());
+        let works = |member| member == self.member || up.get(&member).is_some_and(|it| it.synced);
+        self.driver().survival(&group.record.desc.replicas, |store| works(member_of(store)))
     }
 
     /// Checks the cluster that the store at `address` names. A store of another cluster is never

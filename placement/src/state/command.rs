@@ -158,6 +158,13 @@ pub enum Command {
         #[serde(with = "crate::keys::hex")]
         prefix: Bytes,
     },
+    /// Gives a lowered rule replicas back. From feature level 6 on.
+    RaiseRule {
+        /// The command does nothing if an administrator has changed this rule meanwhile.
+        rule: Rule,
+        /// Its new number.
+        replicas: usize,
+    },
 }
 
 /// The result of a command.

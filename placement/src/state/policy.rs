@@ -183,6 +183,13 @@ impl Policy {
         }
     }
 
+    pub(super) fn raise_rule(&mut self, expected: &Rule, replicas: usize) {
+        if let Some(rule) = self.rules.get_mut(&expected.name).filter(|rule| **rule == *expected) {
+            rule.replicas = Some(replicas);
+            rule.lowered = rule.lowered.filter(|lowered| replicas < lowered.from);
+        }
+    }
+
     /// Returns the rule that it replaces.
     pub(super) fn set_rule(&mut self, rule: Rule) -> Result<Option<Rule>, String> {
         rule.check()?;

@@ -66,11 +66,7 @@ impl Region {
     /// How many more voters may fail if only those on stores that `work` count; `None`: they are no
     /// quorum. In a joint configuration the weaker half decides.
     pub fn spare_voters(&self, works: impl Fn(StoreId) -> bool) -> Option<usize> {
-        let of = |votes: fn(ReplicaRole) -> bool| {
-            let voters = || self.replicas.iter().filter(|r| votes(r.role));
-            voters().filter(|r| works(r.store)).count().checked_sub(voters().count() / 2 + 1)
-        };
-        of(ReplicaRole::votes).min(of(ReplicaRole::votes_in_old_config))
+        spare_voters(&self.replicas, works)
     }
 
     /// It is one of the first regions, and has the range and the members that it was created with.
@@ -78,4 +74,16 @@ impl Region {
     pub fn is_as_created(&self) -> bool {
         self.epoch == Epoch { version: 1, members: MEMBERS_AS_CREATED }
     }
+}
+
+/// [`Region::spare_voters`] for any Raft group.
+pub(crate) fn spare_voters(
+    replicas: &[ReplicaDesc],
+    works: impl Fn(StoreId) -> bool,
+) -> Option<usize> {
+    let of = |votes: fn(ReplicaRole) -> bool| {
+        let voters = || replicas.iter().filter(|r| votes(r.role));
+        voters().filter(|r| works(r.store)).count().checked_sub(voters().count() / 2 + 1)
+    };
+    of(ReplicaRole::votes).min(of(ReplicaRole::votes_in_old_config))
 }

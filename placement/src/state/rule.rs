@@ -2,6 +2,7 @@
 
 use crate::keys;
 use bytes::Bytes;
+use flotilla_raftstore::StoreId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,6 +10,8 @@ use std::str::FromStr;
 
 /// The most voters that a rule may ask for.
 pub const VOTERS_MAX: usize = 9;
+/// The rule with which more than three founding peers keep a replica on each of them.
+pub(crate) const PEERS_RULE: &str = "peers";
 /// The labels by which replicas are kept apart unless a rule names others, outermost first.
 pub const ISOLATION_LEVELS: [&str; 3] = ["zone", "rack", "host"];
 /// Labels of a store, selectors of a rule, values of a selector.
@@ -121,6 +124,19 @@ pub struct Rule {
     pub isolate: Vec<String>,
     /// Leaders are on stores that match all of these, while there are any.
     pub leaders: Vec<Selector>,
+    /// Set while `replicas` is lower only for a lack of stores. From feature level 6 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lowered: Option<Lowered>,
+}
+
+/// Why a rule has fewer replicas than an administrator has chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Lowered {
+    /// The number to which the rule returns.
+    pub from: usize,
+    /// The store that leaves. It does not count, even before its drain begins.
+    pub store: StoreId,
 }
 
 impl Rule {
@@ -138,6 +154,11 @@ impl Rule {
         self.isolate.iter().try_for_each(|label| check_word("label", label))?;
         if let Some(odd) = self.replicas.filter(|count| !(1..=VOTERS_MAX).contains(count)) {
             return Err(format!("replicas = {odd}: must be 1 to {VOTERS_MAX}"));
+        }
+        if let Some(Lowered { from, .. }) = self.lowered
+            && (from > VOTERS_MAX || self.replicas.is_none_or(|replicas| from <= replicas))
+        {
+            return Err(format!("lowered from {from}: must exceed replicas, up to {VOTERS_MAX}"));
         }
         if self.exclusive && self.stores.is_empty() {
             return Err("an exclusive rule would take all stores: name its stores".to_owned());

@@ -42,6 +42,7 @@ async fn documented_metrics_match_the_processes() {
     let cluster = Cluster::start(options).await;
     // Its answer shows that the services run.
     cluster.kv(&["mq", "server"]);
+    cluster.wait_status(|status| status.contains("survives")).await;
     let mut all = said(&cluster.store_address(0));
     all.extend(said(&cluster.placement_address()));
     assert_eq!(all, page());

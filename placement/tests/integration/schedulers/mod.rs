@@ -6,6 +6,7 @@ mod key_groups;
 mod ranges;
 mod repair;
 mod rules;
+mod survival;
 
 use crate::cluster::Cluster;
 use crate::scenario::Scenario;

@@ -27,6 +27,7 @@ import { param, withQuery } from './route.js';
 
 /** @param {Store} one */
 export const storeStates = (one) =>
+  one.state === 'lost' && one.drain?.safe_to_stop ? badges('retired') :
   badges(one.state, one.drain && (one.drain.safe_to_stop ? 'drained' : 'draining'), one.slow && 'slow', one.full && 'full', one.unreachable && 'not reached');
 
 /** @param {Store} one */
