@@ -9,6 +9,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::common::Common;
+use crate::doctor::survival;
 use crate::failure::{Failure, print_note};
 use crate::output::{Output, table};
 use crate::tables::{self, bound};
@@ -74,7 +75,9 @@ struct Summary {
     regions: u64,
     leaders: u64,
     without_majority: u64,
+    survival: Option<pb::Survival>,
     alerts: Vec<String>,
+    held_feature_level: Option<u32>,
     /// Set if a store has answered, and not placement.
     cached: Option<CacheAge>,
 }
@@ -102,7 +105,9 @@ async fn summary(client: &Client) -> Result<Summary, Failure> {
             regions,
             leaders,
             without_majority,
+            survival: overview.survival,
             alerts,
+            held_feature_level: overview.held_feature_level,
             cached: None,
         });
     }
@@ -129,7 +134,9 @@ fn summary_of(routes: pb::RoutesResponse) -> Summary {
         regions: regions.len() as u64,
         leaders: regions.iter().filter(|region| region.leader_store != 0).count() as u64,
         without_majority: regions.iter().filter(|one| lacks_majority(one, &stores)).count() as u64,
+        survival: None,
         alerts: Vec::from_iter(first_gap(&regions)),
+        held_feature_level: None,
         cached: cache_age_ms.map(CacheAge),
     }
 }
@@ -202,6 +209,10 @@ pub async fn status(client: &Client, out: &mut Output) -> Result<(), Failure> {
         }
         None => return Ok(()),
     };
+    let message = format!(
+        "{message}; start the missing servers; only if their data is lost, use \
+         `kvserver recover-cluster` (docs/guides/runbooks/majority-lost.md)"
+    );
     Err(Error::Unavailable { message }.into())
 }
 
@@ -229,6 +240,12 @@ fn print_status(
             object["cached"] = json!(true);
             object["cache_age_ms"] = json!(age.millis());
         }
+        if let Some(found) = &summary.survival {
+            object["survives"] = survival::object(found);
+        }
+        if let Some(level) = summary.held_feature_level {
+            object["held_feature_level"] = json!(level);
+        }
         if !tls.is_empty() {
             object["tls"] = json!(tls);
         }
@@ -242,6 +259,15 @@ fn print_status(
     out.line(&format!("cluster  {cluster}"))?;
     out.line(&format!("stores   {stores_up} of {stores} up{source}{needless}"))?;
     out.line(&format!("regions  {leaders} of {regions} with a leader{source}"))?;
+    if let Some(found) = &summary.survival {
+        out.line(&survival::line(found))?;
+        if let Some(advice) = survival::advice(found) {
+            out.line(&format!("note     {}", printable(&advice)))?;
+        }
+    }
+    if let Some(level) = summary.held_feature_level {
+        out.line(&format!("upgrade  held at feature level {level}"))?;
+    }
     for server in tls {
         out.line(&format!("tls      {}", printable(&server.line())))?;
     }

@@ -193,6 +193,7 @@ pub async fn rules(
                 exclusive: args.exclusive,
                 isolate: args.isolate.clone(),
                 leaders: args.leaders.clone(),
+                lowered: None,
             };
             scheduling.force(args.force).submit(Order::SetRule(rule.clone())).await?;
             vec![rule]
@@ -217,5 +218,8 @@ fn rule_object(rule: &pb::Rule) -> Value {
     object.insert("exclusive".into(), json!(rule.exclusive));
     object.insert("isolate".into(), json!(rule.isolate));
     object.insert("leaders".into(), json!(rule.leaders));
+    if let Some(lowered) = rule.lowered {
+        object.insert("lowered_from".into(), json!(lowered.from_replicas));
+    }
     Value::Object(object)
 }

@@ -75,6 +75,7 @@ Example:
     /// Drain a store and remove it permanently. For a peer, also remove its placement member
     #[command(after_help = "\
 If the rule `peers` asks for more replicas than stores remain, it is lowered, but not below 3.
+Placement raises it again when a new store joins.
 If you interrupt the command, run it again.
 
 Example:
@@ -200,8 +201,8 @@ async fn give_up(client: &Client, store: u64, force: bool) -> Result<(), Failure
     }
     if let Some(group) = group_that_needs(&routes, store).filter(|_| !force) {
         return Err(Failure::refused(format!(
-            "group {group} has no majority without store {store}: bring stores back, or see `kv admin group \
-             recover --help`"
+            "group {group} has no majority without store {store}: bring stores back, or see \
+             `kvserver recover-cluster --help`"
         )));
     }
     Ok(client.admin().give_up_stores(&[store], force).await?)

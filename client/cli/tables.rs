@@ -72,6 +72,9 @@ pub fn stores(stores: &[pb::StoreDetail]) -> Cells {
 }
 
 pub fn store_state(detail: &pb::StoreDetail) -> String {
+    if flotilla_client::json::is_retired(detail) {
+        return "retired".to_owned();
+    }
     let store = detail.store.as_ref();
     let states = [
         store.map(|store| &*store.state),
@@ -128,7 +131,10 @@ pub fn rules(rules: &[pb::Rule]) -> Cells {
         [
             rule.name.clone(),
             bound(&rule.prefix),
-            rule.replicas.map(|count| count.to_string()).unwrap_or_default(),
+            match rule.lowered {
+                Some(it) => format!("{} (lowered from {})", rule.replicas(), it.from_replicas),
+                None => rule.replicas.map(|count| count.to_string()).unwrap_or_default(),
+            },
             rule.stores.join(",") + if rule.exclusive { " (exclusive)" } else { "" },
             rule.isolate.join(","),
             rule.leaders.join(","),

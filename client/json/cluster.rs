@@ -59,7 +59,16 @@ pub fn listed_store(detail: &pb::StoreDetail) -> Value {
     if let Some(progress) = &detail.drain {
         object["drain"] = drain(progress);
     }
+    if is_retired(detail) {
+        object["retired"] = json!(true);
+    }
     object
+}
+
+/// Whether a store was drained and then removed. Released programs need its `state` to be `lost`.
+pub fn is_retired(detail: &pb::StoreDetail) -> bool {
+    detail.store.as_ref().is_some_and(|store| store.state == "lost")
+        && detail.drain.as_ref().is_some_and(|drain| drain.safe_to_stop)
 }
 
 fn drain(drain: &pb::DrainProgress) -> Value {

@@ -9,7 +9,7 @@ use flotilla_client::{pb, warnings};
 use super::details::Details;
 use super::finding::Severity::{Critical, Note, Warning};
 use super::finding::{self as remedy, Finding, Findings};
-use super::quorum::{Group, Groups, LAG_MAX, Required};
+use super::quorum::{Group, Groups};
 use super::status::{Name, Tls};
 use super::survey::Survey;
 
@@ -41,7 +41,7 @@ pub struct Facts<'a> {
 }
 
 pub fn run(survey: &Survey, details: &Details, backup_age_max: Duration) -> Vec<Finding> {
-    let groups = Groups::of(survey, &Required { lag_max: LAG_MAX, commits: BTreeMap::new() });
+    let groups = Groups::current(survey);
     let facts = Facts { survey, details, groups, backup_age_max };
     let mut findings = Findings::default();
     for (name, check) in CHECKS {
@@ -85,6 +85,7 @@ fn reachability(facts: &Facts<'_>, findings: &mut Findings) {
     for (&name, server) in &survey.servers {
         let down = if name.is_store() { remedy::STORE_DOWN } else { remedy::PLACEMENT_DOWN };
         match &server.status {
+            Err(_) if survey.has_left(name) => {}
             Err(reason) => {
                 let problem = format!("{name} at {} does not answer: {reason}", server.address);
                 if !facts.is_unused(name) {
@@ -165,7 +166,7 @@ fn quorum(facts: &Facts<'_>, findings: &mut Findings) {
             continue;
         }
         let (severity, remedy) = match margin {
-            None if is_placement => (Critical, remedy::PLACEMENT_DOWN),
+            None if is_placement => (Critical, remedy::NO_PLACEMENT),
             None => (Critical, remedy::NO_QUORUM),
             // Reads and writes continue without placement.
             Some(_) if is_small && is_placement => (Note, remedy::FEW_VOTERS),
@@ -178,6 +179,10 @@ fn quorum(facts: &Facts<'_>, findings: &mut Findings) {
         };
         findings.add(severity, remedy, format!("{state} {which}: {reason}"));
     }
+    let survives = facts.details.overview.as_ref().ok().and_then(|it| it.survival.as_ref());
+    if let Some(advice) = survives.and_then(super::survival::advice) {
+        findings.add(Note, remedy::MORE_REPLICAS, advice);
+    }
 }
 
 fn placement(facts: &Facts<'_>, findings: &mut Findings) {
@@ -187,7 +192,7 @@ fn placement(facts: &Facts<'_>, findings: &mut Findings) {
     let overview = match &facts.details.overview {
         Ok(overview) => overview,
         Err(_) if knows_members && !has_leader => {
-            return findings.add(Critical, remedy::PLACEMENT_DOWN, "placement has no leader");
+            return findings.add(Critical, remedy::NO_PLACEMENT, "placement has no leader");
         }
         Err(reason) => {
             let problem = format!("placement does not answer, so its alerts are unknown: {reason}");
@@ -221,6 +226,7 @@ fn versions(facts: &Facts<'_>, findings: &mut Findings) {
             }
         }
     }
+    let is_held = super::hold::check(facts.survey, LEVELS[LEVELS.len() - 1].1, findings);
     if versions.len() > 1 {
         let each = versions.into_iter().map(|(it, names)| format!("{it} on {}", list(names)));
         let each = each.collect::<Vec<_>>().join("; ");
@@ -229,7 +235,7 @@ fn versions(facts: &Facts<'_>, findings: &mut Findings) {
     let Some(version) = versions.keys().next() else { return };
     let level = facts.survey.answers().map(|(_, status)| status.feature_level).max();
     if let Some((_, supported)) = LEVELS.iter().find(|(prefix, _)| version.starts_with(prefix))
-        && let Some(level) = level.filter(|level| level < supported)
+        && let Some(level) = level.filter(|level| level < supported && !is_held)
     {
         let problem =
             format!("the feature level is {level}, but version {version} supports {supported}");
@@ -309,6 +315,20 @@ fn certificates(facts: &Facts<'_>, findings: &mut Findings) {
         let problem = format!("some servers require TLS, but not {}", list(plaintext));
         findings.add(Warning, remedy::USE_TLS, problem);
     }
+    roles(facts.survey, findings);
+}
+
+fn roles(survey: &Survey, findings: &mut Findings) {
+    let with_tls = || survey.answers().filter_map(|(_, status)| status.tls.as_ref());
+    let state = if with_tls().next().is_none() || with_tls().any(|tls| tls.roles == "off") {
+        "roles are off"
+    } else if with_tls().any(|tls| tls.roles == "report") {
+        "roles only report"
+    } else {
+        return;
+    };
+    let problem = format!("{state}, so every caller can read and write all keys");
+    findings.add(Note, remedy::USE_ROLES, problem);
 }
 
 /// Checks the certificates of one server, and what it knows of the users.

@@ -5,7 +5,8 @@ use serde::Serialize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// It needs no action, it may be intended, or a check was not possible.
+    /// It needs no action, it may be intended, or a check was not possible. A new finding about
+    /// settings that an earlier version accepted is a note too, so that the exit code stays.
     Note,
     Warning,
     /// Requests fail, or data is at risk.
@@ -75,6 +76,9 @@ macro_rules! remedies {
 
 remedies! {
     UPGRADE: "upgrade.md", "Upgrade the remaining servers, one at a time.";
+    HELD: "upgrade.md#release-the-hold", "Each server can go back to the earlier version. Release the hold when you trust this one.";
+    PARTIAL_HOLD: "upgrade.md#hold-the-upgrade", "If these servers are replaced or lose the setting, the upgrade becomes final. Give it to all servers.";
+    LATE_HOLD: "upgrade.md#hold-the-upgrade", "The earlier version refuses these data directories. Remove the setting.";
     LEVEL: "upgrade.md", "The level rises when placement has heard the new version from every server. Start or remove the servers that are down.";
     CLOCK: "runbooks/README.md#a-clock-is-wrong", "Synchronise the machine's clock, for example with NTP.";
     DISK_FULL: "runbooks/store-down.md#a-disk-is-full", "Free space on the disk, enlarge it, or add stores.";
@@ -89,7 +93,9 @@ remedies! {
     PLACEMENT_UNKNOWN: "runbooks/store-down.md#placement-is-down-or-has-lost-a-member", "Add the addresses of the placement members to --placement. If they are there already, start the members.";
     PLACEMENT_ALERT: "runbooks/README.md", "Follow the advice in the message, or look it up in the table of symptoms.";
     OUTDATED_LIST: "deploy.md#peers", "Put the full list into --peers or --members, or set --bootstrap never. Then restart that server.";
-    NO_QUORUM: "runbooks/majority-lost.md", "Bring the missing stores back. Use a forced recovery only if their data is lost.";
+    NO_QUORUM: "runbooks/majority-lost.md", "Bring the missing stores back. Only if their data is lost, use `kvserver recover-cluster`.";
+    NO_PLACEMENT: "runbooks/majority-lost.md", "Start the placement members that are down, and check that this machine can reach them. Only if their data is lost, use `kvserver recover-cluster`.";
+    MORE_REPLICAS: "monitoring.md#the-failures-that-a-cluster-survives", "Unless the number of replicas is intended, run the command. Each replica needs its own disk space.";
     NO_MARGIN: "runbooks/store-down.md", "Stop no other server until the named replicas work again.";
     FEW_VOTERS: "deploy.md", "For production, run at least 3 stores and 3 placement members.";
     DAMAGED: "runbooks/damaged-data.md", "Run `kv admin group describe` for the Raft group. If the replica is not rebuilt automatically, run `kv admin group rebuild`.";
@@ -103,6 +109,7 @@ remedies! {
     BROKER_UNREAD: "runbooks/README.md#a-broker-can-lose-messages", "Check that the gates reach the brokers, and have their credentials. Name mqgate processes with --gates.";
     TLS_FILES: "security.md#tls-errors", "Repair the files in the server's TLS directory before it restarts.";
     USE_TLS: "security.md#move-a-running-cluster-to-tls", "Unless the network is trusted, run every server in the TLS mode require.";
+    USE_ROLES: "security.md#turn-roles-on-in-a-running-cluster", "Unless all callers are trusted, create users, and run `kv auth mode on`. Roles need TLS.";
     BACKUP: "runbooks/README.md#the-last-backup-is-too-old", "Take a backup with `kv backup`, and check the schedule of backups.";
     RESTORE: "backup.md#an-unfinished-restore", "Wait for `kv restore`, or run it again.";
     RESUME_JOBS: "backup.md#message-queues-after-a-restore", "Unless this cluster is a trial, run `kv restore --resume-jobs`.";

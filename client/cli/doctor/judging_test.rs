@@ -48,7 +48,7 @@ fn cluster(roles: &[&str]) -> Survey {
 }
 
 /// Three stores with `--peers`. Store N has placement member 4 - N, and member 1 leads.
-fn peers() -> Survey {
+pub(super) fn peers() -> Survey {
     let mut survey = cluster(&VOTERS);
     let address = |id: u64| format!("host{}:7111", 4 - id);
     let listed = |id| json!({"member": id, "address": address(id), "role": "voter", "state": "up"});
@@ -73,7 +73,7 @@ fn peers() -> Survey {
     survey
 }
 
-fn store(survey: &mut Survey, id: u64) -> &mut Status {
+pub(super) fn store(survey: &mut Survey, id: u64) -> &mut Status {
     survey.servers.get_mut(&Name::Store(id)).unwrap().status.as_mut().unwrap()
 }
 
@@ -235,7 +235,7 @@ fn healthy_details(survey: &Survey) -> Details {
 
 /// Checks the findings for three healthy peers after `fault`.
 #[track_caller]
-fn finds(fault: impl FnOnce(&mut Survey, &mut Details), expected: &[(Severity, &str)]) {
+pub(super) fn finds(fault: impl FnOnce(&mut Survey, &mut Details), expected: &[(Severity, &str)]) {
     let mut survey = peers();
     let mut details = healthy_details(&survey);
     fault(&mut survey, &mut details);
@@ -247,7 +247,10 @@ fn finds(fault: impl FnOnce(&mut Survey, &mut Details), expected: &[(Severity, &
 }
 
 /// Replaces `old` in the metrics of store 2.
-fn metric(old: &'static str, new: &'static str) -> impl FnOnce(&mut Survey, &mut Details) {
+pub(super) fn metric(
+    old: &'static str,
+    new: &'static str,
+) -> impl FnOnce(&mut Survey, &mut Details) {
     move |_, details| {
         let pages = details.pages.get_mut(&Name::Store(2)).unwrap();
         pages.metrics = pages.metrics.as_ref().map(|text| text.replace(old, new));
@@ -352,4 +355,52 @@ fn doctor_compares_the_placement_members_that_are_at_one_index() {
     finds(|it, _| set(it, (9, 1)), &[]);
     finds(|it, _| set(it, (8, 2)), &[]);
     finds(|it, _| set(it, (9, 2)), &[(Critical, "member 2 against placement member 3")]);
+}
+
+#[test]
+fn roles_that_are_off_and_too_few_replicas_are_only_notes() {
+    for (mode, expected) in [
+        ("off", &[(Note, "roles are off")][..]),
+        ("report", &[(Note, "roles only report")]),
+        ("on", &[]),
+    ] {
+        finds(|it, _| store(it, 1).tls.as_mut().unwrap().roles = mode.to_owned(), expected);
+    }
+    let rules = vec![pb::Rule { name: "peers".into(), replicas: Some(5), ..Default::default() }];
+    let grown = pb::Survival { replicas: 3, possible: 2, rules, ..Default::default() };
+    finds(
+        |_, it| it.overview.as_mut().unwrap().survival = Some(grown),
+        &[(Note, "survive 2 failures: `kv rules set peers --replicas 5`")],
+    );
+}
+
+#[test]
+fn doctor_counts_a_failure_that_placement_has_not_noticed() {
+    for (down, expected) in [
+        (None, "survives 1 failure"),
+        (Some(Name::Store(1)), "survives 0 failures (regions: 0, placement: 1)"),
+        (Some(Name::Store(3)), "survives 0 failures (regions: 0, placement: 1)"),
+        (Some(Name::Member(3)), "survives 0 failures (regions: 1, placement: 0)"),
+    ] {
+        let mut survey = peers();
+        let mut details = healthy_details(&survey);
+        let stale = pb::Survival { failures: 1, regions: 1, placement: 1, ..Default::default() };
+        details.overview.as_mut().unwrap().survival = Some(stale);
+        down.into_iter().for_each(|name| silence(&mut survey, name));
+        let found = super::survival::confirmed(&details, &Groups::current(&survey)).unwrap();
+        assert_eq!(super::survival::line(&found), expected);
+    }
+}
+
+#[test]
+fn in_an_outage_a_removed_store_is_missed_only_if_it_has_replicas() {
+    finds(
+        |it, _| {
+            let retired = Server { address: "host4:7110".into(), status: Err("refused".into()) };
+            it.servers.insert(Name::Store(4), retired);
+            store(it, 2).removed_stores = vec![1, 4];
+            silence(it, Name::Store(1));
+        },
+        &[(Warning, "store 1 at"), (Critical, "no leader answers")],
+    );
 }

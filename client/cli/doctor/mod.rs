@@ -13,6 +13,7 @@ mod checks;
 mod details;
 mod finding;
 mod gates;
+mod hold;
 mod http;
 #[cfg(test)]
 mod judging_test;
@@ -23,18 +24,21 @@ mod planned_stop;
 mod quorum;
 mod status;
 mod survey;
+pub mod survival;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use flotilla_client::Address;
+use flotilla_client::{Address, pb};
 use serde_json::json;
 
 use self::details::Details;
 use self::finding::{Finding, Severity};
+use self::quorum::Groups;
 use self::survey::Survey;
+use self::survival::count;
 use crate::common::{Common, parse_time};
 use crate::connect::Connector;
 use crate::failure::Failure;
@@ -42,10 +46,10 @@ use crate::files::{STDIO, write_atomically};
 use crate::output::Output;
 
 pub const HELP: &str = "\
-It checks reachability, quorums, placement's alerts, versions, clocks, disks, certificates, the age
-of the last backup, the comparison of replicas, and RocketMQ's brokers. Each finding says what to
-do, and names its runbook in the manual. The command changes nothing, and waits at most five times
---timeout.
+It prints how many failures the cluster survives. It checks reachability, quorums, placement's
+alerts, versions, clocks, disks, certificates, roles, the age of the last backup, the comparison of
+replicas, and RocketMQ's brokers. Each finding says what to do, and names its runbook in the manual.
+The command changes nothing, and waits at most five times --timeout.
 
 Exit codes: 0 no findings, or only notes; 1 warnings; 3 critical findings, or denied; 2 wrong usage;
 5 no server answers.
@@ -94,6 +98,7 @@ impl Doctor {
         ];
         findings.extend(of_ledgers.unwrap_or_default());
         findings.extend(of_brokers.unwrap_or_default());
+        let survives = survival::confirmed(&details, &Groups::current(&survey));
         let worst = findings.iter().map(|finding| finding.severity).max();
         let servers = survey.servers.iter().map(|(name, server)| {
             json!({
@@ -109,13 +114,14 @@ impl Doctor {
             "result": worst.filter(|worst| *worst > Severity::Note).map_or("ok", Severity::name),
             "kv_version": env!("CARGO_PKG_VERSION"),
             "servers": servers.collect::<Vec<_>>(),
+            "survives": survives.as_ref().map(survival::object),
             "findings": findings,
         });
         let is_piped = self.bundle.as_deref() == Some(Path::new(STDIO));
         let printed = match (is_piped, out.json) {
             (true, _) => Ok(()),
             (false, true) => out.object(&report),
-            (false, false) => print(&survey, &findings, &optional_checks, out),
+            (false, false) => print(&survey, survives.as_ref(), &findings, &optional_checks, out),
         };
         let printed = printed.and_then(|()| out.flush());
         if let Some(path) = &self.bundle {
@@ -136,18 +142,19 @@ impl Doctor {
 
 fn print(
     survey: &Survey,
+    survives: Option<&pb::Survival>,
     findings: &[Finding],
     optional_checks: &[Option<&'static str>],
     out: &mut Output,
 ) -> Result<(), Failure> {
     let stores = survey.answers().filter(|(name, _)| name.is_store()).count();
     let (cluster, members) = (&survey.cluster, survey.answers().count() - stores);
-    let count = |number: usize, noun: &str| match number {
-        1 => format!("1 {noun}"),
-        _ => format!("{number} {noun}s"),
-    };
-    let (stores, members) = (count(stores, "store"), count(members, "placement member"));
+    let (stores, members) =
+        (count(stores as u32, "store"), count(members as u32, "placement member"));
     out.line(&format!("cluster {cluster}: {stores} and {members} answer"))?;
+    if let Some(survives) = survives {
+        out.line(&survival::line(survives))?;
+    }
     let checks = checks::CHECKS.into_iter().map(|(check, _)| check);
     for check in checks.chain(optional_checks.iter().flatten().copied()) {
         let mut own = findings.iter().filter(|finding| finding.check == check).peekable();

@@ -56,6 +56,11 @@ pub struct Groups<'a> {
 }
 
 impl<'a> Groups<'a> {
+    /// With the default lag, and without an earlier survey.
+    pub fn current(survey: &'a Survey) -> Self {
+        Groups::of(survey, &Required { lag_max: LAG_MAX, commits: BTreeMap::new() })
+    }
+
     pub fn of(survey: &'a Survey, required: &Required) -> Self {
         // By (is placement, group id).
         let mut replicas: BTreeMap<(bool, u64), Vec<(Name, &Replica)>> = BTreeMap::new();

@@ -65,6 +65,9 @@ pub struct Status {
     pub founding_list: Option<Vec<String>>,
     pub map_checksum: Option<MapChecksum>,
     pub feature_level: u32,
+    pub hold_feature_level: Option<u32>,
+    /// Of a placement member: the highest level for which it knows a data directory to be prepared.
+    pub prepared_level: u32,
     pub log_sync: Option<bool>,
     #[serde(rename = "regions")]
     pub replicas: Vec<Replica>,
@@ -78,6 +81,8 @@ pub struct Status {
     pub rocketmq_routes: Option<serde::de::IgnoredAny>,
     /// The stores that a placement member knows.
     pub stores: Vec<Listed>,
+    /// The stores that were retired or given up.
+    pub removed_stores: Vec<u64>,
     /// With `--peers`: the address of the placement member in the store's process.
     #[serde(skip)]
     pub member_address: Option<String>,
@@ -148,6 +153,8 @@ pub struct Tls {
     pub expiring_users: Vec<String>,
     /// The server has no current copy of the users.
     pub users_unknown: bool,
+    /// The mode of `kv auth mode`, or `unknown`. Empty before version 0.5.
+    pub roles: String,
     pub reload_error: Option<String>,
 }
 

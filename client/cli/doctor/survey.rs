@@ -90,6 +90,16 @@ impl Survey {
         self.servers.get(&name)?.status.as_ref().ok()
     }
 
+    /// Whether `name` was removed from the cluster, and no replica still has it as a member.
+    pub fn has_left(&self, name: Name) -> bool {
+        let is_removed = self.lost.contains(&name)
+            || self.answers().any(|(_, status)| status.removed_stores.contains(&name.id()));
+        let stores = self.answers().filter(|(server, _)| server.is_store());
+        let groups = stores.flat_map(|(_, status)| &status.replicas).flat_map(|it| &it.members);
+        let mut members = groups.flat_map(|members| &members.replicas);
+        name.is_store() && is_removed && members.all(|member| member.store != name.id())
+    }
+
     pub fn knows_members(&self) -> bool {
         self.servers.keys().any(|name| !name.is_store())
     }

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use flotilla_client::pb::order_request::Order;
-use flotilla_client::{Client, member_address, pb};
+use flotilla_client::{Client, Error, member_address, pb};
 use serde_json::json;
 
 use super::wait_until_drained;
-use crate::failure::Failure;
+use crate::doctor::survival::rule_command;
+use crate::failure::{Failure, print_note};
 use crate::output::Output;
 
 /// The rule with which more than three founding peers keep a replica on each of them.
@@ -30,8 +31,7 @@ pub async fn run(client: &Client, target: &str, out: &mut Output) -> Result<(), 
     staying.dedup();
 
     if state != "lost" {
-        lower_peers_rule(client, staying.len() as u32).await?;
-        client.scheduling().drain(store).await?;
+        begin_drain(client, store, staying.len() as u32, out.json).await?;
         wait_until_drained(client, store, out.json).await?;
     }
     // If a newer store has the address, the member there is that store's.
@@ -53,12 +53,37 @@ pub async fn run(client: &Client, target: &str, out: &mut Output) -> Result<(), 
     out.result(&json!({"store": store, "address": address, "member": member}), &line)
 }
 
-async fn lower_peers_rule(client: &Client, stores: u32) -> Result<(), Failure> {
-    let rules = client.scheduling().policy().await?.rules;
-    let too_high = |rule: &pb::Rule| rule.name == PEERS_RULE && rule.replicas > Some(stores);
-    if let Some(rule) = rules.into_iter().find(too_high).filter(|_| stores >= REPLICAS_MIN) {
-        let rule = pb::Rule { replicas: Some(stores), ..rule };
-        client.scheduling().submit(Order::SetRule(rule)).await?;
+/// Lowers the rule `peers` first, if the `remaining` stores are too few for it.
+async fn begin_drain(
+    client: &Client,
+    store: u64,
+    remaining: u32,
+    json: bool,
+) -> Result<(), Failure> {
+    let too_high = |rule: &pb::Rule| remaining >= REPLICAS_MIN && rule.replicas() > remaining;
+    let Some(before) = peers_rule(client).await?.filter(too_high) else {
+        client.scheduling().drain(store).await?;
+        return Ok(());
+    };
+    let from_replicas = before.lowered.map_or(before.replicas(), |it| it.from_replicas);
+    let lowered = Some(pb::LoweredReplicas { from_replicas, store });
+    let rule = pb::Rule { replicas: Some(remaining), lowered, ..before.clone() };
+    client.scheduling().submit(Order::SetRule(rule)).await?;
+    if let Err(error) = client.scheduling().drain(store).await {
+        if matches!(error, Error::NotApplied { .. }) {
+            client.scheduling().force(true).submit(Order::SetRule(before)).await?;
+        }
+        return Err(error.into());
     }
+    // Below feature level 6, placement cannot remember the earlier number.
+    let next = match peers_rule(client).await?.and_then(|rule| rule.lowered) {
+        Some(_) => format!("it returns to {from_replicas} when new stores join"),
+        None => format!("after you add a store, run `{}`", rule_command(&before)),
+    };
+    print_note(json, &format!("the rule {PEERS_RULE} is lowered to {remaining} replicas; {next}"));
     Ok(())
+}
+
+async fn peers_rule(client: &Client) -> Result<Option<pb::Rule>, Failure> {
+    Ok(client.scheduling().policy().await?.rules.into_iter().find(|rule| rule.name == PEERS_RULE))
 }

@@ -156,6 +156,7 @@ impl RunningStore {
             transport: Arc::clone(&self.transport),
             snapshots: Arc::clone(&self.snapshots),
             mq: Arc::clone(&server.mq),
+            directory: Arc::clone(&self.directory),
         })
     }
 

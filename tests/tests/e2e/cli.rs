@@ -167,6 +167,9 @@ fn cluster_views(cluster: &Playground) {
     let status = one_json(cluster.kv(&["--json", "status"]));
     let expected = json!({
         "cluster": status["cluster"], "stores": 3, "stores_up": 3, "regions": 4, "leaders": 4,
+        "survives": {
+            "failures": 0, "regions": 1, "placement": 0, "replicas": 3, "possible": 0, "commands": [],
+        },
     });
     assert_eq!(status, expected);
     assert_eq!(status["cluster"].as_str().map(str::len), Some(32));

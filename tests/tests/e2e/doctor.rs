@@ -48,7 +48,8 @@ fn three_peers_are_judged_while_one_and_then_two_of_them_hang() {
     assert_eq!(can_stop(&all, &["three"]).code, 2);
     // The other findings about this cluster depend on the machine, for example on its free space.
     let healthy = until(WAIT_MAX, || {
-        let report = wait_for_findings(&all, 1, &["no store knows of a complete backup"]);
+        let report =
+            wait_for_findings(&all, 1, &["no store knows of a complete backup", "roles are off"]);
         let mut findings = report["findings"].as_array().unwrap().iter();
         let expected = ["backup", "certificates", "disks"];
         let is_healthy = findings.all(|it| expected.iter().any(|check| it["check"] == *check));
@@ -65,7 +66,12 @@ fn three_peers_are_judged_while_one_and_then_two_of_them_hang() {
     wait_for_findings(&all, 1, &[&hangs, "one more failure ends the quorum of Raft group"]);
 
     cluster.process(1).pause();
-    let texts = ["no leader answers for Raft group", "placement has no leader", "majority-lost.md"];
+    let texts = [
+        "no leader answers for Raft group",
+        "placement has no leader",
+        "majority-lost.md",
+        "kvserver recover-cluster",
+    ];
     wait_for_findings(&all, 3, &texts);
     assert_eq!(kv(&addresses[2], &["doctor", "--timeout", "500ms"]).code, 5);
 

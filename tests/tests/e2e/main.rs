@@ -57,6 +57,7 @@ mod stale_replicas;
 mod stops;
 mod store_start;
 mod store_waiting;
+mod survival;
 mod unnoticed;
 mod upgrade;
 mod version;

@@ -9,10 +9,15 @@ use flotilla_client::{Client, pb};
 const RETIRED: i32 = 4;
 
 impl Cluster {
+    /// Starts another peer, and returns its index at once. The rules stay as they are.
+    pub fn start_peer(&mut self) -> u16 {
+        self.peers.push(self.store_indexes().end);
+        self.add_store()
+    }
+
     /// Starts another peer, waits until it has a replica of every region, and returns its index.
     pub async fn add_peer(&mut self) -> u16 {
-        self.peers.push(self.store_indexes().end);
-        let index = self.add_store();
+        let index = self.start_peer();
         submit(&self.client().await, replicas(self.peers.len())).await;
         self.wait_whole().await;
         index
