@@ -32,6 +32,15 @@ impl Setup {
         self.gates.push(Gate::start(&self.cluster, &flags).await);
     }
 
+    /// Restarts the gate with the program in `release`, or else with this version.
+    pub async fn restart_gate(&mut self, release: Option<&std::path::Path>) {
+        let Gate { process, mq, .. } = self.gates.last_mut().unwrap();
+        process.terminate();
+        process.set_release(release);
+        process.start();
+        mq.describe_server(flotilla_client::mq::pb::DescribeServerRequest {}).await.unwrap();
+    }
+
     pub fn gate(&self) -> &Gate {
         self.gates.last().unwrap()
     }

@@ -204,3 +204,28 @@ async fn a_deleted_topic_leaves_no_progress_on_release_4() {
     let rewinds = json!([["billing/orders/0", "10", "0"], ["billing/orders/1", "20", "0"]]);
     assert_eq!(site.journal("confirmed"), rewinds);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doubts_survive_a_gate_of_version_0_4_long() {
+    let Some(old_programs) = crate::upgrade::old_programs("0.4") else { return };
+    let mut site = Site::start(" --observe").await;
+    site.restart(State { end: 100, ..State::default() }).await;
+    site.setup.switch("follow on --every 200ms");
+
+    site.setup.restart_gate(Some(&old_programs)).await;
+    site.master.register(site.setup.gate()).await;
+    site.setup.state_of("broker-a", "records of a stored copy of unknown age").await;
+    site.setup.ok("topic get orders");
+    site.setup.ok("follow accept broker-a");
+    site.is_copied().await;
+
+    // Version 0.4 has left the doubts behind. Only an administrator can send them.
+    site.setup.restart_gate(None).await;
+    site.master.register(site.setup.gate()).await;
+    site.is_copied().await;
+    assert_eq!(site.files().writes, 0);
+    assert_eq!(site.restart(site.files()).await.writes, 0);
+    site.setup.state_of("broker-a", "in doubt").await;
+    site.setup.ok("follow accept broker-a");
+    site.setup.state_of("broker-a", "following").await;
+}

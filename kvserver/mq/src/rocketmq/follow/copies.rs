@@ -17,6 +17,7 @@ use flotilla_client::mq::MqResult;
 use flotilla_client::rocketmq;
 use futures::TryStreamExt;
 use prost::Message;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 /// Beyond this number, the copy of the store with the shortest log is removed.
@@ -64,10 +65,14 @@ impl Follow {
             _ => {}
         }
         let reference = reference_of(&saved.source, master).await?;
-        if is_proven(&reference) {
+        // A kept store can have returned under version 0.4. Its kept copy is then the older one.
+        if is_proven(&reference) || saved.is_from_0_4() {
             return Ok(reference);
         }
-        for kept in self.kept_sources(set).await? {
+        // Such a store gets a second kept copy when it leaves again, so the newest one comes first.
+        let mut candidates = self.kept_sources(set).await?;
+        candidates.sort_by_key(|it| Reverse(it.copied_ms));
+        for kept in candidates {
             let reference = reference_of(&kept, master).await?;
             if is_proven(&reference) {
                 self.keep(set, &saved.source).await?;

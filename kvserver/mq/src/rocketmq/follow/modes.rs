@@ -50,7 +50,8 @@ impl Follow {
         if level < MODES_LEVEL {
             return Err(MqError::refused(format!(
                 "a server of version 0.4 knows no modes, and the cluster has feature level {level}, \
-                 not {MODES_LEVEL}: upgrade all stores and placement first"
+                 not {MODES_LEVEL}: upgrade all stores and placement first, and release the \
+                 setting hold_feature_level"
             )));
         }
         self.switch(&cluster, mode, interval_ms).await?;

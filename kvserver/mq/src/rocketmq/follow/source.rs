@@ -1,5 +1,6 @@
 //! Records from which process and message store the stored copy came, and what shows its age.
 
+use super::marks::DOUBTS;
 use super::master::{Connected, Process, replaced};
 use super::{Follow, SetName};
 use crate::catalog::records;
@@ -46,6 +47,26 @@ pub(super) struct Source {
     /// `copies` has not finished the change to this store.
     #[prost(bool, tag = "9")]
     pub is_switching: bool,
+    /// Only in the stored record: the address of `process`, see [`Source::hidden`].
+    #[prost(string, tag = "10")]
+    pub hidden_address: String,
+}
+
+impl Source {
+    /// The form for a catalog that has records which the master lacks. Version 0.4 knows no doubts, and
+    /// would take each for a confirmed deletion. In this form it sees a copy of unknown age from another
+    /// process, and holds the set.
+    fn hidden(mut self) -> Source {
+        self.hidden_address = std::mem::take(&mut self.process.address);
+        Source { saved_ms: 0, ..self }
+    }
+
+    pub(super) fn revealed(mut self) -> Source {
+        if !self.hidden_address.is_empty() {
+            self.process.address = std::mem::take(&mut self.hidden_address);
+        }
+        self
+    }
 }
 
 /// A source as it is stored. It is empty, with revision 0, if the set has never been copied.
@@ -61,6 +82,11 @@ impl Saved {
     /// Whether the copy was restored or imported since a gate has written it.
     pub(super) fn is_restored(&self) -> bool {
         self.revision == 0 || ![0, self.origin].contains(&self.source.origin)
+    }
+
+    /// Whether a gate of version 0.4 has written the copy last.
+    pub(super) fn is_from_0_4(&self) -> bool {
+        self.revision != 0 && self.source.id == 0
     }
 
     /// Whether the master is reconciled with this copy.
@@ -101,6 +127,7 @@ impl Follow {
         let key = set.key_in("source");
         let stored = self.context.kv.get(key.clone()).await?;
         let source = keys::decode(key.as_bytes(), &stored.value.unwrap_or_default())?;
+        let source = Source::revealed(source);
         Ok(Saved { source, revision: stored.mod_revision, origin: self.origin(set).await? })
     }
 
@@ -122,7 +149,13 @@ impl Follow {
         source: Source,
     ) -> MqResult<()> {
         let key = set.key_in("source");
-        let put = Txn::from(Op::put(key.clone(), source.encode_to_vec()));
+        let mut stored = source.clone();
+        let first_doubt =
+            self.context.kv.prefix_scanner(set.prefix_in(DOUBTS)).keys_only().limit(1);
+        if source.is_switching || !records::all(first_doubt).await?.is_empty() {
+            stored = stored.hidden();
+        }
+        let put = Txn::from(Op::put(key.clone(), stored.encode_to_vec()));
         let put =
             self.context.kv.txn(put.when(Condition::mod_revision(key, saved.revision))).await?;
         if !put.succeeded {
