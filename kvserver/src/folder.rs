@@ -67,6 +67,11 @@ pub struct Identity {
     pub member: Option<Member>,
 }
 
+/// The format of a folder that is prepared for feature `level`.
+pub(crate) fn format_of(level: u32) -> u32 {
+    FORMAT_FIRST + level.min(FEATURE_LEVEL)
+}
+
 /// What every folder held before there was a choice.
 pub(crate) fn first_log_engine() -> LogEngine {
     LogEngine::Rocksdb
@@ -184,7 +189,7 @@ impl Folder {
     /// Makes programs below feature `level` refuse this folder, durably. Returns the level for
     /// which it is prepared.
     pub fn prepare(&mut self, level: u32) -> Result<u32, FolderError> {
-        let format = FORMAT_FIRST + level.min(FEATURE_LEVEL);
+        let format = format_of(level);
         if self.identity.format < format {
             let identity = Identity { format, ..self.identity.clone() };
             self.files.write_toml(IDENTITY, &identity)?;

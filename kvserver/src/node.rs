@@ -202,7 +202,7 @@ async fn run_store(
     let waits = format!("waiting for placement at {}", placement.join(", "));
     server.health.enter(Phase::Waiting, waits);
     let confirmed = tokio::select! {
-        confirmed = confirm(&client, &mut opened, &settings.advertise, &server) => confirmed?,
+        confirmed = confirm(&client, &mut opened, &settings, &server) => confirmed?,
         _ = stop.requested() => return Ok(()),
     };
 

@@ -1,6 +1,7 @@
 //! `/status`: the state of the store, as JSON.
 
 use crate::config::Storage;
+use crate::directory::Directory;
 use crate::folder::Member;
 use crate::kv::{KvStateMachine, RegionMeta};
 use base64::Engine;
@@ -37,6 +38,8 @@ pub struct BasicStatus {
     pub kv_table_bytes_max: usize,
     /// Whether many appends are in flight to a follower.
     pub pipeline: bool,
+    /// The feature level above which the cluster must not rise.
+    pub hold_feature_level: Option<u32>,
     /// When the process began.
     pub begun: Instant,
 }
@@ -55,6 +58,8 @@ pub struct StatusSource {
     pub snapshots: Arc<SnapshotDir>,
     /// Its MQ services.
     pub mq: Arc<Host>,
+    /// What placement has reported of the other stores.
+    pub directory: Arc<Directory>,
 }
 
 #[derive(Serialize)]
@@ -72,6 +77,8 @@ struct StatusBody<'a> {
     log_sync: bool,
     kv_table_mib: usize,
     pipeline: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hold_feature_level: Option<u32>,
     pid: u32,
     uptime_s: f64,
     #[serde(flatten)]
@@ -90,6 +97,8 @@ struct GroupsStatus {
     /// Why snapshots cannot be written, if so.
     snapshot_failure: Option<String>,
     peers: Vec<PeerStatus>,
+    /// Those of `peers` that were retired or given up.
+    removed_stores: Vec<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rocketmq_routes: Option<RoutesStatus>,
 }
@@ -131,6 +140,7 @@ impl BasicStatus {
             // No table is smaller than 1 MiB: 0 is none.
             kv_table_mib: self.kv_table_bytes_max >> 20,
             pipeline: self.pipeline,
+            hold_feature_level: self.hold_feature_level,
             pid: std::process::id(),
             uptime_s: self.begun.elapsed().as_secs_f64(),
             groups,
@@ -164,6 +174,9 @@ impl StatusSource {
                 replica,
             })
             .collect();
+        let peers = self.transport.peers();
+        let removed = peers.iter().filter(|peer| self.directory.is_lost(peer.store));
+        let removed_stores = removed.map(|peer| peer.store.0).collect();
         self.basic.page(GroupsStatus {
             feature_level: self.transport.features().level(),
             leaders: regions.iter().filter(|r| r.replica.role == Role::Leader).count(),
@@ -171,7 +184,8 @@ impl StatusSource {
             regions,
             queues: self.store.queues(),
             snapshot_failure: self.snapshots.failure(),
-            peers: self.transport.peers(),
+            peers,
+            removed_stores,
             rocketmq_routes: self.mq.routes_status(),
         })
     }

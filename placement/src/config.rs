@@ -132,6 +132,11 @@ pub struct RunArgs {
           value_parser = clap::value_parser!(u64).range(LEADER_SETTLE_MS))]
     pub leader_settle_ms: Option<u64>,
 
+    /// Keep the cluster at this feature level, so that its servers can go back to the earlier
+    /// version. Version 0.4 has level 5. It ignores the variable, but rejects the flag
+    #[arg(long, env = "FLOTILLA_HOLD_FEATURE_LEVEL", value_name = "LEVEL")]
+    pub hold_feature_level: Option<u32>,
+
     /// The memory in MiB for requests, answers and subscriptions, at least 128. Without this flag,
     /// it is a quarter of the memory that the process may use
     #[arg(long, env = "FLOTILLA_MEMORY_BUDGET_MIB", value_name = "MIB",
@@ -189,6 +194,8 @@ pub struct File {
     pub store_replace_after: Option<String>,
     /// See [`RunArgs::leader_settle_ms`].
     pub leader_settle_ms: Option<u64>,
+    /// See [`RunArgs::hold_feature_level`].
+    pub hold_feature_level: Option<u32>,
     /// See [`RunArgs::memory_budget_mib`].
     pub memory_budget_mib: Option<u64>,
     /// As `--tls-dir`.
@@ -202,6 +209,8 @@ pub struct File {
     pub tls_node_name: Option<String>,
     /// As `--stale-users`.
     pub stale_users: Option<bool>,
+    /// As `--roles-from-start`.
+    pub roles_from_start: Option<bool>,
     /// See [`RunArgs::log_level`].
     #[serde(deserialize_with = "unless_empty")]
     pub log_level: Option<String>,
@@ -252,6 +261,8 @@ pub struct Settings {
     pub store_replace_after: Duration,
     /// How long leaders must have been stable before any is moved, in milliseconds.
     pub leader_settle_ms: u64,
+    /// The feature level above which the cluster must not rise.
+    pub hold_feature_level: Option<u32>,
     /// The memory budget; `None` = the default.
     pub memory_budget_mib: Option<u64>,
     /// The TLS directory and mode. A member inside a store uses those of the store.
@@ -309,12 +320,14 @@ impl Settings {
                 .leader_settle_ms
                 .or(file.leader_settle_ms)
                 .unwrap_or(LEADER_SETTLE_MS_DEFAULT),
+            hold_feature_level: args.hold_feature_level.or(file.hold_feature_level),
             memory_budget_mib: args.memory_budget_mib.or(file.memory_budget_mib),
             tls: args.tls.or(TlsSettings {
                 tls_dir: file.tls_dir,
                 tls_mode: file.tls_mode,
                 tls_node_name: file.tls_node_name,
                 stale_users: file.stale_users,
+                roles_from_start: file.roles_from_start,
             }),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
@@ -364,6 +377,7 @@ impl Settings {
         if let Err(e) = process::level(&self.log_level) {
             return wrong(format!("log_level = {e}"));
         }
+        crate::hold::check(self.hold_feature_level).or_else(wrong)?;
         self.tls.validate().or_else(wrong)?;
         self.raft.validate().or_else(|e| wrong(format!("raft.{e}")))
     }

@@ -30,6 +30,7 @@ pub mod disk_metrics;
 pub mod driver;
 pub mod folder;
 mod foreign;
+pub mod hold;
 pub mod identify;
 pub mod keys;
 mod members;

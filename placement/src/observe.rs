@@ -120,6 +120,8 @@ struct ObservedStore {
     labels: Labels,
     /// The feature level of its program, and the one that its folder is prepared for.
     levels: (u32, u32),
+    /// Its setting `hold_feature_level`.
+    hold: Option<u32>,
     start: Start,
     log_end: u64,
     /// When the log's end was last persisted.
@@ -224,6 +226,7 @@ impl Observed {
         let HeartbeatRequest { slow, full, capacity_bytes, available_bytes, .. } = *heartbeat;
         seen.disk = Disk { slow, full, capacity_bytes, available_bytes };
         seen.levels = (heartbeat.level, heartbeat.prepared);
+        seen.hold = heartbeat.hold;
         seen.start = heartbeat.start.map(Start::from).unwrap_or_default();
         seen.log_end = heartbeat.log_end;
         seen.disconnected_from = heartbeat.unreachable.iter().copied().collect();
@@ -302,6 +305,12 @@ impl Observed {
     #[must_use]
     pub fn levels(&self, store: u64) -> Option<(u32, u32)> {
         self.stores.get(&store).map(|seen| seen.levels)
+    }
+
+    /// The feature level at which a store held the cluster when it was last heard.
+    #[must_use]
+    pub fn hold(&self, store: u64) -> Option<u32> {
+        self.stores.get(&store)?.hold
     }
 
     /// The end of the log of `store` in the last heartbeat of the process that began with `start`;

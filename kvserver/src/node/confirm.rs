@@ -4,7 +4,7 @@ use super::NodeError;
 use super::admit::admit;
 use super::open::OpenedStore;
 use super::server::StoreServer;
-use crate::config::Address;
+use crate::config::Settings;
 use crate::folder::Member;
 use crate::placement_agent::{self, ConfirmContext, StartStatus};
 use flotilla_placement::client::PlacementClient;
@@ -19,15 +19,17 @@ use std::sync::Arc;
 pub(super) async fn confirm(
     client: &PlacementClient,
     opened: &mut OpenedStore,
-    advertise: &Address,
+    settings: &Settings,
     server: &StoreServer,
 ) -> Result<(Member, StartStatus), NodeError> {
     if let Some(why) = opened.folder.retired() {
         return Err(NodeError::Retired(why));
     }
+    let (advertise, hold) = (&settings.advertise, settings.hold_feature_level);
     let context = ConfirmContext {
         client,
         advertise,
+        hold,
         log_end: opened.log.end(),
         starting: Some(&server.health),
         identity_service: &server.identity_service,
@@ -36,6 +38,7 @@ pub(super) async fn confirm(
     let is_new = opened.folder.identity().member.is_none();
     let context = ConfirmContext { outdated: admit(&context, opened, server).await?, ..context };
     let confirmed = placement_agent::confirm_start(&context, &mut opened.folder).await?;
+    flotilla_placement::hold::log_effect(hold, opened.folder.prepared());
     if opened.folder.starts().unmarked_reason().is_some() {
         let log = Arc::clone(&opened.log);
         let marking = tokio::task::spawn_blocking(move || quarantine_all(&*log));

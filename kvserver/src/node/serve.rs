@@ -60,6 +60,7 @@ impl RunningStore {
             directory: Arc::clone(&self.directory),
             member: self.member.clone(),
             advertise: self.settings.advertise.clone(),
+            hold: self.settings.hold_feature_level,
             labels: self.settings.labels.clone(),
             stats,
             start: self.start,

@@ -143,6 +143,7 @@ fn basic_status(
         log_sync: settings.log.sync,
         kv_table_bytes_max: table_bytes_max(identity.storage, settings),
         pipeline: settings.raft.pipeline,
+        hold_feature_level: settings.hold_feature_level,
         begun,
     }
 }

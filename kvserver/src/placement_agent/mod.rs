@@ -114,6 +114,8 @@ pub struct AgentContext {
     pub member: Member,
     /// Where others reach it.
     pub advertise: Address,
+    /// Its setting `hold_feature_level`.
+    pub hold: Option<u32>,
     /// Where it stands.
     pub labels: BTreeMap<String, String>,
     /// Measures its regions and its disk.
@@ -251,6 +253,7 @@ impl PlacementAgent {
             let context = ConfirmContext {
                 client: &self.context.client,
                 advertise: &self.context.advertise,
+                hold: self.context.hold,
                 log_end: self.context.store.log_end(),
                 starting: None,
                 identity_service: &self.context.identity_service,
@@ -361,6 +364,7 @@ impl PlacementAgent {
             slow: self.context.store.is_evicting_leaders(),
             full: self.context.store.queues().disk_shortage.is_some(),
             level: FEATURE_LEVEL,
+            hold: self.context.hold,
             cluster_level: folder.starts().level(),
             prepared: folder.prepared(),
             start: folder.starts().current().map(Into::into),

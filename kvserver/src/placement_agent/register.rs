@@ -44,6 +44,8 @@ pub struct ConfirmContext<'a> {
     pub client: &'a PlacementClient,
     /// Where others reach the store.
     pub advertise: &'a Address,
+    /// Its setting `hold_feature_level`.
+    pub hold: Option<u32>,
     /// The end of its log, see `LogStore::end`.
     pub log_end: u64,
     /// Set while the store has not started yet. Then it can wait until its folder is accepted, and
@@ -226,6 +228,7 @@ fn register_request(
         address: context.advertise.to_string(),
         nonce: identity.nonce.clone(),
         level: FEATURE_LEVEL,
+        hold: context.hold,
         cluster_level: starts.level(),
         start: Some(start.into()),
         before: starts.last_confirmed().map(Into::into),

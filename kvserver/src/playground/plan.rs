@@ -90,6 +90,9 @@ pub struct PlaygroundArgs {
     /// `secrets_key_file` in --config, the playground creates and keeps DIR/secrets.key
     #[arg(long, env = "FLOTILLA_SECRETS_KEY_FILE", value_name = "FILE")]
     pub secrets_key_file: Option<PathBuf>,
+    /// Keep the cluster at this feature level, as in `kvserver run`
+    #[arg(long, env = "FLOTILLA_HOLD_FEATURE_LEVEL", value_name = "LEVEL")]
+    pub hold_feature_level: Option<u32>,
     /// The log level of every child process [default: info]
     #[arg(long, env = "FLOTILLA_LOG_LEVEL", value_name = "LEVEL")]
     pub log_level: Option<String>,
@@ -226,6 +229,11 @@ impl Plan {
                 oxia_addresses.push(address);
             }
             children.push(spec);
+        }
+        if let Some(level) = args.hold_feature_level {
+            for child in &mut children {
+                child.args.extend(["--hold-feature-level".to_owned(), level.to_string()]);
+            }
         }
         if args.rocketmq {
             children.push(gate_spec(args, &dir, sibling(GATE)?, &placement));
@@ -400,9 +408,10 @@ fn merge_manifest(
     args: &PlaygroundArgs,
     log_engine: Option<LogEngine>,
 ) -> Result<Manifest, PlaygroundError> {
+    flotilla_placement::hold::check(args.hold_feature_level).map_err(PlaygroundError::Invalid)?;
     let Some(old) = old else {
         return Ok(Manifest {
-            format: folder::FORMAT,
+            format: args.hold_feature_level.map_or(folder::FORMAT, folder::format_of),
             stores: args.stores.unwrap_or(STORES_DEFAULT),
             placements: args.placements.unwrap_or(1),
             storage: args.storage.unwrap_or(Storage::Rocksdb),

@@ -227,7 +227,8 @@ impl Core {
         }
         let message = format!(
             "the operation needs feature level {needed}, the cluster has {level}: it rises when all \
-             stores and placement run a program that knows the operation"
+             stores and placement run a program that knows the operation, and none of them has the \
+             setting hold_feature_level"
         );
         Err(Box::new(error(Kind::Refused, message)))
     }

@@ -104,6 +104,7 @@ pub(crate) fn newcomer_greeting(settings: &Settings) -> Greeting {
     Greeting {
         address: settings.advertise_addr.to_string(),
         level: FEATURE_LEVEL,
+        hold: settings.hold_feature_level,
         seeds: seeds.into_iter().collect(),
         recovers: !settings.recover_from.is_empty(),
         ..Greeting::default()

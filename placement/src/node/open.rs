@@ -57,6 +57,9 @@ pub(super) async fn open_folder(
         )));
     }
     let folder = locked.open(identity)?;
+    if !settings.in_stores {
+        crate::hold::log_effect(settings.hold_feature_level, folder.format_file().prepared());
+    }
     if let Some(address) = find_original(&greeting(settings, &folder)).await {
         return Err(NodeError::Copy { member: identity.member, address });
     }

@@ -7,8 +7,11 @@
 //!    level. Each is asked to *prepare*: from then on older programs refuse its folder.
 //! 2. All have reported that they are prepared. This member's own folder is prepared, too, and the
 //!    new level is replicated.
+//!
+//! A [`hold`] of any of these servers prevents the first step.
 
 use super::MemberState;
+use crate::hold;
 use crate::observe::{Liveness, Observed};
 use crate::pb::Greeting;
 use crate::state::{ClusterMap, Command, CommandResult};
@@ -43,13 +46,35 @@ fn lowest_level(map: &ClusterMap, levels: impl Iterator<Item = u32>) -> u32 {
 
 /// The level for which stores are to prepare.
 pub(crate) fn level_to_prepare(map: &ClusterMap, observed: &Observed, now: Nanos) -> u32 {
-    lowest_level(map, store_levels(map, observed, now).map(|(_, (program, _))| program))
+    let allowed = store_levels(map, observed, now)
+        .map(|(store, (program, _))| hold::limit(program, observed.hold(store.0)));
+    lowest_level(map, allowed)
 }
 
 impl MemberState {
     /// The cluster's feature level.
     pub(crate) fn level(&self) -> u32 {
         self.replicated.read(|map| map.level)
+    }
+
+    /// The highest level for which the folder of this member, or of a store that it hears, is prepared.
+    pub(crate) fn prepared_level_max(&self) -> u32 {
+        let own = self.format.prepared();
+        self.with_driver(|driver, map, now| {
+            let stores = store_levels(map, &driver.observed, now);
+            stores.map(|(_, (_, folder))| folder).fold(own, u32::max)
+        })
+    }
+
+    /// The cluster's level, if a server holds it below that of this program.
+    pub(crate) fn held_level(&self) -> Option<u32> {
+        let level = Some(self.level()).filter(|level| *level < FEATURE_LEVEL)?;
+        let by_store = self.with_driver(|driver, map, now| {
+            let mut stores = store_levels(map, &driver.observed, now);
+            stores.any(|(store, _)| driver.observed.hold(store.0) == Some(level))
+        });
+        let mut members = self.members().into_iter().filter_map(|member| member.greeting);
+        (by_store || members.any(|member| member.hold == Some(level))).then_some(level)
     }
 
     /// Refuses a program that is too old for the cluster. If this placement's state is older than
@@ -79,9 +104,12 @@ impl MemberState {
         Ok(())
     }
 
-    /// Of the level that all stores have, what all members have, too; greetings ask them to prepare for it.
+    /// Of the level that all stores allow, what all members allow, too; greetings ask them to prepare for it.
     pub(super) fn ask_members_to_prepare(&self, stores: u32) -> u32 {
-        let level = self.within_members(stores, |member| member.level);
+        let level = hold::limit(stores, self.peers.own.hold);
+        let level = self.within_members(level, |member| hold::limit(member.level, member.hold));
+        // A hold that has come too late must not keep a new member below the cluster's level.
+        let level = level.max(stores.min(self.level()));
         self.peers.prepare.fetch_max(level, Ordering::Relaxed);
         level
     }

@@ -10,6 +10,7 @@
 use super::MemberState;
 use crate::client::GIVEN_UP;
 use crate::config::Address;
+use crate::hold;
 use crate::identify::identify;
 use crate::observe::Liveness;
 use crate::pb::{HeartbeatRequest, RegisterRequest, RegisterResponse};
@@ -43,7 +44,10 @@ impl MemberState {
         // A cluster that begins has no folder yet that an older program could read.
         if request.level > 0 && self.replicated.read(|map| map.level == 0 && map.stores.is_empty())
         {
-            self.raise_level(request.level.min(FEATURE_LEVEL)).await?;
+            let members = self.peers.up().into_values().map(|member| member.hold);
+            let holds = members.chain([self.peers.own.hold, request.hold]);
+            let level = holds.fold(request.level.min(FEATURE_LEVEL), hold::limit);
+            self.raise_level(level).await?;
         }
         if let Some(start) = request.start {
             self.refuse_if_running(StoreId(request.store), start.into()).await?;

@@ -33,6 +33,7 @@ impl Member {
         let address = free_address();
         let settings = Settings {
             memory_budget_mib: None,
+            hold_feature_level: None,
             slow_request_ms: 500,
             dir: dir.to_path_buf(),
             addr: address.parse().unwrap(),

@@ -94,6 +94,8 @@ pub struct Process {
     /// Where the program is, if it is not this build's.
     release: Option<PathBuf>,
     args: Vec<String>,
+    /// Of two values of one variable, the later one counts.
+    variables: Vec<(String, String)>,
     log: PathBuf,
     running: Option<ChildProcess>,
 }
@@ -101,7 +103,8 @@ pub struct Process {
 impl Process {
     /// Not started yet. Its output is appended to `log`.
     pub fn new(name: &str, program: &'static str, args: Vec<String>, log: PathBuf) -> Process {
-        Process { name: name.to_owned(), program, release: None, args, log, running: None }
+        let (name, variables) = (name.to_owned(), Vec::new());
+        Process { name, program, release: None, args, variables, log, running: None }
     }
 
     /// From the next start on it is the program in `release`, or this build's.
@@ -115,6 +118,11 @@ impl Process {
             Some(place) => self.args[place + 1] = value.to_string(),
             None => self.args.extend([flag.to_owned(), value.to_string()]),
         }
+    }
+
+    /// From the next start on, it has this environment variable.
+    pub fn set_variable(&mut self, name: &str, value: &str) {
+        self.variables.push((name.to_owned(), value.to_owned()));
     }
 
     /// Starts it, with the same arguments each time.
@@ -155,6 +163,7 @@ impl Process {
     fn spawn(&mut self, mut command: Command) {
         assert!(self.running.is_none(), "{} runs already", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log file");
+        command.envs(self.variables.clone());
         tie_to_parent(&mut command);
         command.stdout(log.try_clone().expect("a second handle")).stderr(log);
         self.running = Some(ChildProcess::spawn(&self.name, &mut command).expect("a process"));

@@ -2,7 +2,7 @@
 
 use super::rolling::{self, Release};
 
-const RELEASE: Release = Release { version: "0.4", feature_level: 5 };
+pub(super) const RELEASE: Release = Release { version: "0.4", feature_level: 5 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_placement_members_three_stores_and_a_gate_are_upgraded_under_load() {

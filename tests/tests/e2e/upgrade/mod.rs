@@ -6,6 +6,7 @@ mod from_0_1;
 mod from_0_2;
 mod from_0_3;
 mod from_0_4;
+mod held;
 mod rolling;
 
 use flotilla_harness::not_run;

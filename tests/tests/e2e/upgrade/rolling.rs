@@ -29,7 +29,7 @@ use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
 /// Only a failing test waits so long.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
 /// A put or get that takes longer has failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Several placement members can begin one feature level lower, which already allows a split.
@@ -45,10 +45,10 @@ pub(super) struct Release {
     pub feature_level: u32,
 }
 
-pub(super) async fn upgrade_separate_servers(release: Release) {
+pub(super) fn separate_servers(release: Release) -> Option<MixedCluster> {
     let members = [(); 3].map(|()| free_address());
     let stores = [(); 3].map(|()| free_address());
-    let Some(mut cluster) = MixedCluster::new(release, &members, &stores) else { return };
+    let mut cluster = MixedCluster::new(release, &members, &stores)?;
     let list = members.join(",");
     for address in &members {
         cluster.add("placement", address, &["--members", &list, "--regions", "1"]);
@@ -58,28 +58,34 @@ pub(super) async fn upgrade_separate_servers(release: Release) {
     }
     cluster.mq_server = free_address();
     cluster.add("mqgate", &cluster.mq_server.clone(), &["--placement", &list]);
-    upgrade_under_load(cluster).await;
+    Some(cluster)
 }
 
-pub(super) async fn upgrade_peers(release: Release) {
+pub(super) fn peers(release: Release) -> Option<MixedCluster> {
     let ports = [(); 3].map(|()| free_ports(2));
     let stores = ports.map(|port| format!("127.0.0.1:{port}"));
     let members = ports.map(|port| format!("127.0.0.1:{}", port + 1));
-    let Some(mut cluster) = MixedCluster::new(release, &members, &stores) else { return };
+    let mut cluster = MixedCluster::new(release, &members, &stores)?;
     for address in &stores {
         cluster.add("kvserver", address, &["--peers", &stores.join(",")]);
     }
-    upgrade_under_load(cluster).await;
+    Some(cluster)
+}
+
+pub(super) async fn upgrade_separate_servers(release: Release) {
+    if let Some(cluster) = separate_servers(release) {
+        upgrade_under_load(cluster).await;
+    }
+}
+
+pub(super) async fn upgrade_peers(release: Release) {
+    if let Some(cluster) = peers(release) {
+        upgrade_under_load(cluster).await;
+    }
 }
 
 async fn upgrade_under_load(mut cluster: MixedCluster) {
-    // Placement refuses a split until all stores have joined and the feature level has risen.
-    let split = ["region", "split", "--at", r"g,\xb0"];
-    until(WAIT_MAX, || cluster.try_old_kv(&split)).unwrap();
-    cluster.wait_for_feature_level(SESSIONS_LEVEL);
-    let client = Client::connect(&cluster.stores).await.unwrap().with_timeout(WAIT_MAX);
-    let mut load = Load::start(&cluster, &client).await;
-    load.check_progress(&cluster).await;
+    let (client, mut load) = Load::on(&cluster).await;
 
     // The first server returns to the old version once, which is allowed until all run this version.
     let old_programs = cluster.old_programs.clone();
@@ -102,35 +108,31 @@ async fn upgrade_under_load(mut cluster: MixedCluster) {
         cluster.wait_until_doctor_finds_only(cluster.release.version);
     }
     load.stop_and_check(&cluster, &client).await;
-    let replicas_are_equal = async || {
-        let mut contents = Vec::new();
-        for store in &cluster.stores {
-            contents.push(replica_contents(store).await);
-        }
-        contents[0].len() >= 3 && contents.iter().all(|content| *content == contents[0])
-    };
-    // The MQ services write in the background, so one comparison can see different moments.
-    until_async(WAIT_MAX, replicas_are_equal).await.unwrap();
+    cluster.wait_until_replicas_are_equal().await;
     if is_final {
         cluster.old_programs_refuse_the_directories();
     }
 }
 
-/// The processes of a cluster. Each starts as the old version.
-struct MixedCluster {
+/// The processes of a cluster, each of the old version or of this one.
+pub(super) struct MixedCluster {
     /// With their addresses, in the order of the upgrade.
-    servers: Vec<(String, Process)>,
-    placement: String,
+    pub servers: Vec<(String, Process)>,
+    pub placement: String,
     stores: Vec<String>,
     /// The server that receives the MQ calls.
     mq_server: String,
     release: Release,
-    old_programs: PathBuf,
-    dir: TempDir,
+    pub old_programs: PathBuf,
+    pub dir: TempDir,
 }
 
 impl MixedCluster {
-    fn new(release: Release, members: &[String], stores: &[String]) -> Option<MixedCluster> {
+    pub(super) fn new(
+        release: Release,
+        members: &[String],
+        stores: &[String],
+    ) -> Option<MixedCluster> {
         let old_programs = old_programs(release.version)?;
         Some(MixedCluster {
             servers: Vec::new(),
@@ -144,25 +146,36 @@ impl MixedCluster {
     }
 
     fn add(&mut self, program: &'static str, address: &str, flags: &[&str]) {
+        self.define(program, address, flags);
+        let (_, server) = self.servers.last_mut().unwrap();
+        server.set_release(Some(&self.old_programs));
+        server.start();
+    }
+
+    /// Adds a server of this version, and does not start it.
+    pub(super) fn define(&mut self, program: &'static str, address: &str, flags: &[&str]) {
         let name = format!("{program}-{}", self.servers.len());
         let dir = self.dir.path().join(&name);
         let run = ["run", "--dir", dir.to_str().unwrap()];
         let run = if program == "mqgate" { &[][..] } else { &run };
-        let server = self.start_old(&name, program, &[run, &["--addr", address], flags].concat());
+        let server = self.process(&name, program, &[run, &["--addr", address], flags].concat());
         self.servers.push((address.to_owned(), server));
     }
 
-    fn start_old(&self, name: &str, program: &'static str, words: &[&str]) -> Process {
+    fn process(&self, name: &str, program: &'static str, words: &[&str]) -> Process {
         let words = words.iter().map(ToString::to_string).collect();
-        let log = self.dir.path().join(format!("{name}.log"));
-        let mut process = Process::new(name, program, words, log);
+        Process::new(name, program, words, self.dir.path().join(format!("{name}.log")))
+    }
+
+    fn start_old(&self, name: &str, program: &'static str, words: &[&str]) -> Process {
+        let mut process = self.process(name, program, words);
         process.set_release(Some(&self.old_programs));
         process.start();
         process
     }
 
     /// Restarts a server with `programs`, or else with this version.
-    async fn restart(&mut self, index: usize, programs: Option<&Path>, load: &mut Load) {
+    pub(super) async fn restart(&mut self, index: usize, programs: Option<&Path>, load: &mut Load) {
         self.wait_until_stoppable(index);
         let (address, server) = &mut self.servers[index];
         load.registers.rotate_keys();
@@ -198,7 +211,7 @@ impl MixedCluster {
         }
     }
 
-    fn wait_for_feature_level(&self, level: u32) {
+    pub(super) fn wait_for_feature_level(&self, level: u32) {
         for store in &self.stores {
             let has_risen = until(WAIT_MAX, || {
                 let (_, page) = http::get(store, "/status").map_err(|error| error.to_string())?;
@@ -210,7 +223,7 @@ impl MixedCluster {
     }
 
     /// The last step of the upgrade guide: all servers run `version`, at its feature level.
-    fn wait_until_doctor_finds_only(&self, version: &str) {
+    pub(super) fn wait_until_doctor_finds_only(&self, version: &str) {
         let has_version =
             |server: &Value| server["version"].as_str().is_some_and(|it| it.starts_with(version));
         let found = until(WAIT_MAX, || {
@@ -226,6 +239,18 @@ impl MixedCluster {
         found.unwrap();
     }
 
+    pub(super) async fn wait_until_replicas_are_equal(&self) {
+        let replicas_are_equal = async || {
+            let mut contents = Vec::new();
+            for store in &self.stores {
+                contents.push(replica_contents(store).await);
+            }
+            contents[0].len() >= 3 && contents.iter().all(|content| *content == contents[0])
+        };
+        // The MQ services write in the background, so one comparison can see different moments.
+        until_async(WAIT_MAX, replicas_are_equal).await.unwrap();
+    }
+
     fn an_old_store_cannot_join(&self) {
         let (dir, address) = (self.dir.path().join("late"), free_address());
         let dir = dir.to_str().unwrap();
@@ -237,7 +262,7 @@ impl MixedCluster {
     }
 
     /// Ends all stores and placement members.
-    fn old_programs_refuse_the_directories(mut self) {
+    pub(super) fn old_programs_refuse_the_directories(mut self) {
         for (address, server) in &mut self.servers {
             let is_member = self.placement.split(',').any(|member| member == address);
             if is_member || self.stores.contains(address) {
@@ -259,13 +284,13 @@ impl MixedCluster {
         Ok(said.out.trim_end().to_owned())
     }
 
-    fn old_kv(&self, words: &[&str]) -> String {
+    pub(super) fn old_kv(&self, words: &[&str]) -> String {
         self.try_old_kv(words).unwrap()
     }
 }
 
 /// Everything that must continue through the upgrade.
-struct Load {
+pub(super) struct Load {
     /// Plain puts and gets, whose history must be linearizable.
     registers: RegisterWorkload,
     /// Transactions that add 1 to [`COUNTER`]. The task returns how many were acknowledged.
@@ -282,6 +307,18 @@ struct Load {
 }
 
 impl Load {
+    /// Splits the regions of a new cluster, and starts the load.
+    pub(super) async fn on(cluster: &MixedCluster) -> (Client, Load) {
+        // Placement refuses a split until all stores have joined and the feature level has risen.
+        let split = ["region", "split", "--at", r"g,\xb0"];
+        until(WAIT_MAX, || cluster.try_old_kv(&split)).unwrap();
+        cluster.wait_for_feature_level(SESSIONS_LEVEL);
+        let client = Client::connect(&cluster.stores).await.unwrap().with_timeout(WAIT_MAX);
+        let mut load = Load::start(cluster, &client).await;
+        load.check_progress(cluster).await;
+        (client, load)
+    }
+
     async fn start(cluster: &MixedCluster, client: &Client) -> Load {
         let session = client.session(SESSION_TTL).unwrap();
         let old_session = cluster.old_kv(&["session", "open", "--ttl", "10m"]);
@@ -346,7 +383,7 @@ impl Load {
         assert_eq!(until(WAIT_MAX, complete).unwrap()[..expected.len()], expected);
     }
 
-    async fn stop_and_check(mut self, cluster: &MixedCluster, client: &Client) {
+    pub(super) async fn stop_and_check(mut self, cluster: &MixedCluster, client: &Client) {
         self.stop_counter.store(true, Ordering::Relaxed);
         let counted = (&mut self.counter).await.unwrap();
         assert_eq!(cluster.old_kv(&["get", COUNTER]), counted.to_string());
