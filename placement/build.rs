@@ -2,7 +2,12 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let protos = ["proto/placement.proto", "proto/members.proto", "proto/witness.proto"];
+    let protos = [
+        "proto/placement.proto",
+        "proto/members.proto",
+        "proto/survivor.proto",
+        "proto/witness.proto",
+    ];
     let files = protox::compile(protos, ["proto"])?;
     // Here the files' names include the directory: the client has a `members.proto` too, and
     // reflection finds a file by its name.

@@ -6,7 +6,7 @@ use crate::state::{ClusterMap, Command, CommandResult};
 use crate::state_machine::{MapStateMachine, decode_result, encode_command};
 use flotilla_raftstore::{
     Answer, Change, ChangeRefusal, ChangeRequest, Error, GroupId, GroupView, LogPosition,
-    OperationId, Outcome, ReadMode, Reply, Store,
+    OperationId, Outcome, ReadMode, RecoverRequest, ReplicaId, Reply, Store, StoreId,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,6 +85,14 @@ impl ReplicatedMap {
             Err(Error::Refused { refusal, .. }) => Ok(Err(refusal)),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Makes this member the only voter, if the group has no majority without the `lost` members.
+    pub(crate) async fn recover(&self, lost: Vec<StoreId>) -> Result<Outcome, Unavailable> {
+        let operation = OperationId(rand::random::<u64>().into());
+        let request =
+            RecoverRequest { operation, lost, gone: Vec::new(), replica_max: ReplicaId(0) };
+        self.ask(|store, reply| store.recover(self.group, request, reply)).await
     }
 
     /// Replicates and applies `command`. The result is durable.

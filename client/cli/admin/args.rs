@@ -79,7 +79,7 @@ The plan shows every Raft group, because the stores are rejected for all of them
 group, only that one is recovered. The plan also shows remaining replicas that are damaged. Their
 Raft groups wait until they are repaired, or until --without-damaged gives them up.
 
-If too little of the cluster runs for this command, use `kvserver recover-cluster`. After an offline
+Prefer `kvserver recover-cluster`, which also recovers placement. After an offline
 `kvserver recover`, run this command with --force to reject the lost stores.
 
 Examples:

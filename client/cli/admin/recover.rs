@@ -34,7 +34,7 @@ pub async fn execute(client: &Client, args: &Recover, out: &mut Output) -> Resul
     let turned_away = if needed || force { &lost[..] } else { &[] };
     plan.not_down.retain(|store| turned_away.contains(store) && !force);
     if dry_run || !out.json {
-        show(&plan, turned_away, out)?;
+        show(&plan, turned_away, without_damaged, out)?;
     }
     if !fenced.is_empty() {
         let line = format!("left fenced by an earlier recovery: groups {}", list(&fenced));
@@ -169,7 +169,12 @@ fn list(items: &[impl ToString]) -> String {
     if items.is_empty() { "nothing".to_owned() } else { items.join(", ") }
 }
 
-fn show(plan: &Plan, turned_away: &[u64], out: &mut Output) -> Result<(), Failure> {
+fn show(
+    plan: &Plan,
+    turned_away: &[u64],
+    without_damaged: bool,
+    out: &mut Output,
+) -> Result<(), Failure> {
     if out.json {
         for recovery in &plan.fates {
             let mut line = object(recovery, turned_away);
@@ -214,9 +219,9 @@ fn show(plan: &Plan, turned_away: &[u64], out: &mut Output) -> Result<(), Failur
     for recovery in &plan.fates {
         for UnusableReplica { replica, store, why } in &recovery.unable {
             let group = recovery.group;
-            out.line(&format!(
-                "cannot go on: group={group} replica={replica} store={store}: {why}"
-            ))?;
+            let is_given_up = recovery.refusal(without_damaged).is_none();
+            let fate = if is_given_up { "damaged, and given up" } else { "cannot go on" };
+            out.line(&format!("{fate}: group={group} replica={replica} store={store}: {why}"))?;
         }
     }
     out.line(

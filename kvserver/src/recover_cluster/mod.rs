@@ -1,49 +1,55 @@
-//! `kvserver recover-cluster`: the whole forced recovery, as one command on a stopped survivor.
+//! `kvserver recover-cluster`: the whole forced recovery, as one command on any survivor.
 //!
-//! 1. `survey` finds the lost stores. The command prints what may be lost, and asks.
-//! 2. If placement has no majority, the member of this peer becomes its only voter.
-//! 3. The store runs in this process, without its gates. `regions` recovers the Raft groups on all
-//!    surviving stores, and creates the ranges without a survivor.
+//! 1. `local` reads the stopped store. `ask` asks every listed address, and every server that those
+//!    know. The result is the `evidence`.
+//! 2. `decide` finds nothing to recover, a `refusal`, or steps. The command prints them (`describe`),
+//!    and asks. A dry run ends here.
+//! 3. The store runs in this process, without its gates. `execute` repeats 1 and 2 before each step.
 //! 4. The store stops, so that its supervisor can start it as usual.
-//!
-//! Every step is durable, and a second run continues an interrupted one.
 
-mod regions;
-mod survey;
+mod ask;
+mod decide;
+mod describe;
+mod evidence;
+mod execute;
+mod local;
+mod refusal;
+
+pub use decide::{Approval, Orders, Recovery, Step, decide};
+pub use evidence::{Absence, Answer, Evidence, Missing, Name, StoreReport};
+pub use refusal::Refusal;
 
 use crate::config::{RunArgs, Settings};
 use crate::node;
 use clap::Args;
+use execute::Job;
+use local::Local;
 use rustix::process::{Signal, geteuid, getpid, kill_process};
+use std::error::Error;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::MetadataExt;
-use std::sync::mpsc;
-use std::time::Duration;
-use survey::Survey;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 use tokio::runtime::Runtime;
 
-/// This file is in the data directory during a recovery. It has a line with the id of each lost store.
-const UNFINISHED: &str = "recovering";
 const START_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long the first decision waits for servers that have just started or died.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The pause between two looks at the cluster.
+const LOOK_PAUSE: Duration = Duration::from_millis(500);
 
 /// Flags of `kvserver recover-cluster`.
 #[derive(Args, Debug)]
 pub struct RecoverClusterArgs {
-    /// Print what may be lost, and change nothing
+    /// Print what may be lost, and change nothing. The store may be running
     #[arg(long)]
     pub dry_run: bool,
     /// Do not ask for confirmation
     #[arg(long, conflicts_with = "dry_run")]
     pub yes: bool,
-    /// Create empty regions for the keys of which no replica is left
-    #[arg(long)]
-    pub create_empty: bool,
-    /// Also give up surviving replicas that are damaged, although they may hold newer writes
-    #[arg(long)]
-    pub without_damaged: bool,
-    /// Count these stores as lost although their addresses accept connections
-    #[arg(long, value_name = "STORE,…", value_delimiter = ',')]
-    pub lost_stores: Vec<u64>,
+    #[command(flatten)]
+    pub orders: Orders,
     #[command(flatten, next_help_heading = "The store's usual settings")]
     pub store: RunArgs,
 }
@@ -63,10 +69,6 @@ fn refused(cause: impl ToString) -> RecoveryError {
     RecoveryError::Refused(cause.to_string())
 }
 
-fn unfinished(cause: impl ToString) -> RecoveryError {
-    RecoveryError::Unfinished(cause.to_string())
-}
-
 /// Prints a line. A closed output does not interrupt the recovery.
 fn say(line: &str) {
     let _ = writeln!(io::stdout(), "{line}");
@@ -82,40 +84,99 @@ pub fn run(args: &RecoverClusterArgs, settings: Settings) -> Result<(), Recovery
     }
     flotilla_server::start_security(&settings.tls, Some(&settings.dir)).map_err(refused)?;
     let runtime = Runtime::new().map_err(refused)?;
-    let survey = runtime.block_on(Survey::take(&settings, &args.lost_stores)).map_err(refused)?;
-    let marker = settings.dir.join(UNFINISHED);
-    let may_create = args.create_empty && !survey.lost.is_empty();
-    let lost_ids = Vec::from_iter(survey.lost.keys().map(u64::to_string));
-    // The file of an earlier run is no reason to give up a store that is down now.
-    let continues = std::fs::read_to_string(&marker)
-        .is_ok_and(|text| lost_ids.iter().all(|id| text.lines().any(|line| line == id)));
-    if !(survey.lacks_majority() || may_create || continues) {
-        say("nothing to recover: every Raft group of this store has a majority when it runs");
+    let unusable = |cause| runtime.block_on(refuse_directory(&settings, cause));
+    let local = Local::find(&settings).map_err(unusable)?;
+    let (folder, known) = match local.is_running() {
+        true if args.dry_run => (None, local.evidence()),
+        true => {
+            return Err(refused(format!(
+                "data directory {} is in use by another process: stop this store, or give --dry-run",
+                settings.dir.display()
+            )));
+        }
+        false => {
+            local.read(&settings).map(|(lock, known)| (Some(lock), known)).map_err(unusable)?
+        }
+    };
+    let (store, cluster) = (local.member.store, &local.member.cluster);
+    let (evidence, recovery) = runtime.block_on(look(&known, cluster, &args.orders))?;
+    let Some(recovery) = recovery else {
+        say(&describe::nothing(&evidence));
         return Ok(());
-    }
-    say(&survey.describe(args.create_empty));
-    if args.dry_run {
+    };
+    let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    say(&format!("This is store {store} of cluster {cluster}."));
+    say(&describe::plan(&evidence, &recovery, &args.orders, now_ms));
+    let Some(folder) = folder.filter(|_| !args.dry_run) else {
         say("dry run: nothing was changed");
         return Ok(());
-    }
+    };
     if !args.yes {
         confirm()?;
     }
-    survey.folder.files().write(UNFINISHED, &lost_ids.join("\n")).map_err(refused)?;
-    let Survey { folder, member, lost, placement, .. } = survey;
-    placement.map_or(Ok(()), |survivor| survivor.force()).map_err(unfinished)?;
+    let settings = for_recovery(settings, folder.prepared());
     drop(folder);
-    let job = regions::Job {
-        member,
+    let has_begun = Arc::new(AtomicBool::new(false));
+    let job = Job {
+        local,
         placement: settings.placement.iter().map(ToString::to_string).collect(),
-        lost: lost.into_keys().collect(),
-        create_empty: args.create_empty,
-        without_damaged: args.without_damaged,
+        orders: args.orders.clone(),
+        approval: Approval::of(&recovery),
+        has_begun: Arc::clone(&has_begun),
     };
-    run_with_store(settings, runtime, job).map_err(unfinished)?;
-    std::fs::remove_file(marker).map_err(unfinished)?;
-    say("recovered: start this store as usual, and start empty stores in place of the lost ones");
+    match run_with_store(settings, runtime, job) {
+        Ok(line) => say(&line),
+        Err(cause) if has_begun.load(Ordering::SeqCst) => {
+            return Err(RecoveryError::Unfinished(cause));
+        }
+        Err(cause) => return Err(refused(cause)),
+    }
     Ok(())
+}
+
+/// Completes what is `known`, and decides.
+async fn look(
+    known: &Evidence,
+    cluster: &str,
+    orders: &Orders,
+) -> Result<(Evidence, Option<Recovery>), RecoveryError> {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    loop {
+        let evidence = ask::complete(known.clone(), Some(cluster)).await;
+        if let Some((stopped, _)) = known.stores().next()
+            && let Some((twin, _)) =
+                evidence.stores().find(|(at, it)| it.store == known.own && *at != stopped)
+        {
+            return Err(refused(format!("this store runs at {twin}: run this command there")));
+        }
+        match decide(&evidence, orders) {
+            Ok(recovery) => return Ok((evidence, recovery)),
+            Err(refusal) if refusal.may_pass() && Instant::now() < deadline => {
+                tokio::time::sleep(LOOK_PAUSE).await;
+            }
+            Err(refusal) => return Err(refused(refusal)),
+        }
+    }
+}
+
+/// The refusal for a data directory that cannot be used. It names a survivor, if one answers.
+async fn refuse_directory(settings: &Settings, cause: Box<dyn Error>) -> RecoveryError {
+    let known = Evidence { listed: local::listed(settings), ..Evidence::default() };
+    match ask::complete(known, None).await.other_survivor() {
+        Some(address) => refused(format!("{cause}; or run this command on the store at {address}")),
+        None => refused(cause),
+    }
+}
+
+/// Turns the gates off, and keeps the feature level: the shell may lack the variable that holds it.
+fn for_recovery(mut settings: Settings, level: u32) -> Settings {
+    settings.mq = flotilla_mq::Settings::default();
+    // No upgrade can be held below level 5.
+    settings.hold_feature_level = Some(level.max(5));
+    if let Some(member) = &mut settings.placement_member {
+        member.hold_feature_level = settings.hold_feature_level;
+    }
+    settings
 }
 
 fn confirm() -> Result<(), RecoveryError> {
@@ -128,7 +189,7 @@ fn confirm() -> Result<(), RecoveryError> {
     if answer.trim() == "yes" { Ok(()) } else { Err(refused("the answer was not `yes`")) }
 }
 
-fn run_with_store(settings: Settings, runtime: Runtime, job: regions::Job) -> Result<(), String> {
+fn run_with_store(settings: Settings, runtime: Runtime, job: Job) -> Result<String, String> {
     let ((started, store), (finished, outcome)) = (mpsc::channel(), mpsc::channel());
     std::thread::spawn(move || {
         let result = match store.recv_timeout(START_TIMEOUT) {
@@ -139,7 +200,6 @@ fn run_with_store(settings: Settings, runtime: Runtime, job: regions::Job) -> Re
         let _ = finished.send(result);
         let _ = kill_process(getpid(), Signal::TERM);
     });
-    let settings = Settings { mq: flotilla_mq::Settings::default(), ..settings };
     node::run_secured(settings, |store| drop(started.send(store))).map_err(|e| e.to_string())?;
     outcome.try_recv().unwrap_or_else(|_| Err("the command was interrupted".to_owned()))
 }

@@ -19,7 +19,7 @@ use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::recovery_server::Recovery;
 use flotilla_placement::reply::oneshot_reply;
 use flotilla_raftstore::{
-    Answer, Change, ChangeRequest, Error, GroupId, GroupView, OperationId, Priority,
+    Answer, Change, ChangeRequest, Error, GroupId, GroupRecord, GroupView, OperationId, Priority,
     RecoverRequest, ReplicaDesc, ReplicaId, ReplicaStatus, Reply, Store, StoreId,
 };
 use std::collections::BTreeMap;
@@ -336,7 +336,7 @@ fn change_from_pb(change: pb::Change) -> Result<Change, String> {
     })
 }
 
-fn shape_to_pb(meta: &RegionMeta) -> pb::Shape {
+pub(crate) fn shape_to_pb(meta: &RegionMeta) -> pb::Shape {
     pb::Shape {
         start: meta.start.clone(),
         end: meta.end.clone(),
@@ -350,13 +350,9 @@ fn shape_to_pb(meta: &RegionMeta) -> pb::Shape {
     }
 }
 
-fn state_to_pb(
-    status: &ReplicaStatus,
-    view: &GroupView,
-    region: u64,
-    shape: Option<pb::Shape>,
-) -> pb::ReplicaState {
-    let desc = &view.record.desc;
+/// The fields that a replica's record determines.
+pub(crate) fn record_to_pb(record: &GroupRecord) -> pb::ReplicaState {
+    let desc = &record.desc;
     let member = |r: &ReplicaDesc| pb::Member {
         replica: r.replica.0,
         store: r.store.0,
@@ -364,6 +360,24 @@ fn state_to_pb(
         priority: desc.priority(r.replica).0,
     };
     let operation = desc.membership.pending.as_ref().map(|p| p.operation.to_string());
+    pb::ReplicaState {
+        group: desc.group.0,
+        replica: record.replica.0,
+        members: desc.replicas.iter().map(member).collect(),
+        members_version: desc.membership.version,
+        replica_max: desc.replica_max().0,
+        operation: operation.unwrap_or_default(),
+        split_off: desc.membership.version == 0 && desc.membership.position.index > 0,
+        ..pb::ReplicaState::default()
+    }
+}
+
+fn state_to_pb(
+    status: &ReplicaStatus,
+    view: &GroupView,
+    region: u64,
+    shape: Option<pb::Shape>,
+) -> pb::ReplicaState {
     let leader = status.leader.map_or((0, 0), |leader| (leader.replica.0, leader.store.0));
     pb::ReplicaState {
         group: status.group.0,
@@ -387,10 +401,6 @@ fn state_to_pb(
         ticks_to_campaign: status.ticks_to_campaign as u64,
         transfer_to: status.transfer_to.map_or(0, |to| to.0),
         damage: status.damage.clone().unwrap_or_default(),
-        members: desc.replicas.iter().map(member).collect(),
-        members_version: desc.membership.version,
-        replica_max: desc.replica_max().0,
-        operation: operation.unwrap_or_default(),
         installing: status.installing,
         asleep: status.asleep,
         lease_ms: status.lease_ms,
@@ -398,7 +408,6 @@ fn state_to_pb(
         apply_bytes: status.apply_bytes as u64,
         parked: status.parked,
         shape,
-        split_off: desc.membership.version == 0 && desc.membership.position.index > 0,
         peers: status
             .peers
             .iter()
@@ -413,5 +422,6 @@ fn state_to_pb(
                 paused: peer.paused,
             })
             .collect(),
+        ..record_to_pb(&view.record)
     }
 }

@@ -40,6 +40,7 @@ mod unary;
 mod watch;
 
 pub use admin::AdminService;
+pub(crate) use admin::{record_to_pb, shape_to_pb};
 pub use backup::{BackupControlService, BackupService};
 pub use check::CheckService;
 pub use flotilla_client::pb::admin_server::SERVICE_NAME as ADMIN_SERVICE;

@@ -28,10 +28,11 @@ const REFERRED_STORES_MAX: usize = 16;
 fn is_local(path: &str) -> bool {
     const PAGES: [&str; 7] =
         ["/", "/planned-stop", "/livez", "/readyz", "/healthz", "/status", "/metrics"];
-    const CALLS: [&str; 6] = [
+    const CALLS: [&str; 7] = [
         "/grpc.health.",
         "/flotilla.raftstore.",
         "/flotilla.placement.v1.Members/Greet",
+        "/flotilla.placement.v1.Survivor/",
         "/flotilla.placement.v1.Witness/",
         "/flotilla.kv.v1.Kv/Call",
         "/flotilla.kv.v1.Kv/Stream",

@@ -30,6 +30,9 @@ pub(super) struct Record {
     /// The value of `active_ms` in the backup from which the directory was last restored; 0 = unknown.
     #[serde(default)]
     pub(super) backup_ms: u64,
+    /// When the running member last heard each other member. Version 0.4 ignores and drops this.
+    #[serde(default)]
+    pub(super) heard_ms: BTreeMap<u64, u64>,
 }
 
 impl Record {

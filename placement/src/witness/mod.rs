@@ -174,6 +174,13 @@ impl Witness {
         self.0.stored.lock().active_ms
     }
 
+    /// When the member last heard each other member, in milliseconds since 1970. After a crash, the
+    /// times are those at which it last saw a log grow.
+    #[must_use]
+    pub fn heard_ms(&self) -> BTreeMap<u64, u64> {
+        self.0.state.lock().record.heard_ms.clone()
+    }
+
     /// Exchanges progress with all known members, and with those at the addresses `seeds`.
     pub async fn exchange_all(&self, seeds: &[String]) -> Round {
         let (own, channels) = {
@@ -314,7 +321,9 @@ impl Witness {
         if after.0 != before.0 {
             state.record.copied_ms = now_ms();
         }
-        if !state.is_running {
+        if state.is_running {
+            state.record.heard_ms.insert(other.member, now_ms());
+        } else {
             state.record.addresses.insert(other.member, report.address.clone());
         }
         Some((other, after != before))
@@ -348,6 +357,8 @@ impl Shared {
         {
             old.log_end = new.log_end;
         }
+        // These times are only reported, so they wait for the next write.
+        stored.heard_ms.clone_from(&record.heard_ms);
         if record == *stored || (record.is_unguarded() && stored.is_unguarded()) {
             return Ok(());
         }
@@ -372,6 +383,7 @@ impl State {
             address: self.address.clone(),
             progress: progress.into(),
             copied_ms: self.record.copied_ms,
+            ..ProgressReport::default()
         }
     }
 
@@ -393,6 +405,11 @@ impl witness_server::Witness for Witness {
         &self,
         request: Request<ProgressReport>,
     ) -> Result<Response<ProgressReport>, Status> {
+        let ProgressReport { cluster, progress, .. } = request.get_ref();
+        if progress.is_empty() && !cluster.is_empty() && *cluster == self.0.state.lock().cluster {
+            let heard_ms = self.heard_ms().into_iter().collect();
+            return Ok(Response::new(ProgressReport { heard_ms, ..ProgressReport::default() }));
+        }
         let Some((_, has_news)) = self.hear(request.get_ref()) else {
             return Err(Status::unavailable("no other member of that cluster is open here"));
         };

@@ -1,10 +1,12 @@
 //! `kvserver recover-cluster` on the survivor of a cluster of peers.
 
+mod survivors;
+
 use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::playground::kv;
 use flotilla_harness::process::{command, run_within};
 use flotilla_harness::{http, wait};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::{Duration, UNIX_EPOCH};
 
 pub const WAIT_MAX: Duration = Duration::from_secs(120);
@@ -28,16 +30,31 @@ pub fn wait_caught_up(cluster: &Cluster, index: u16) {
     wait::until(WAIT_MAX, probe).expect("the store catches up");
 }
 
-/// Runs the command on the first peer, and checks its exit code and a part of its output.
-#[track_caller]
-pub fn recover(cluster: &Cluster, flags: &[&str], code: i32, text: &str) {
+/// The command for the store with this index, in either deployment.
+fn command_on(cluster: &Cluster, index: u16, flags: &[&str]) -> Command {
     let mut recover = command("kvserver");
-    recover.args(["recover-cluster", "--addr", &cluster.store_address(0), "--peers"]);
-    recover.arg(cluster.peer_addresses()).arg("--dir").arg(cluster.store_dir(0));
-    recover.args(flags).stdin(Stdio::null());
+    recover.args(["recover-cluster", "--addr", &cluster.store_address(index)]);
+    match cluster.peer_indexes().contains(&index) {
+        true => recover.arg("--peers").arg(cluster.peer_addresses()),
+        false => recover.arg("--placement").arg(cluster.placement_address()),
+    };
+    recover.arg("--dir").arg(cluster.store_dir(index)).args(flags).stdin(Stdio::null());
+    recover
+}
+
+/// Checks the exit code and a part of the output, and returns all of it.
+#[track_caller]
+fn expect(recover: Command, code: i32, text: &str) -> String {
     let output = run_within(recover, 2 * WAIT_MAX);
     let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.code() == Some(code) && printed.contains(text), "{printed}");
+    printed
+}
+
+/// Runs the command on the first peer, and checks its exit code and a part of its output.
+#[track_caller]
+pub fn recover(cluster: &Cluster, flags: &[&str], code: i32, text: &str) {
+    expect(command_on(cluster, 0, flags), code, text);
 }
 
 fn number(cluster: &Cluster, line: &str) -> u128 {

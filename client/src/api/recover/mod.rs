@@ -23,7 +23,7 @@
 mod claims;
 mod execute;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 
@@ -35,6 +35,7 @@ pub use execute::Report;
 use super::admin::{Admin, StoreReplicas, max_replica_id};
 use super::placement::Effect;
 use crate::pb::stores_client::StoresClient;
+use crate::simulation::planted;
 use crate::{Error, Refusal, Result, pb};
 
 #[allow(deprecated)]
@@ -187,6 +188,23 @@ impl Admin<'_> {
 }
 
 impl Plan {
+    /// The plan for the `replicas` of all stores that have `answered`, without placement. Only quorums
+    /// count, because a replica can name a leader that has just died.
+    #[doc(hidden)]
+    pub fn of_replicas(
+        lost: &[u64],
+        answered: &[u64],
+        mut replicas: Vec<(u64, pb::ReplicaState)>,
+    ) -> Plan {
+        for (_, replica) in &mut replicas {
+            (replica.leader, replica.role) = (0, String::new());
+        }
+        // Any group that has run may have moved to the lost stores.
+        let has_run = replicas.iter().filter(|(_, it)| it.last_index > 0 && !lost.is_empty());
+        let changed = has_run.map(|(_, replica)| replica.group).collect();
+        plan_groups(lost, answered, &[], &changed, replicas)
+    }
+
     /// Whether placement or a remaining store knows the group.
     pub fn knows(&self, group: u64) -> bool {
         self.max_replica_ids.contains_key(&group)
@@ -240,6 +258,19 @@ fn plan<'a>(
     known: impl Iterator<Item = &'a pb::Region>,
     described: Vec<(u64, pb::ReplicaState)>,
 ) -> Plan {
+    let routes: Vec<&pb::Region> = known.collect();
+    let changed = routes.iter().filter(|region| region.epoch.unwrap_or_default().members > 1);
+    plan_groups(lost, answered, &routes, &changed.map(|region| region.group).collect(), described)
+}
+
+/// `changed`: the groups whose members may have changed since they were created.
+fn plan_groups(
+    lost: &[u64],
+    answered: &[u64],
+    routes: &[&pb::Region],
+    changed: &BTreeSet<u64>,
+    described: Vec<(u64, pb::ReplicaState)>,
+) -> Plan {
     let mut max_replica_ids: BTreeMap<u64, u64> = BTreeMap::new();
     for (_, replica) in &described {
         let known = max_replica_ids.entry(replica.group).or_default();
@@ -249,20 +280,20 @@ fn plan<'a>(
     for (store, replica) in described {
         groups.entry(replica.group).or_default().push((store, replica));
     }
-    let routes: Vec<&pb::Region> = known.collect();
     let known: BTreeMap<u64, &pb::Region> =
         routes.iter().copied().map(|region| (region.group, region)).collect();
-    let changed = |group| known.get(group).is_some_and(|r| r.epoch.unwrap_or_default().members > 1);
     let mut fates: Vec<GroupRecovery> = groups
         .iter()
-        .filter_map(|(group, left)| plan_group(*group, changed(group), left, lost, answered))
+        .filter_map(|(group, left)| {
+            plan_group(*group, changed.contains(group), left, lost, answered)
+        })
         .collect();
     let health = |group| match fates.binary_search_by_key(&group, |recovery| recovery.group) {
         Ok(at) if fates[at].survivor.is_some() => Health::Recoverable,
         Ok(_) => Health::Damaged,
         Err(_) => Health::Serving,
     };
-    let claims = Claims::new(&groups, &routes, health);
+    let claims = Claims::new(&groups, routes, health);
     // Groups without any remaining replica.
     for region in known.values().filter(|region| !groups.contains_key(&region.group)) {
         max_replica_ids.entry(region.group).or_default();
@@ -307,7 +338,10 @@ fn plan_group(
         (replica.members_version == 0 && !replica.split_off) || replica.last_index > 0
     };
     let usable = left.iter().filter(|(_, replica)| replica.damage.is_empty() && has_state(replica));
-    let end = |replica: &pb::ReplicaState| (replica.last_term, replica.last_index);
+    let end = |replica: &pb::ReplicaState| {
+        planted!("recover_region_by_length", return (0, replica.last_index));
+        (replica.last_term, replica.last_index)
+    };
     // With equal logs a voter is preferred.
     let votes = |replica: &pb::ReplicaState| {
         replica.members.iter().any(|m| m.replica == replica.replica && m.role == "voter")

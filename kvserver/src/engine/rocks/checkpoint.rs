@@ -42,7 +42,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// In the data column family.
-const SYSTEM_KEY: &[u8] = b"";
+pub(super) const SYSTEM_KEY: &[u8] = b"";
 /// The files of the running checkpoint, in the database's folder.
 const FILES: [&str; 2] = ["next.checkpoint", "next.checkpoint-data"];
 /// Less data gets no file of its own: nothing would ever merge many small files in the last level.

@@ -3,15 +3,18 @@
 
 use super::damage::is_damage;
 use super::options::{base_level_bytes, compaction_bytes_max, db_options, family_options};
+use super::system_changes::SystemChanges;
 use super::{
     DATA, DATA_KEY, FORMAT, FORMAT_KEY, FORMAT_REWRITTEN, RocksEngine, SYSTEM, checkpoint, ingest,
     is_data_family, read,
 };
 use crate::engine::{CACHE_BYTES, OpenError, RocksLimits};
+use bytes::Bytes;
 use flotilla_raftstore::disk::file_system_bytes;
 use flotilla_raftstore::page_cache;
 use parking_lot::Mutex;
 use rocksdb::{Cache, ColumnFamilyDescriptor, DB, ErrorKind, ReadOptions, WriteOptions};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 const DEFAULT: &str = "default";
@@ -92,6 +95,29 @@ impl RocksEngine {
         };
         checkpoint::merge_system_records(&engine, &engine.dir)?;
         Ok(engine)
+    }
+
+    /// The `System` records with these `keys` in a closed database. It changes no file.
+    pub fn read_system(dir: &Path, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>, OpenError> {
+        let failed = |error| open_error(dir, error);
+        let mut options = db_options().map_err(failed)?;
+        options.create_if_missing(false);
+        let names = DB::list_cf(&options, dir).map_err(failed)?;
+        let db = DB::open_cf_for_read_only(&options, dir, names, false).map_err(failed)?;
+        let get = |name: &str, key: &[u8]| match db.cf_handle(name) {
+            Some(family) => db.get_cf(family, key).map(|it| it.map(Bytes::from)).map_err(failed),
+            None => Err(OpenError::damaged(dir, format!("its column family {name} is missing"))),
+        };
+        let data = get(DEFAULT, DATA_KEY)?;
+        let data = data.map_or(DATA.to_owned(), |name| String::from_utf8_lossy(&name).into_owned());
+        // Opening the database reports a record that is cut.
+        let packed = get(&data, checkpoint::SYSTEM_KEY)?.and_then(SystemChanges::decode);
+        let newer = BTreeMap::from_iter(packed.iter().flat_map(|changes| changes.iter()));
+        let read = |key: &Bytes| match newer.get(&key[..]) {
+            Some(value) => Ok(value.map(Bytes::copy_from_slice)),
+            None => get(SYSTEM, key),
+        };
+        keys.iter().map(read).collect()
     }
 }
 

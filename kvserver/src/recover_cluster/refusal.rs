@@ -1,0 +1,75 @@
+//! Why a recovery does not begin or does not continue, each with its remedy.
+
+use super::evidence::Name;
+
+/// A reason of the decision. Its texts are only for people.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error(
+        "{name} may still run: {reason}; check that machine, and the DNS, network and TLS settings \
+         of this one; if it is lost, name it in --lost-stores"
+    )]
+    Doubt { name: Name, reason: String },
+    #[error("{name} is not in --lost-stores, but {reason}: start it, or name it too")]
+    Unnamed { name: Name, reason: String },
+    #[error(
+        "--lost-stores: no survivor knows {0}: --dry-run without that flag lists the lost ones"
+    )]
+    Unknown(Name),
+    #[error(
+        "{0} was not among the lost ones when the recovery began, and does not answer: start it"
+    )]
+    Unconfirmed(Name),
+    #[error(
+        "{0} does not answer this machine, but a survivor still hears it: repair the network, or \
+         stop that server"
+    )]
+    StillHeard(Name),
+    #[error(
+        "the server at {address} runs, but does not tell what it holds ({reason}): wait until it \
+         serves, or stop it to give it up"
+    )]
+    Unready { address: String, reason: String },
+    #[error("this store does not answer at its own address ({0}): check --advertise-addr")]
+    OwnAddress(String),
+    #[error(
+        "store {store} at {address} was given up earlier: leave it stopped, and run this command \
+         on {}", .survivor.as_deref().unwrap_or("a survivor")
+    )]
+    GivenUp { store: u64, address: String, survivor: Option<String> },
+    #[error(
+        "the peer at {peer} is no member of placement at {placement}, so it would exit during the \
+         recovery: give it `--placement {placement}` in place of --peers"
+    )]
+    RemovedPeer { peer: String, placement: String },
+    #[error(
+        "the peer at {0} has the newest state of placement, and runs a version before 0.5: start \
+         this store again, stop that peer, and run this version of the command there"
+    )]
+    Elsewhere(String),
+    #[error(
+        "the member at {0} has the newest state of placement, and runs a version before 0.5: \
+         restart it with this version"
+    )]
+    OldMember(String),
+    #[error("the members at {0} and {1} belong to two placements: stop the one that was replaced")]
+    TwoPlacements(String, String),
+    #[error(
+        "no placement member with a state answers: start one, or rebuild placement as \
+         docs/guides/runbooks/majority-lost.md describes"
+    )]
+    NoPlacement,
+    #[error("{0}")]
+    Damaged(String),
+    #[error(
+        "no replica is left of the keys {0}: add --create-empty to serve them without their records"
+    )]
+    NoReplica(String),
+}
+
+impl Refusal {
+    /// Whether it usually ends within seconds after a server has started or died.
+    pub(super) fn may_pass(&self) -> bool {
+        matches!(self, Refusal::StillHeard(_) | Refusal::Unready { .. })
+    }
+}
