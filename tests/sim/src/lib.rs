@@ -2,5 +2,6 @@
 
 #[cfg(feature = "mutants")]
 pub mod mutants;
+pub mod recovery;
 pub mod simulator;
 pub mod twins;

@@ -36,6 +36,10 @@ const fn mutant_in(
     Mutant { name, mistake, seeds_max, scenario: Some(scenario) }
 }
 
+const fn recovery(name: &'static str, mistake: &'static str) -> Mutant {
+    mutant_in(crate::recovery::NAME, name, mistake, 2_000)
+}
+
 /// All of them.
 pub const MUTANTS: &[Mutant] = &[
     mutant("ack_before_sync", "own entries count as persisted while the write is under way", 20),
@@ -617,6 +621,18 @@ pub const MUTANTS: &[Mutant] = &[
         2_000,
     ),
     mutant_in("twins", "repair_ignores_later_changes", "a change by mqadmin is undone", 2_000),
+    recovery("recover_asks_only_the_list", "a later peer is not asked"),
+    recovery("recover_sees_only_its_store", "other stores' regions are not seen"),
+    recovery("recover_takes_doubt_for_death", "a local error counts as a loss"),
+    recovery("recover_believes_the_list", "a named store is lost though it answers"),
+    recovery("recover_gives_up_the_unnamed", "--only-named has no effect"),
+    recovery("recover_adds_later_losses", "a store that stops meanwhile is lost"),
+    recovery("recover_placement_anywhere", "placement continues on any member"),
+    recovery("recover_placement_by_length", "placement's longest log wins"),
+    recovery("recover_region_by_length", "a region's longest log wins"),
+    recovery("recover_ends_a_removed_peer", "a removed peer exits with its data"),
+    recovery("recover_ignores_damage", "a damaged replica is given up unasked"),
+    recovery("recover_forgets_fences", "a region stays fenced after a kill"),
 ];
 
 /// The result of searching for a planted bug.
@@ -673,6 +689,13 @@ mod tests {
     #[test]
     fn the_twins_find_every_planted_bug_of_the_repair() {
         for mutant in MUTANTS.iter().filter(|mutant| mutant.name.starts_with("repair_")) {
+            assert!(search(*mutant).found.is_some(), "{} was not found", mutant.name);
+        }
+    }
+
+    #[test]
+    fn every_planted_bug_of_recover_cluster_is_found() {
+        for mutant in MUTANTS.iter().filter(|it| it.scenario == Some(crate::recovery::NAME)) {
             assert!(search(*mutant).found.is_some(), "{} was not found", mutant.name);
         }
     }

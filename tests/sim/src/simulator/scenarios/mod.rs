@@ -13,6 +13,7 @@ mod failover;
 mod lost;
 mod members;
 mod merges;
+mod models;
 mod older;
 mod outages;
 mod partitions;
@@ -24,7 +25,6 @@ mod restarts;
 mod shapes;
 mod splits;
 mod stalls;
-mod twins;
 
 use super::clock::{MILLIS, SECONDS};
 use super::mq;
@@ -560,7 +560,8 @@ pub const SCENARIOS: &[Scenario] = &[
 /// The names that [`run_named`] takes, each with what it does.
 pub fn names() -> impl Iterator<Item = (&'static str, &'static str)> {
     let twins = (crate::twins::NAME, crate::twins::ABOUT);
-    let services = [(mq::NAME, mq::ABOUT), (mq::OXIA_NAME, mq::OXIA_ABOUT), twins];
+    let recovery = (crate::recovery::NAME, crate::recovery::ABOUT);
+    let services = [(mq::NAME, mq::ABOUT), (mq::OXIA_NAME, mq::OXIA_ABOUT), twins, recovery];
     SCENARIOS.iter().map(|scenario| (scenario.name, scenario.about)).chain(services)
 }
 
@@ -574,7 +575,8 @@ pub fn run_named(name: Option<&str>, seed: u64, verbose: bool) -> Report {
         None => run(seed, verbose),
         Some(mq::NAME) => mq::run(seed, verbose),
         Some(mq::OXIA_NAME) => mq::run_oxia(seed, verbose),
-        Some(crate::twins::NAME) => twins::run(seed, verbose),
+        Some(crate::twins::NAME) => models::run_twins(seed, verbose),
+        Some(crate::recovery::NAME) => models::run_recovery(seed, verbose),
         Some(name) => {
             let scenario = SCENARIOS.iter().find(|scenario| scenario.name == name);
             scenario.expect("a scenario has that name").run(seed, verbose)
