@@ -3,7 +3,7 @@
 use crate::recover_cluster::{WAIT_MAX, eventually, wait_caught_up};
 use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::playground::kv;
-use flotilla_harness::process::{command, program, run_within, write_file};
+use flotilla_harness::process::{Process, command, program, run_within, write_file};
 use flotilla_harness::{http, wait};
 use std::process::{Command, Output};
 
@@ -76,6 +76,53 @@ async fn the_hooks_keep_the_quorum_when_all_running_peers_are_being_stopped_long
             assert!(output.status.code() == Some(3) && !text.contains("not waiting"), "{output:?}");
         }
     });
+}
+
+/// Starts the stop hook of the chart for the first peer, and returns when it waits.
+fn start_pod_hook(cluster: &Cluster, name: &str, flags: &[&str]) -> Process {
+    let address = cluster.store_address(0);
+    let words = ["--placement", &address, "store", "can-stop", &address];
+    let words = words.iter().chain(&["--wait=31536000s", "--hook=kubernetes"]).chain(flags);
+    let words = words.map(|word| (*word).to_owned()).collect();
+    let mut hook = Process::new(name, "kv", words, cluster.dir().join(format!("{name}.log")));
+    hook.start();
+    wait::until(WAIT_MAX, || wait::require(hook.log().contains("waiting: "), hook.log())).unwrap();
+    hook
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn end_wait_ends_the_running_hooks_of_one_server_and_no_later_one() {
+    let mut cluster = Cluster::start(Options { regions: 1, ..Options::default() }).await;
+    cluster.kill_store(2);
+    // Neither side needs usable TLS files.
+    let no_files = "--tls-dir=missing";
+    let end_wait = |peer: u16, timeout: &str, code: i32| {
+        let address = cluster.store_address(peer);
+        let said = kv(&address, &[no_files, "--timeout", timeout, "store", "end-wait", &address]);
+        assert_eq!(said.code, code, "{said:?}");
+    };
+    let has_ended = |mut hook: Process| {
+        assert_eq!(hook.wait_end(WAIT_MAX).code(), Some(3), "{}", hook.log());
+        assert!(hook.log().contains("has ended the wait"), "{}", hook.log());
+    };
+    end_wait(0, "30s", 1);
+    let first = start_pod_hook(&cluster, "first", &[]);
+    let second = start_pod_hook(&cluster, "second", &[no_files]);
+    end_wait(1, "30s", 1);
+    end_wait(0, "30s", 0);
+    has_ended(first);
+    has_ended(second);
+    end_wait(0, "30s", 1);
+
+    // The next hook waits again, and ignores a request whose caller has given up.
+    let later = start_pod_hook(&cluster, "later", &[]);
+    later.pause();
+    end_wait(0, "100ms", 3);
+    later.resume();
+    eventually(&cluster, "put k served");
+    end_wait(0, "30s", 0);
+    has_ended(later);
+    assert!(cluster.store(0).terminate().success());
 }
 
 #[tokio::test(flavor = "multi_thread")]
