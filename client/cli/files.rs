@@ -3,12 +3,37 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use flotilla_base::private;
 
 /// A file name that means standard input or output.
 pub const STDIO: &str = "-";
+
+/// Parses a path, and refuses a URL. The system would take `s3://bucket` for the directory `s3:`.
+pub fn local_path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| {
+        if after_remote(&path).is_some_and(|rest| rest.starts_with("//")) {
+            return Err("this is a URL, but kv uses only local files. Give a local path, and \
+                        transfer the files with a tool such as rclone (see --copy-command of \
+                        `kv backup`). For a local path of this name, put ./ before it");
+        }
+        Ok(path)
+    })
+}
+
+/// Whether scp or rclone would take `path` for a place on another machine. A time of day is none.
+pub fn looks_remote(path: &Path) -> bool {
+    after_remote(path).is_some_and(|rest| !rest.starts_with(|c: char| c.is_ascii_digit()))
+}
+
+/// What follows the first colon, if no slash comes before that colon.
+fn after_remote(path: &Path) -> Option<String> {
+    let text = path.to_string_lossy();
+    let (remote, rest) = text.split_once(':')?;
+    (!remote.contains('/')).then(|| rest.to_owned())
+}
 
 /// A file, or standard input.
 pub fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {

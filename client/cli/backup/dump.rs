@@ -54,7 +54,7 @@ pub struct Dump {
     prefix: bool,
     /// Write a dump that has checksums and each region's revision (this preserves fencing
     /// tokens). The file is named PATH.unfinished until it is complete. `-` is standard output
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", value_parser = crate::files::local_path())]
     file: Option<PathBuf>,
     /// If PATH.unfinished exists, keep its complete regions and continue
     #[arg(long, requires = "file")]

@@ -55,7 +55,7 @@ const BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
 #[derive(Args, Debug)]
 pub struct Load {
     /// Files of JSON lines; `-` is standard input
-    #[arg(required = true, value_name = "FILE")]
+    #[arg(required = true, value_name = "FILE", value_parser = crate::files::local_path())]
     files: Vec<PathBuf>,
     /// The maximum number of puts in flight
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = at_least_one)]

@@ -1,10 +1,11 @@
 //! The process between `kv lock` and its command, and the handle that `kv lock` has of it.
+//! `kv backup` runs its copy command in the same way.
 //!
 //! It has a process group of its own, so that neither Ctrl-Z nor a kill of the whole job reaches it. The
 //! command is in the group of `kv`, and uses the terminal as it would alone. The pipe carries the lines
 //! `until MILLISECONDS`, by the system's monotonic clock, and `signal NUMBER`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind, PipeWriter, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -25,16 +26,16 @@ use crate::signals::{Signals, exit_code};
 /// The name under which `kv` is this process.
 pub const PROGRAM: &str = "kv-lock-supervisor";
 
-pub(super) struct Supervisor {
+pub struct Supervisor {
     process: tokio::process::Child,
     pipe: PipeWriter,
     until: Instant,
 }
 
 impl Supervisor {
-    pub(super) fn start(
+    pub fn start(
         command: &[OsString],
-        variables: &[(&str, String)],
+        variables: &[(&str, impl AsRef<OsStr> + Clone)],
         grace: Duration,
         until: Instant,
         json: bool,
@@ -61,7 +62,7 @@ impl Supervisor {
     }
 
     /// Once it is false it stays so, since the command is being ended.
-    pub(super) fn may_run(&self) -> bool {
+    pub fn may_run(&self) -> bool {
         Instant::now() < self.until
     }
 
@@ -85,7 +86,7 @@ impl Supervisor {
     }
 
     /// It ends with the exit code of the command.
-    pub(super) async fn ended(&mut self) -> ExitStatus {
+    pub async fn ended(&mut self) -> ExitStatus {
         self.process.wait().await.expect("nobody else waits for it")
     }
 }
@@ -184,7 +185,7 @@ fn not_started(command: &[OsString], error: &io::Error, json: bool) -> Failure {
     Failure::Exit(if error.kind() == ErrorKind::NotFound { 127 } else { 126 })
 }
 
-pub(super) fn code(status: ExitStatus) -> u8 {
+pub fn code(status: ExitStatus) -> u8 {
     status.signal().map_or(status.code().unwrap_or(0) as u8, exit_code)
 }
 

@@ -75,6 +75,7 @@ pub struct Export {
 #[derive(Args, Debug)]
 pub struct Place {
     /// The directory with the files
+    #[arg(value_parser = crate::files::local_path())]
     pub dir: PathBuf,
     /// The name of the queue cluster. All its records have the prefix /mq/NAME/
     #[arg(long, value_name = "NAME", env = "FLOTILLA_CLUSTER", default_value = "default")]

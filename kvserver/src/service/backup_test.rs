@@ -236,7 +236,8 @@ async fn views_are_limited_in_number_and_lifetime() {
 async fn the_time_of_the_last_backup_is_kept_and_is_never_in_the_future() {
     let setup = Setup::start().await;
     let report = async |backup: &BackupService, unix_ms: u64| {
-        backup.report(Request::new(pb::LastBackup { unix_ms })).await.unwrap().into_inner().unix_ms
+        let last = pb::LastBackup { unix_ms, ..Default::default() };
+        backup.report(Request::new(last)).await.unwrap().into_inner().unix_ms
     };
     assert_eq!(report(&setup.backup, 5_000).await, 5_000);
     assert!(setup.has_metric("flotilla_backup_last_success_timestamp_seconds 5"));

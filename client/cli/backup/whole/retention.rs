@@ -38,16 +38,13 @@ pub struct Pruned {
 
 /// Moves a complete backup from [`WORK_DIR`] to its dated name.
 pub fn publish(root: &Path, archive: Archive) -> Result<Archive, Failure> {
-    let mut unix_ms = archive.manifest.header.moment.unix_ms;
+    let unix_ms = archive.manifest.header.moment.unix_ms;
     let dated =
         |unix_ms| root.join(format!("{PREFIX}{}", time_text(unix_ms).replace(['-', ':'], "")));
-    // Several backups can be of the same second.
-    for _ in 0..1_000 {
-        if dated(unix_ms).symlink_metadata().is_ok() {
-            unix_ms = unix_ms.saturating_add(1_000);
-        }
-    }
-    let dir = dated(unix_ms);
+    let after = |seconds: u64| dated(unix_ms.saturating_add(seconds * 1_000));
+    // Several backups can be of the same second. The name of a deleted one may still have a copy.
+    let last_taken = (0..1_000).rfind(|seconds| after(*seconds).symlink_metadata().is_ok());
+    let dir = after(last_taken.map_or(0, |seconds| seconds + 1));
     fs::rename(&archive.dir, &dir)
         .and_then(|()| durable::sync(root))
         .map_err(|error| Failure::file(&dir, &error))?;
@@ -109,11 +106,8 @@ pub fn make_space(
     free_bytes_min: u64,
 ) -> Result<Vec<PathBuf>, Failure> {
     let failed = |error| Failure::file(root, &error);
-    let names = file_names(root).map_err(failed)?;
-    let all =
-        names.iter().filter(|name| is_dated(name)).flat_map(|it| Archive::open(&root.join(it)));
-    let own = all.filter(|it| it.manifest.header.moment.cluster == cluster);
-    let Some(last) = own.max_by_key(|it| it.manifest.header.moment.unix_ms) else {
+    let is_own = |it: &Archive| it.manifest.header.moment.cluster == cluster;
+    let Some(last) = dated(root)?.into_iter().rfind(is_own) else {
         return Ok(Vec::new());
     };
     let files = fs::read_dir(&last.dir).map_err(failed)?.flatten();
@@ -129,8 +123,17 @@ pub fn make_space(
     Ok(deleted)
 }
 
+/// The complete backups with dated names, the newest last.
+pub fn dated(root: &Path) -> Result<Vec<Archive>, Failure> {
+    let names = file_names(root).map_err(|error| Failure::file(root, &error))?;
+    let names = names.iter().filter(|name| is_dated(name));
+    let mut all: Vec<Archive> = names.flat_map(|name| Archive::open(&root.join(name))).collect();
+    all.sort_by_key(|it| it.manifest.header.moment.unix_ms);
+    Ok(all)
+}
+
 /// Compares the checksums of the files. It does not decompress them.
-fn first_damage(dir: &Path, parts: &[Part]) -> Option<String> {
+pub fn first_damage(dir: &Path, parts: &[Part]) -> Option<String> {
     (0..parts.len()).find_map(|index| read_file(dir, parts, index).err())
 }
 

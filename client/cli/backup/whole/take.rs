@@ -17,12 +17,15 @@ use tokio::time::{Instant, sleep_until};
 
 use super::format::{Header, Manifest, PartEncoder, Record, UNFINISHED_MANIFEST, time_text};
 use super::meter::Meter;
+use super::offsite::Offsite;
 use super::verify::Archive;
 use super::writer::{self, Writer};
 use super::{browse, connect, in_thread, retention, settings, space};
 use crate::common::at_least_one;
 use crate::data::Context;
 use crate::failure::{Failure, print_note};
+use crate::files::{local_path, looks_remote};
+use crate::output::Output;
 
 pub const HELP: &str = "\
 The backup has all records and placement's settings as of one moment. The cluster keeps running, and
@@ -32,9 +35,12 @@ again: it continues if the stores still hold the moment, and otherwise begins ag
 
 The secrets of MQ users stay encrypted. Back up the servers' key file separately.
 
+DIR is on this machine. If --copy-command fails, the backup stays in DIR, and the exit code is 6.
+
 Examples:
   kv backup /backup/before-upgrade
   kv backup --keep 24 --keep-daily 7 /backup/hourly
+  kv backup --keep 24 /backup/hourly --copy-command 'rclone copy \"$BACKUP_PATH\" \"b:$BACKUP_NAME\"'
   kv backup list /backup/hourly
   kv backup verify /backup/before-upgrade";
 
@@ -52,7 +58,7 @@ pub struct Backup {
     #[command(subcommand)]
     command: Option<BackupCommand>,
     /// The directory of the backup; with --keep, the directory of all backups
-    #[arg(required = true, value_name = "DIR")]
+    #[arg(required = true, value_name = "DIR", value_parser = local_path())]
     dir: Option<PathBuf>,
     /// Write the backup into a dated subdirectory of DIR. After a success, keep only the newest N
     /// backups of this cluster there
@@ -64,6 +70,8 @@ pub struct Backup {
     /// Read at most this many MiB of keys and values per second. 0 means no limit
     #[arg(long, value_name = "N", default_value_t = 64)]
     rate_mib: u32,
+    #[command(flatten)]
+    offsite: Offsite,
 }
 
 #[derive(Subcommand, Debug)]
@@ -72,12 +80,14 @@ enum BackupCommand {
     #[command(after_help = "Example:\n  kv backup list /backup/hourly")]
     List {
         /// The directory of all backups, or of one
+        #[arg(value_parser = local_path())]
         dir: PathBuf,
     },
     /// Print the records of a backup. This needs no cluster
     #[command(after_help = "Example:\n  kv backup read /backup/before-upgrade --prefix app/")]
     Read {
         /// The directory of the backup
+        #[arg(value_parser = local_path())]
         dir: PathBuf,
         /// Only the keys that begin with this
         #[arg(long)]
@@ -90,6 +100,7 @@ enum BackupCommand {
     #[command(after_help = "Example:\n  kv backup verify /backup/before-upgrade")]
     Verify {
         /// The directory of the backup
+        #[arg(value_parser = local_path())]
         dir: PathBuf,
     },
 }
@@ -135,6 +146,10 @@ impl Backup {
 
     async fn back_up(&self, root: &Path, cx: &mut Context<'_>) -> Result<(), Failure> {
         let (client, json) = (connect(cx).await?, cx.common.json);
+        if looks_remote(root) {
+            let root = root.display();
+            print_note(json, &format!("{root} is a local directory: see --copy-command"));
+        }
         let _root_lock = writer::lock(root)?;
         let (mut dir, mut _work_lock) = (root.to_owned(), None);
         if self.keep.is_some() {
@@ -147,6 +162,7 @@ impl Backup {
             }
             _work_lock = Some(writer::lock(&dir)?);
         }
+        let copier = self.offsite.prepare(&client, self.keep.map(|_| root), json)?;
         let free_bytes_min = space::free_bytes_min(&client, &dir).await?;
         if let (Some(newest), Some(daily @ 1..), 1..) = (self.keep, self.keep_daily, free_bytes_min)
         {
@@ -162,19 +178,25 @@ impl Backup {
         if let Err(error) = client.report_backup(archive.manifest.header.moment.unix_ms).await {
             print_note(json, &format!("no store has recorded the time of this backup: {error}"));
         }
-        let mut deleted = Vec::new();
-        if let Some(newest) = self.keep {
-            let keep = retention::Keep { newest, daily: self.keep_daily.unwrap_or(0) };
-            let pruned = retention::prune(root, &archive, keep)?;
-            for problem in pruned.damaged {
-                print_note(json, &format!("an older backup does not count: {problem}"));
-            }
-            deleted.extend(pruned.deleted.iter().map(|dir| dir.display().to_string()));
+        // Retention does not depend on the copy: an outage of the other site must not fill this disk.
+        let deleted = self.prune(root, &archive, json);
+        let copied = match copier {
+            Some(copier) => copier.run(&archive).await,
+            None => Ok(Vec::new()),
+        };
+        let printed = print(&archive, &deleted?, copied.as_deref().unwrap_or_default(), cx.out);
+        copied.and(printed)
+    }
+
+    /// Returns the deleted directories.
+    fn prune(&self, root: &Path, archive: &Archive, json: bool) -> Result<Vec<String>, Failure> {
+        let Some(newest) = self.keep else { return Ok(Vec::new()) };
+        let keep = retention::Keep { newest, daily: self.keep_daily.unwrap_or(0) };
+        let pruned = retention::prune(root, archive, keep)?;
+        for problem in pruned.damaged {
+            print_note(json, &format!("an older backup does not count: {problem}"));
         }
-        let (mut object, line) = archive.summary();
-        object["deleted"] = json!(deleted);
-        cx.out.result(&object, &format!("backed up: {line}"))?;
-        deleted.iter().filter(|_| !json).try_for_each(|dir| cx.out.line(&format!("deleted {dir}")))
+        Ok(pruned.deleted.iter().map(|dir| dir.display().to_string()).collect())
     }
 
     /// Completes the backup in `dir`. If a store fails, it continues or takes a new moment.
@@ -289,6 +311,21 @@ impl Backup {
         let (writer, _) = writing.await?;
         in_thread(move || writer.finish()).await
     }
+}
+
+fn print(
+    archive: &Archive,
+    deleted: &[String],
+    copied: &[String],
+    out: &mut Output,
+) -> Result<(), Failure> {
+    let (mut object, line) = archive.summary();
+    let mut lines = vec![format!("backed up: {line}")];
+    for (verb, dirs) in [("deleted", deleted), ("copied", copied)] {
+        object[verb] = json!(dirs);
+        lines.extend(dirs.iter().map(|dir| format!("{verb} {dir}")));
+    }
+    if out.json { out.object(&object) } else { lines.iter().try_for_each(|line| out.line(line)) }
 }
 
 /// `None` for a record of a session, such as a lock: its owner cannot use it in another cluster.

@@ -132,8 +132,8 @@ impl Link {
         let _ = self.finish(SHORT_TIMEOUT, self.stub.clone().release(self.about(moment))).await;
     }
 
-    pub(super) async fn report(&self, unix_ms: u64) -> Answer<pb::LastBackup> {
-        let request = self.client.request(pb::LastBackup { unix_ms });
+    pub(super) async fn report(&self, last: pb::LastBackup) -> Answer<pb::LastBackup> {
+        let request = self.client.request(last);
         self.finish(PREPARE_TIMEOUT, self.stub.clone().report(request)).await
     }
 

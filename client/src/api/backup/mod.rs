@@ -112,8 +112,24 @@ impl Client {
     /// # Errors
     /// If no store has recorded it.
     pub async fn report_backup(&self, unix_ms: u64) -> Result<()> {
+        self.report_to_stores(pb::LastBackup { unix_ms, ..Default::default() }).await
+    }
+
+    /// Tells all stores whether the complete backup of the moment at `unix_ms` was copied to another
+    /// site. They export the times as metrics. Stores before version 0.5 ignore the result.
+    ///
+    /// # Errors
+    /// If no store accepts the report.
+    pub async fn report_backup_copy(&self, unix_ms: u64, is_copied: bool) -> Result<()> {
+        let (copied_unix_ms, copy_failed_unix_ms) =
+            if is_copied { (unix_ms, 0) } else { (0, unix_ms) };
+        let last = pb::LastBackup { unix_ms: 0, copied_unix_ms, copy_failed_unix_ms };
+        self.report_to_stores(last).await
+    }
+
+    async fn report_to_stores(&self, last: pb::LastBackup) -> Result<()> {
         let stores = self.all_stores().await?;
-        let report = |store| async move { Link::open(self, store).await?.report(unix_ms).await };
+        let report = |store| async move { Link::open(self, store).await?.report(last).await };
         latest(join_all(stores.iter().map(report)).await).map(drop)
     }
 

@@ -1,31 +1,40 @@
-//! The times of the recent complete backups. The file `last-backup` in the data directory has them, as
-//! TOML. They are only reported, so a store also starts if the file is damaged.
+//! The times of the recent complete backups, and of their copies to another site. The file
+//! `last-backup` in the data directory has them, as TOML. They are only reported, so a store also starts
+//! if the file is damaged. Version 0.4 ignores the times of copies.
 
+use flotilla_client::pb;
 use flotilla_server::folder::{DataFolder, FolderError};
 use parking_lot::Mutex;
 use prometheus::Gauge;
 use serde::{Deserialize, Serialize};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 const FILE: &str = "last-backup";
 const RECENT_MAX: usize = 100;
 const TIMESTAMP: &str = "flotilla_backup_last_success_timestamp_seconds";
+const COPIED: &str = "flotilla_backup_copy_last_success_timestamp_seconds";
+const COPY_FAILED: &str = "flotilla_backup_copy_last_failure_timestamp_seconds";
 
-#[derive(Default, Serialize, Deserialize)]
+/// Each time is the moment of a backup; 0 = none.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Stored {
     unix_ms: u64,
     /// The newest first.
     #[serde(default)]
     earlier_unix_ms: Vec<u64>,
+    #[serde(default)]
+    copied_unix_ms: u64,
+    #[serde(default)]
+    copy_failed_unix_ms: u64,
 }
 
 pub(super) struct LastBackup {
     /// Locked during a write.
     files: Mutex<DataFolder>,
-    unix_ms: AtomicU64,
-    earlier_unix_ms: Mutex<Vec<u64>>,
+    stored: Mutex<Stored>,
     pub(super) seconds: Gauge,
+    pub(super) copied_seconds: Gauge,
+    pub(super) copy_failed_seconds: Gauge,
 }
 
 impl LastBackup {
@@ -34,48 +43,61 @@ impl LastBackup {
             tracing::warn!(file = FILE, "the time of the last backup cannot be read");
             None
         });
-        let seconds = Gauge::new(TIMESTAMP, "The moment of the last complete backup; 0 = none");
-        let seconds = seconds.expect("a valid metric name");
-        let stored = stored.unwrap_or_default();
-        let earlier_unix_ms = Mutex::new(stored.earlier_unix_ms);
+        let gauge = |name: &str, backup: &str| {
+            let help = format!("The moment of the last {backup}; 0 = none");
+            Gauge::new(name, help).expect("a valid metric name")
+        };
         let last = LastBackup {
             files: Mutex::new(files),
-            unix_ms: AtomicU64::new(0),
-            earlier_unix_ms,
-            seconds,
+            stored: Mutex::default(),
+            seconds: gauge(TIMESTAMP, "complete backup"),
+            copied_seconds: gauge(COPIED, "backup that was copied to another site"),
+            copy_failed_seconds: gauge(COPY_FAILED, "backup whose copy has failed"),
         };
-        last.publish(stored.unix_ms);
+        last.publish(stored.unwrap_or_default());
         last
     }
 
-    /// 0 = none.
-    pub(super) fn unix_ms(&self) -> u64 {
-        self.unix_ms.load(Ordering::Relaxed)
+    pub(super) fn get(&self) -> pb::LastBackup {
+        let Stored { unix_ms, copied_unix_ms, copy_failed_unix_ms, .. } = *self.stored.lock();
+        pb::LastBackup { unix_ms, copied_unix_ms, copy_failed_unix_ms }
     }
 
     /// The newest first.
     pub(super) fn recent_unix_ms(&self) -> Vec<u64> {
-        let all = [self.unix_ms()].into_iter().chain(self.earlier_unix_ms.lock().clone());
+        let stored = self.stored.lock().clone();
+        let all = [stored.unix_ms].into_iter().chain(stored.earlier_unix_ms);
         all.filter(|unix_ms| *unix_ms != 0).take(RECENT_MAX).collect()
     }
 
-    /// Keeps the later time. A client's fast clock must not silence an alert, so a time in the future
-    /// counts as now. Blocks on the disk.
-    pub(super) fn record(&self, unix_ms: u64) -> Result<(), FolderError> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    /// Keeps the later of each time. A client's fast clock must not silence an alert, so a time in the
+    /// future counts as now. Blocks on the disk.
+    pub(super) fn record(&self, report: pb::LastBackup) -> Result<(), FolderError> {
         let files = self.files.lock();
-        let unix_ms = unix_ms.max(self.unix_ms()).min(now.as_millis() as u64);
-        if unix_ms != self.unix_ms() {
-            let stored = Stored { unix_ms, earlier_unix_ms: self.recent_unix_ms() };
-            files.write_toml(FILE, &stored)?;
-            *self.earlier_unix_ms.lock() = stored.earlier_unix_ms;
-            self.publish(unix_ms);
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let later = |known: u64, reported: u64| known.max(reported).min(now.as_millis() as u64);
+        let old = self.stored.lock().clone();
+        let unix_ms = later(old.unix_ms, report.unix_ms);
+        let new = Stored {
+            unix_ms,
+            earlier_unix_ms: match unix_ms == old.unix_ms {
+                true => old.earlier_unix_ms.clone(),
+                false => self.recent_unix_ms(),
+            },
+            copied_unix_ms: later(old.copied_unix_ms, report.copied_unix_ms),
+            copy_failed_unix_ms: later(old.copy_failed_unix_ms, report.copy_failed_unix_ms),
+        };
+        if new != old {
+            files.write_toml(FILE, &new)?;
+            self.publish(new);
         }
         Ok(())
     }
 
-    fn publish(&self, unix_ms: u64) {
-        self.unix_ms.store(unix_ms, Ordering::Relaxed);
-        self.seconds.set(unix_ms as f64 / 1000.0);
+    fn publish(&self, stored: Stored) {
+        self.seconds.set(stored.unix_ms as f64 / 1000.0);
+        self.copied_seconds.set(stored.copied_unix_ms as f64 / 1000.0);
+        self.copy_failed_seconds.set(stored.copy_failed_unix_ms as f64 / 1000.0);
+        *self.stored.lock() = stored;
     }
 }

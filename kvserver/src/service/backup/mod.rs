@@ -93,9 +93,11 @@ impl BackupService {
     #[must_use]
     pub fn metrics(&self) -> Registry {
         let registry = Registry::new();
-        let metrics: [Box<dyn Collector>; 4] = [
+        let metrics: [Box<dyn Collector>; 6] = [
             Box::new(self.views.clone()),
             Box::new(self.last.seconds.clone()),
+            Box::new(self.last.copied_seconds.clone()),
+            Box::new(self.last.copy_failed_seconds.clone()),
             Box::new(self.core.pause.seconds.clone()),
             Box::new(self.core.pause.expired.clone()),
         ];
@@ -250,10 +252,10 @@ impl Backup for BackupService {
 
     async fn report(&self, request: Request<pb::LastBackup>) -> Answer<pb::LastBackup> {
         self.core.check_cluster(request.metadata())?;
-        let (last, unix_ms) = (Arc::clone(&self.last), audited(request).unix_ms);
-        let recorded = off_thread(move || last.record(unix_ms)).await?;
+        let (last, report) = (Arc::clone(&self.last), audited(request));
+        let recorded = off_thread(move || last.record(report)).await?;
         recorded.map_err(|error| Status::internal(error.to_string()))?;
-        Ok(Response::new(pb::LastBackup { unix_ms: self.last.unix_ms() }))
+        Ok(Response::new(self.last.get()))
     }
 
     async fn list_recent(
@@ -266,6 +268,6 @@ impl Backup for BackupService {
 
     async fn get_last(&self, request: Request<pb::LastBackupRequest>) -> Answer<pb::LastBackup> {
         self.core.check_cluster(request.metadata())?;
-        Ok(Response::new(pb::LastBackup { unix_ms: self.last.unix_ms() }))
+        Ok(Response::new(self.last.get()))
     }
 }

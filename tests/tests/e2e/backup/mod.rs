@@ -1,6 +1,7 @@
 //! Backups that are safe to restore, as described in docs/guides/backup.md: the folders of all
 //! processes together, or the records of a dump.
 
+mod offsite;
 mod reports;
 mod shapes;
 mod whole;
