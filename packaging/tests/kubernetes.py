@@ -250,7 +250,7 @@ class Pod(Host):
         fields = {"metadata.name": self.pod_name}
         for entry in self.container["env"]:
             value = entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
-            self.env[entry["name"]] = value
+            self.env[entry["name"]] = value.replace("$$", "$")
         words = self.container["command"] + self.container["args"]
         words = [re.sub(r"\$\((\w+)\)", lambda found: self.env[found[1]], word) for word in words]
         self.process = Process(self.inside(*words), self.env)
@@ -265,8 +265,9 @@ class Pod(Host):
             path = entry["mountPath"].lstrip("/")
             (release.image / path).mkdir(parents=True, exist_ok=True)
             bind(volumes[entry["name"]], root / path, writable=not entry.get("readOnly"))
-        (release.image / "proc").mkdir(exist_ok=True)
-        for path in ("etc/hosts", "etc/nsswitch.conf"):
+        for path in ("dev", "proc"):
+            (release.image / path).mkdir(exist_ok=True)
+        for path in ("dev/null", "etc/hosts", "etc/nsswitch.conf"):
             (release.image / path).touch()
             bind(f"/{path}", root / path)
         return root
@@ -281,6 +282,8 @@ class Pod(Host):
         """The directory of a volume. It writes the files of a ConfigMap or a Secret."""
         if source := volume.get("persistentVolumeClaim"):
             return self.claim(release, source["claimName"])
+        if "emptyDir" in volume:
+            return self.claim(release, secrets.token_hex())
         if source := volume.get("secret"):
             data = release.get("secrets", source["secretName"])["data"]
             data = {key: base64.b64decode(value).decode() for key, value in data.items()}

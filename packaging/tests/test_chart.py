@@ -70,6 +70,29 @@ class Values(unittest.TestCase):
             assert text.count("--dry-run") == 1, text
             assert "--yes" not in text
 
+    def test_the_recovery_gets_the_lost_stores(self) -> None:
+        values = "--set=image.repository=a,recovery.survivor=flotilla-0,recovery.name=a"
+        assert "--only-named" not in run("helm", "template", CHART, values)
+        lost = '--set-json=recovery.lostStores=["flotilla-1", 10000002, "host:7110"]'
+        text = run("helm", "template", "flotilla", CHART, "--namespace=mq", values, lost)
+        pod = "flotilla-1.flotilla-peers.mq.svc.cluster.local:7110"
+        assert f'"--lost-stores={pod},10000002,host:7110"' in text, text
+        assert "--only-named" in text
+
+    def test_the_peers_and_their_recovery_hold_the_feature_level(self) -> None:
+        values = "--set=image.repository=a,recovery.survivor=flotilla-0,recovery.name=a"
+        assert "HOLD_FEATURE_LEVEL" not in run("helm", "template", CHART, values)
+        text = run("helm", "template", CHART, f"{values},holdFeatureLevel=5")
+        assert text.count('FLOTILLA_HOLD_FEATURE_LEVEL, value: "5"') == 2, text
+
+    def test_the_copy_command_gets_its_image_and_its_secret(self) -> None:
+        values = "--set=image.repository=a,backup.enabled=true,backup.claimName=c"
+        assert "podFailurePolicy" not in run("helm", "template", CHART, values)
+        copy = json.dumps({"command": 'a "$(HOME)"\nb', "image": "tools:1", "secretName": "s"})
+        text = run("helm", "template", CHART, values, f"--set-json=backup.copy={copy}")
+        for part in (r'"a \"$$(HOME)\"\nb"', "image: tools:1", 'Ref: {name: "s"', "FailJob"):
+            assert text.count(part) == 1, (part, text)
+
     def test_wrong_values_are_named(self) -> None:
         for name, values, message in [
             ("flotilla", "image.repository=", "set image.repository"),
@@ -79,6 +102,9 @@ class Values(unittest.TestCase):
             ("flotilla", "backup.enabled=true", "set backup.claimName"),
             ("flotilla", "recovery.dryRun=true", "set recovery.survivor"),
             ("flotilla", "recovery.dryRun=no", "dryRun"),
+            ("flotilla", "recovery.lostStores={a b}", "lostStores"),
+            ("flotilla", "holdFeatureLevel=4", "holdFeatureLevel"),
+            ("flotilla", "backup.enabled=true,backup.copy.command=a,image.tag=0.4.0", "copy.image"),
             ("flotilla", "backup.keep=0", "keep"),
             ("flotilla", "backup.schedule=daily", "schedule"),
             ("flotilla", "storage.size=100Mi", "size"),
@@ -261,7 +287,8 @@ class Pods(unittest.TestCase):
                 shutil.rmtree(release.claims / f"data-flotilla-{number}")
 
         lose_volumes(1, 2)
-        release.apply(recovery={"name": "first", "survivor": "flotilla-0"}, **values)
+        lost = {"lostStores": ["flotilla-1", "flotilla-2"]}
+        release.apply(recovery={"name": "first", "survivor": "flotilla-0", **lost}, **values)
         assert release.initialize(1) == ""
         assert "recovered" in release.initialize(0)
         release.roll_out()
@@ -306,7 +333,8 @@ class Pods(unittest.TestCase):
     def test_the_job_backs_up_and_the_hook_waits_for_the_quorum(self) -> None:
         release = self.release("backups")
         self.add_certificates(release)
-        backup = {**ON, "claimName": "backups", "keep": 1, "keepHourly": 1}
+        copy = {"command": 'install -D -t "/backups/away/$BACKUP_NAME" "$BACKUP_PATH"/*'}
+        backup = {**ON, "claimName": "backups", "keep": 1, "keepHourly": 1, "copy": copy}
         release.apply(tls={"secretName": "flotilla-tls"}, backup=backup, stopWaitSeconds=3)
         release.roll_out()
         pods = release.pods
@@ -317,7 +345,8 @@ class Pods(unittest.TestCase):
             (kept,) = (release.claims / "backups/flotilla").glob("backup-*")
             names.append(kept.name)
         assert names[0] < names[1]
-        run(self.image / "usr/local/bin/kv", "backup", "verify", kept)
+        for directory in (kept, *(release.claims / "backups/away" / name for name in names)):
+            run(self.image / "usr/local/bin/kv", "backup", "verify", directory)
 
         # The first stop keeps the quorum. The others do not, but their hooks end in time.
         eventually(lambda: check_can_stop(pods[2]))
@@ -326,6 +355,21 @@ class Pods(unittest.TestCase):
             code, output = pods[number].pre_stop()
             assert code in (3, 5), (code, output)
             assert release.delete(number) == 0
+
+    def test_end_wait_releases_a_pod_that_the_quorum_needs(self) -> None:
+        release = self.release("terminating")
+        assert "exec POD -- kv store end-wait" in release.apply()
+        release.roll_out()
+        pods = release.pods
+        eventually(lambda: check_can_stop(pods[2]))
+        assert release.delete(2) == 0
+        hooks = [pods[number].start_hook() for number in (0, 1)]
+        eventually(lambda: pods[1].kv("store", "end-wait"))
+        assert hooks[1].child.wait(PATIENCE) == 3
+        hooks[0].check_running()
+        assert release.delete(1) == 0
+        eventually(lambda: pods[0].kv("store", "end-wait"))
+        assert hooks[0].child.wait(PATIENCE) == 3
 
     def test_the_default_cluster_grows_moves_to_tls_and_shrinks(self) -> None:
         release, service = self.release("plain"), "flotilla.plain.svc.cluster.local"

@@ -314,7 +314,10 @@ class Units(unittest.TestCase):
         first.edit("backup.env", FLOTILLA_PLACEMENT=peers, FLOTILLA_TLS_DIR=tls)
         first.run("sed", "-i", "/^BACKUP_KEEP/s/=.*/=1/", "/etc/flotilla/backup.env")
         first.run("install", "-d", "--mode=700", "/var/lib/flotilla/backup/lost+found")
+        copy = "cp -R $BACKUP_PATH $BACKUP_DIR/copy-of-$BACKUP_NAME"
+        first.edit("backup.env", FLOTILLA_BACKUP_COPY_COMMAND=copy)
         older, newer = back_up(first), back_up(first)
+        first.run("kv", "backup", "verify", f"/var/lib/flotilla/backup/copy-of-{older}")
         assert older < newer
         first.run("kv", "backup", "verify", f"/var/lib/flotilla/backup/{newer}")
 

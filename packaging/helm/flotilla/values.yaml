@@ -14,6 +14,10 @@ replicas: 3
 # auto: peers with empty volumes may create a cluster. Set it to never when the cluster runs.
 bootstrap: auto
 
+# Keeps the cluster at this feature level, so that `helm rollback` to the earlier version works.
+# 5 is the level of version 0.4, and 0 holds nothing. See docs/guides/upgrade.md.
+holdFeatureLevel: 0
+
 # The DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
 
@@ -73,6 +77,7 @@ minReadySeconds: 15
 
 # Before a peer stops, it waits up to this long until every Raft group keeps its quorum without it.
 # The default is a year. 0 turns the check off.
+# To end the wait of a pod that is Terminating: kubectl exec POD -- kv store end-wait
 stopWaitSeconds: 31536000
 
 # A forced recovery, after most peers have lost their volumes. It can lose acknowledged writes.
@@ -81,8 +86,11 @@ recovery:
   dryRun: false
   # Any new name, such as today's date. The recovery runs once for each name.
   name: ""
-  # A pod that still has its volume, such as flotilla-0. Of several, the one with the highest number.
+  # A pod that still has its volume, such as flotilla-0.
   survivor: ""
+  # Optional: the lost stores, as names of pods, store ids or HOST:PORT. The recovery then gives up no
+  # other store. A lost pod that has no DNS name, for example a Pending one, must be in this list.
+  lostStores: []
   # More flags of `kvserver recover-cluster`, such as --create-empty.
   flags: []
 
@@ -106,6 +114,16 @@ backup:
   keepHourly: 24
   # With a schedule: for how many days to also keep the last backup of the day.
   keepDaily: 0
+  # Copies each backup to another site. This needs Kubernetes 1.26.
+  copy:
+    # A command for `sh -e`, such as: rclone copy "$BACKUP_PATH" "remote:flotilla/$BACKUP_NAME"
+    command: ""
+    # The time limit of all copies of one Job.
+    timeoutSeconds: 1800
+    # REPOSITORY:TAG of an image with `kv` and the command's tools. Flotilla's image has no such tool.
+    image: ""
+    # A Secret whose keys become environment variables, for the command's credentials.
+    secretName: ""
   resources:
     requests:
       cpu: 100m

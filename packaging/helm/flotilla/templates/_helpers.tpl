@@ -103,6 +103,17 @@ securityContext:
 {{- ternary 31536000 $wait (and (eq $wait 60) (not (hasKey .Values.tls "nodeName"))) }}
 {{- end }}
 
+{{/* The value of --lost-stores. The name of a pod becomes its address. */}}
+{{- define "flotilla.lostStores" -}}
+{{- range $index, $store := .Values.recovery.lostStores -}}
+{{- if $index }},{{ end -}}
+{{- if not (kindIs "string" $store) }}{{ int64 $store }}
+{{- else if regexMatch "-[0-8]$" $store }}{{ $store }}.{{ include "flotilla.domain" $ }}:7110
+{{- else }}{{ $store }}
+{{- end -}}
+{{- end -}}
+{{- end }}
+
 {{/* What the init container does: dry-run, recover, or nothing. */}}
 {{- define "flotilla.recoveryMode" -}}
 {{- $recovery := .Values.recovery | default dict }}

@@ -33,6 +33,10 @@ env:
     valueFrom: {fieldRef: {fieldPath: metadata.name}}
   # For `kv` in `kubectl exec`. A peer ignores this variable.
   - {name: FLOTILLA_PLACEMENT, value: "127.0.0.1:7110"}
+  {{- with .Values.holdFeatureLevel }}
+  # Version 0.4 ignores this variable, but it would reject a flag or a setting.
+  - {name: FLOTILLA_HOLD_FEATURE_LEVEL, value: {{ quote . }}}
+  {{- end }}
   {{- if .Values.tls.secretName }}
   # For the peer and for `kv`.
   - {name: FLOTILLA_TLS_DIR, value: /etc/flotilla/tls}

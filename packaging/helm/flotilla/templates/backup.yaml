@@ -6,6 +6,13 @@
 {{- $present := dig "spec" "schedule" "" (lookup "batch/v1" "CronJob" .Release.Namespace $backup) }}
 {{- $staysDaily := or (eq $present $daily) (hasPrefix "0.3." .Values.image.tag) }}
 {{- $schedule := .Values.backup.schedule | default (ternary $daily "" $staysDaily) }}
+{{- $copy := .Values.backup.copy | default dict }}
+{{- $container := include "flotilla.container" . | fromYaml }}
+{{- if and $copy.command $copy.image }}
+{{- $_ := set $container "image" $copy.image }}
+{{- else if and $copy.command (regexMatch `^0\.[34]\.` .Values.image.tag) }}
+{{- fail "backup.copy.command needs the kv of version 0.5: set backup.copy.image" }}
+{{- end }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -18,6 +25,12 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
+      {{- if $copy.command }}
+      # With code 6, only the copy has failed. Each retry would replace one more of the older backups.
+      podFailurePolicy:
+        rules:
+          - {action: FailJob, onExitCodes: {operator: In, values: [6]}}
+      {{- end }}
       # No other backup starts while this one runs.
       activeDeadlineSeconds: 43200
       template:
@@ -31,7 +44,7 @@ spec:
           {{- include "flotilla.pod" . | nindent 10 }}
           containers:
             - name: backup
-              {{- include "flotilla.container" . | nindent 14 }}
+              {{- toYaml $container | nindent 14 }}
               command: [kv, backup]
               args:
                 {{- if $schedule }}
@@ -51,10 +64,24 @@ spec:
                 - {name: FLOTILLA_TLS_DIR, value: /etc/flotilla/tls}
                 - {name: FLOTILLA_TLS_NODE_NAME, value: {{ include "flotilla.nodeName" . }}}
                 {{- end }}
+                {{- with $copy.command }}
+                # Kubernetes expands $(NAME), and turns $$ into $.
+                - {name: FLOTILLA_BACKUP_COPY_COMMAND, value: {{ replace "$" "$$" . | toJson }}}
+                - {name: FLOTILLA_BACKUP_COPY_TIMEOUT, value: "{{ $copy.timeoutSeconds | default 1800 }}s"}
+                - {name: HOME, value: /tmp}
+                {{- end }}
+              {{- if and $copy.command $copy.secretName }}
+              # A missing Secret must fail the copy, and not prevent the backup.
+              envFrom:
+                - secretRef: {name: {{ quote $copy.secretName }}, optional: true}
+              {{- end }}
               resources:
                 {{- toYaml .Values.backup.resources | nindent 16 }}
               volumeMounts:
                 - {name: backups, mountPath: /backups}
+                {{- if $copy.command }}
+                - {name: tmp, mountPath: /tmp}
+                {{- end }}
                 {{- if .Values.tls.secretName }}
                 - {name: tls, mountPath: /etc/flotilla/tls, readOnly: true}
                 {{- end }}
@@ -62,6 +89,9 @@ spec:
             - name: backups
               persistentVolumeClaim:
                 claimName: {{ required "set backup.claimName to a volume claim for the backups" .Values.backup.claimName | quote }}
+            {{- if $copy.command }}
+            - {name: tmp, emptyDir: {}}
+            {{- end }}
             {{- include "flotilla.tlsVolume" . | nindent 12 }}
           {{- with .Values.tolerations }}
           tolerations: {{ toJson . }}

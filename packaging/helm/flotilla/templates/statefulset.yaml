@@ -69,6 +69,10 @@ spec:
               : >"$finished"
             {{- end }}
             - recover
+            {{- with include "flotilla.lostStores" $ }}
+            - {{ printf "--lost-stores=%s" . | quote }}
+            - --only-named
+            {{- end }}
             {{- range without ($.Values.recovery.flags | default list) "--dry-run" }}
             - {{ quote . }}
             {{- end }}
@@ -102,7 +106,7 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 2
           {{- if $wait }}
-          # A deleted pod keeps serving until the cluster can do without it.
+          # A deleted pod keeps serving until the cluster can do without it, or until `kv store end-wait`.
           lifecycle:
             preStop:
               exec:
