@@ -19,6 +19,7 @@ use crate::credentials::CredentialArgs;
 use crate::data::DataCommand;
 use crate::doctor::can_stop::CanStop;
 use crate::doctor::{self, Doctor};
+use crate::init::{self, Init};
 use crate::key_groups::KeyGroupsCommand;
 use crate::lock::{self, LockArgs};
 use crate::metadata;
@@ -99,7 +100,7 @@ pub enum Command {
     /// Back up one moment of the whole cluster into a directory, or list, read or verify backups
     #[command(after_help = take::HELP)]
     Backup(take::Backup),
-    /// Restore a backup of `kv backup` into an empty cluster, or one prefix into a running one
+    /// Restore a backup of `kv backup` into an empty cluster, or a part of it into a running one
     #[command(after_help = restore::HELP)]
     Restore(restore::Restore),
     /// Load a dump, or put every record of JSON-lines files
@@ -166,6 +167,9 @@ pub enum Command {
     /// Print or change the members of placement
     #[command(subcommand, after_help = "Example:\n  kv placement members")]
     Placement(PlacementCommand),
+    /// Write the settings and certificates of a new cluster, or create that cluster
+    #[command(after_help = init::HELP)]
+    Init(Init),
     /// Create, renew and inspect the certificates for TLS
     #[command(subcommand, after_help = "Example:\n  kv cert init certs --hosts 10.0.0.1,10.0.0.2")]
     Cert(CertCommand),
@@ -194,12 +198,13 @@ pub struct ShellArgs {
 }
 
 impl Mode {
-    /// `kv cert` must also work while the files that a variable names are missing or invalid.
+    /// `kv cert` and `kv init` must work while the files that a variable names are missing or invalid.
     pub fn uses_credentials(&self) -> bool {
         match self {
             Mode::Command(command) => match &**command {
                 Command::Backup(args) => args.needs_cluster(),
-                other => !matches!(other, Command::Cert(_)),
+                Command::Store(StoreCommand::EndWait(_)) => false,
+                other => !matches!(other, Command::Cert(_) | Command::Init(_)),
             },
             Mode::Shell(_) => true,
             Mode::Completions { .. } => false,

@@ -142,7 +142,7 @@ pub struct Lifetime {
 }
 
 impl Lifetime {
-    fn validity(&self) -> Validity {
+    pub fn validity(&self) -> Validity {
         Validity::lasting(self.valid_for)
     }
 

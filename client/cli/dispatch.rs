@@ -66,10 +66,12 @@ async fn dispatch(command: &Command, cx: &mut Context<'_>) -> Result<(), Failure
         Command::Store(StoreCommand::CanStop(args)) => {
             Box::pin(args.run(common, connector, out)).await
         }
+        Command::Store(StoreCommand::EndWait(args)) => args.run(common.timeout, out).await,
         Command::Store(StoreCommand::Order(command)) => {
             store::execute(&connect().await?, command, out).await
         }
         Command::Placement(command) => placement::execute(&connect().await?, command, out).await,
+        Command::Init(args) => Box::pin(args.run(common, out)).await,
         Command::Cert(command) => command.run(out),
         Command::Auth(command) => command.run(&connect().await?, out).await,
         Command::Admin(AdminCommand::Check(args)) => {

@@ -22,6 +22,7 @@ mod doctor;
 mod failure;
 mod files;
 mod hints;
+mod init;
 mod input;
 mod key_groups;
 mod lock;
@@ -98,6 +99,14 @@ fn usage(error: &clap::Error) -> ExitCode {
 }
 
 async fn run(cli: &Cli) -> Result<(), Failure> {
+    tokio::select! {
+        biased;
+        ended = doctor::end_wait::requested(cli.command.as_stop_check()) => Err(ended),
+        result = run_command(cli) => result,
+    }
+}
+
+async fn run_command(cli: &Cli) -> Result<(), Failure> {
     if let Some(check) = cli.command.as_stop_check() {
         check.wait_for_credentials(&cli.common, || cli.credentials.install()).await?;
     } else if cli.command.uses_credentials() {

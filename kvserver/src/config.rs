@@ -21,7 +21,7 @@ use flotilla_raftstore::transport::grpc::GrpcConfig;
 use flotilla_server::hosts::HostPattern;
 use flotilla_server::requests::SLOW_MS_DEFAULT;
 use flotilla_server::tls::{Mode, TlsSettings};
-use flotilla_server::units;
+use flotilla_server::{sources, units};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -43,6 +43,11 @@ const TABLE_MIB_MAX: i64 = (TABLE_BYTES_MAX >> 20) as i64;
 const CACHE_BYTES_MIN: usize = 16 << 20;
 /// Larger than any disk: the administrator has mistaken the unit.
 const DISK_RESERVE_MIB_MAX: u64 = 1 << 30;
+/// Its flag counts MiB, and the file counts bytes.
+pub(crate) const MEMTABLE_SETTING: &str = "kv.table_bytes_max";
+/// The settings that have neither a flag nor a fixed default.
+pub(crate) const UNSET_IN_TABLES: [&str; 3] =
+    ["kv.cache_bytes_max", "server.connections_max", "server.disk_reserve_mib"];
 
 /// Why the settings cannot be used; every variant names the field and what is allowed.
 #[derive(Debug, thiserror::Error)]
@@ -127,8 +132,8 @@ pub struct RunArgs {
     /// stores, including this one. Each also runs a placement member on its port + 1
     #[arg(long, env = "FLOTILLA_PEERS", value_name = "HOST:PORT[,…]")]
     pub peers: Vec<Addresses>,
-    /// Whether a peer with an empty --dir may create a new cluster. Set it to never when the
-    /// cluster exists [default: auto]
+    /// Whether a peer with an empty --dir may create a new cluster. With never, only
+    /// `kv init --create` permits that [default: auto]
     #[arg(long, env = "FLOTILLA_BOOTSTRAP")]
     pub bootstrap: Option<Bootstrap>,
     /// More host names by which this server's HTTP pages may be requested without TLS,
@@ -153,6 +158,10 @@ pub struct RunArgs {
     #[arg(long, env = "FLOTILLA_KV_TABLE_MIB", value_name = "MIB",
           value_parser = clap::value_parser!(u32).range(..=TABLE_MIB_MAX))]
     pub kv_table_mib: Option<u32>,
+    /// Keep the cluster at this feature level, so that its servers can go back to the earlier
+    /// version. Version 0.4 has level 5. It ignores the variable, but rejects the flag
+    #[arg(long, env = "FLOTILLA_HOLD_FEATURE_LEVEL", value_name = "LEVEL")]
+    pub hold_feature_level: Option<u32>,
     /// The memory in MiB for requests, answers and subscriptions, at least 128. Without this flag,
     /// it is a quarter of the memory that the process may use
     #[arg(long, env = "FLOTILLA_MEMORY_BUDGET_MIB", value_name = "MIB",
@@ -206,6 +215,8 @@ pub struct File {
     /// As `--storage`.
     #[serde(deserialize_with = "unless_empty")]
     pub storage: Option<Storage>,
+    /// As `--hold-feature-level`.
+    pub hold_feature_level: Option<u32>,
     /// As `--memory-budget-mib`.
     pub memory_budget_mib: Option<u64>,
     /// As `--tls-dir`.
@@ -219,6 +230,8 @@ pub struct File {
     pub tls_node_name: Option<String>,
     /// As `--stale-users`.
     pub stale_users: Option<bool>,
+    /// As `--roles-from-start`.
+    pub roles_from_start: Option<bool>,
     /// As `--log-level`.
     #[serde(deserialize_with = "unless_empty")]
     pub log_level: Option<String>,
@@ -381,6 +394,8 @@ pub struct Settings {
     pub labels: Labels,
     /// As asked for; `None` = what the folder holds, RocksDB for a new one.
     pub storage: Option<Storage>,
+    /// The feature level above which the cluster must not rise.
+    pub hold_feature_level: Option<u32>,
     /// The memory budget; `None` = the default.
     pub memory_budget_mib: Option<u64>,
     /// The TLS directory and mode of the whole process.
@@ -433,7 +448,7 @@ impl Settings {
         Settings::merge(args, file)
     }
 
-    fn merge(args: RunArgs, file: File) -> Result<Settings, SettingsError> {
+    pub(crate) fn merge(args: RunArgs, file: File) -> Result<Settings, SettingsError> {
         let missing = |flag, variable, field| SettingsError::Missing { flag, variable, field };
         let dir = args.dir.or(file.dir).ok_or(missing("dir", "DIR", "dir"))?;
         let addr = args.addr.or(file.addr).ok_or(missing("addr", "ADDR", "addr"))?;
@@ -446,6 +461,7 @@ impl Settings {
         }
         let allowed_hosts =
             if args.allowed_hosts.is_empty() { file.allowed_hosts } else { args.allowed_hosts };
+        let hold_feature_level = args.hold_feature_level.or(file.hold_feature_level);
         let peers = addresses(args.peers, file.peers);
         let mut placement = args.placement;
         if !peers.is_empty() && peers::is_exported(&placement) {
@@ -460,6 +476,7 @@ impl Settings {
                     peers::member(&dir, &addr, &advertise, &peers, file.placement_member)
                         .map_err(|e| SettingsError::OutOfRange(format!("peers: {e}")))?;
                 member.allowed_hosts.clone_from(&allowed_hosts);
+                member.hold_feature_level = hold_feature_level;
                 member.bootstrap = args.bootstrap.or(file.bootstrap).unwrap_or_default();
                 (member.members.clone(), Some(member))
             }
@@ -486,12 +503,14 @@ impl Settings {
             allowed_hosts,
             labels,
             storage: args.storage.or(file.storage),
+            hold_feature_level,
             memory_budget_mib: args.memory_budget_mib.or(file.memory_budget_mib),
             tls: args.tls.or(TlsSettings {
                 tls_dir: file.tls_dir,
                 tls_mode: file.tls_mode,
                 tls_node_name: file.tls_node_name,
                 stale_users: file.stale_users,
+                roles_from_start: file.roles_from_start,
             }),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
@@ -518,6 +537,7 @@ impl Settings {
     fn validate(&self) -> Result<(), String> {
         process::level(&self.log_level).map_err(|e| format!("log_level = {e}"))?;
         flotilla_server::budget::check_mib("memory_budget_mib", self.memory_budget_mib)?;
+        flotilla_placement::hold::check(self.hold_feature_level)?;
         self.tls.validate()?;
         self.raft.validate().map_err(|e| format!("raft.{e}"))?;
         self.transport.validate().map_err(|e| format!("transport.{e}"))?;
@@ -569,6 +589,29 @@ fn addresses(flags: Vec<Addresses>, file: Addresses) -> Vec<Address> {
 /// The tables of the file with their defaults, for `--help`.
 #[must_use]
 pub fn tables_help() -> String {
+    let text = default_tables();
+    format!(
+        "The tables of the --config file, with their defaults. A size or a time may have a unit, \
+         as in \"128 MiB\" or \"1.5s\". The table [mq] takes the flags from --rocketmq-addr to \
+         --metering-dir, with _ for -.\n\n{text}"
+    )
+}
+
+/// The name in the file of the flag with this id.
+#[must_use]
+pub fn name_in_file(id: &str) -> String {
+    let mq = flotilla_mq::Settings::augment_args(clap::Command::new("mq"));
+    let is_of_mq = mq.get_arguments().any(|argument| argument.get_id() == id);
+    match id {
+        "log_engine" => "log.engine".to_owned(),
+        "kv_table_mib" => MEMTABLE_SETTING.to_owned(),
+        _ if is_of_mq => format!("mq.{id}"),
+        _ => id.to_owned(),
+    }
+}
+
+/// The tables of the file with their defaults, as TOML.
+pub(crate) fn default_tables() -> String {
     #[derive(Serialize)]
     struct Tables {
         raft: flotilla_raftstore::Config,
@@ -583,7 +626,7 @@ pub fn tables_help() -> String {
     }
     let File { raft, log, kv, transport, limits, watch, check, server, placement_member, .. } =
         File::default();
-    let text = toml::to_string(&Tables {
+    toml::to_string(&Tables {
         raft,
         log,
         kv,
@@ -594,22 +637,22 @@ pub fn tables_help() -> String {
         server,
         placement_member,
     })
-    .expect("plain structs of numbers are TOML");
-    format!(
-        "The tables of the --config file, with their defaults. A size or a time may have a unit, \
-         as in \"128 MiB\" or \"1.5s\". The table [mq] takes the flags from --rocketmq-addr to \
-         --metering-dir, with _ for -.\n\n{text}"
-    )
+    .expect("plain structs of numbers are TOML")
 }
 
 /// Reads and checks the fields of a TOML file.
 pub fn read_file(path: &Path) -> Result<File, SettingsError> {
-    let text = std::fs::read_to_string(path)
+    read_with_text(path).map(|(file, _)| file)
+}
+
+pub(crate) fn read_with_text(path: &Path) -> Result<(File, String), SettingsError> {
+    let text = sources::read_file(path)
         .map_err(|source| SettingsError::Unreadable { path: path.to_owned(), source })?;
-    units::from_toml(&text).map_err(|error| SettingsError::Malformed {
+    let file = units::from_toml(&text).map_err(|error| SettingsError::Malformed {
         path: path.to_owned(),
         reason: one_line(&error, &text),
-    })
+    })?;
+    Ok((file, text))
 }
 
 /// Line number and message. toml's own text has several lines, of which `grep` would find only one.

@@ -9,6 +9,7 @@
 //! ```
 //! What every server process needs (port, signals, log lines) is in `flotilla_server`.
 
+pub mod check;
 pub mod config;
 pub mod directory;
 pub mod disk;

@@ -9,7 +9,8 @@ use flotilla_kvserver::process::{self, start_logging};
 use flotilla_kvserver::recover::{self, RecoverArgs, RecoverError};
 use flotilla_kvserver::recover_cluster::{self, RecoverClusterArgs, RecoveryError};
 use flotilla_kvserver::trust::{self, TrustArgs};
-use flotilla_kvserver::{PROGRAM, node};
+use flotilla_kvserver::{PROGRAM, check, node};
+use flotilla_server::sources::Sources;
 use std::io::{self, Write};
 use tikv_jemalloc_ctl::{background_thread, max_background_threads};
 
@@ -41,11 +42,25 @@ enum Command {
     /// older copy of a running store's directory or belongs to a removed peer.
     #[command(after_long_help = config::tables_help())]
     Run(Box<RunArgs>),
+    /// Check the settings and certificates of a store, and print where each setting comes from.
+    ///
+    /// Give it the flags and variables of `kvserver run`, and run it as the store's user. It only
+    /// reads files, so the store may be running. It prints no secret, and does not check whether the
+    /// ports are free.
+    #[command(after_help = "\
+Example:
+  kvserver check --config /etc/flotilla/store.toml
+
+Exit codes:
+  0  the settings are valid; warnings go to standard error
+  2  the store would not start with them")]
+    Check(Box<RunArgs>),
     /// Recover a cluster that has permanently lost the majority of its stores or peers.
     ///
-    /// Stop one surviving store, and run this with that store's usual settings. Leave all other
-    /// survivors running: a store that does not answer counts as lost. The command prints what may
-    /// be lost, and asks before it changes anything. Afterwards, start the store as usual.
+    /// Stop any surviving store, and run this with that store's usual settings. Leave all other
+    /// survivors running: without --only-named, a store that does not answer counts as lost. Each
+    /// region, and placement, continues from its newest copy on any survivor. The command prints what
+    /// may be lost, and asks before it changes anything. Afterwards, start the store as usual.
     #[command(after_help = "\
 Example:
   kvserver recover-cluster --config /etc/flotilla/store.toml
@@ -132,9 +147,14 @@ impl Failure {
 fn main() {
     PROGRAM.install_panic_hook();
     flotilla_server::build_info::set_commit(flotilla_base::commit!());
-    let result = match Cli::parse().command {
-        Command::Run(args) => run(*args),
-        Command::RecoverCluster(args) => recover_cluster(&args),
+    let (cli, sources) = Sources::parse::<Cli>(config::name_in_file);
+    let explained = |Failure(line, code)| Failure(sources.explain(&line, code), code);
+    let result = match cli.command {
+        Command::Run(args) => run(*args).map_err(explained),
+        Command::Check(args) => {
+            check::run(*args, &sources).map_err(|error| explained(Failure::wrong_usage(&error)))
+        }
+        Command::RecoverCluster(args) => recover_cluster(&args).map_err(explained),
         Command::Recover(args) => recover::run(&args).map_err(|error| match error {
             RecoverError::Wrong(_) => Failure::wrong_usage(&error),
             RecoverError::Failed { .. } => Failure(error.to_string(), 3),

@@ -6,6 +6,7 @@ use flotilla_placement::folder;
 use flotilla_placement::node::{self, Node, NodeError};
 use flotilla_server::process::{self, Program, Stop, start_logging};
 use flotilla_server::reload::{self, Common};
+use flotilla_server::sources::Sources;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -54,7 +55,8 @@ enum Command {
 fn main() {
     PROGRAM.install_panic_hook();
     flotilla_server::build_info::set_commit(flotilla_base::commit!());
-    let args = match Cli::parse().command {
+    let (cli, sources) = Sources::parse::<Cli>(str::to_owned);
+    let args = match cli.command {
         Command::Run(args) => args,
         Command::Trust { dir } => trust(&dir),
     };
@@ -62,7 +64,7 @@ fn main() {
     let settings = match Settings::load(RunArgs::clone(&args)) {
         Ok(settings) => settings,
         // As clap ends where it finds the mistake itself.
-        Err(error) => process::exit_with_message(&format!("error: {error}"), 2),
+        Err(error) => fail(&sources, &error, 2),
     };
     reload::enable(args.config.clone(), &[], move || {
         let Settings { log_level, slow_request_ms, memory_budget_mib, .. } =
@@ -73,12 +75,13 @@ fn main() {
         Ok(()) => process::exit(0),
         Err(error) => {
             let removed = matches!(error.downcast_ref(), Some(NodeError::Removed { .. }));
-            process::exit_with_message(
-                &format!("error: {error}"),
-                if removed { EXIT_REMOVED } else { 1 },
-            )
+            fail(&sources, &error, if removed { EXIT_REMOVED } else { 1 })
         }
     }
+}
+
+fn fail(sources: &Sources, error: &impl std::fmt::Display, code: u8) -> ! {
+    process::exit_with_message(&sources.explain(&format!("error: {error}"), code), code)
 }
 
 fn trust(dir: &Path) -> ! {

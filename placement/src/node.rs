@@ -10,6 +10,7 @@ mod open;
 use crate::config::{Address, Settings};
 use crate::driver::Driver;
 use crate::folder::{Folder, Identity, LockedFolder, REBUILD, UNFINISHED};
+use crate::members::founding::FoundingService;
 use crate::members::join::Newcomer;
 use crate::members::peers::{Peers, newcomer_greeting};
 use crate::members::{GROUP, store_of};
@@ -27,6 +28,7 @@ use crate::service::{MemberState, PlacementService};
 use crate::state_machine::{DumpError, MapStateMachine};
 use crate::status;
 use crate::witness::{RolledBack, Witness};
+use flotilla_client::pb::founding_server::FoundingServer;
 use flotilla_client::pb::kv_server::{KvServer, SERVICE_NAME as KV_SERVICE};
 use flotilla_client::pb::placement_members_server::PlacementMembersServer;
 use flotilla_client::pb::stores_server::StoresServer;
@@ -158,6 +160,8 @@ impl Node {
         let mut early = Routes::from(health.pages()).add_service(witness.service());
         if locked.identity().is_none() {
             early = early.add_service(MembersServer::from_arc(Arc::clone(&newcomer)));
+            let founding = FoundingService::Empty(Arc::clone(&newcomer), health.clone());
+            early = early.add_service(FoundingServer::new(founding));
         }
         flotilla_server::budget::add_descriptors(crate::pb::DESCRIPTORS);
         let router = ServerRouter::new(&health, early);
@@ -393,6 +397,7 @@ fn routes(settings: &Settings, health: &Health, shared: &Arc<MemberState>) -> Ro
     let (status, metrics) = (Arc::clone(shared), Arc::clone(shared));
     let pages = http_pages(health, move || status::json(&status), move || metrics.metrics_text());
     let members = MembersService(Arc::clone(shared));
+    let founding = FoundingServer::new(FoundingService::MemberOf(shared.cluster));
     let addresses = settings.members.iter().chain([&settings.advertise_addr]);
     // With `--peers` the store of this process has the copy.
     if !settings.in_stores {
@@ -410,10 +415,13 @@ fn routes(settings: &Settings, health: &Health, shared: &Arc<MemberState>) -> Ro
         .add_service(MembersServer::new(members.clone()))
         .add_service(PlacementMembersServer::new(members))
         .add_service(shared.witness.service())
+        .add_service(crate::survivor::service(shared))
         .add_service(shared.peers.transport.service())
         .into_axum_router()
         .route_layer(axum::middleware::from_fn_with_state(Arc::clone(shared), to_leader))
-        .merge(Routes::new(user_service()).into_axum_router().reset_fallback())
+        .merge(
+            Routes::new(user_service()).add_service(founding).into_axum_router().reset_fallback(),
+        )
         .merge(crate::console::oxia::routes(settings.advertise_addr.to_string()))
         .merge(crate::console::queues::routes(settings.advertise_addr.to_string()))
         .merge(gateway::routes(health, shared.cluster.to_string(), addresses))

@@ -73,7 +73,8 @@ impl DataFolder {
         })
     }
 
-    fn refuse_foreign(&self) -> Result<(), FolderError> {
+    /// For a folder without its marker: fails if it has somebody else's files.
+    pub fn refuse_foreign(&self) -> Result<(), FolderError> {
         let FolderKind { owner, marker, unfinished, .. } = self.kind;
         // A lock or an unfinished marker is what a start that was cut off leaves.
         let own = [PathBuf::from(LOCK_FILE), Path::new(marker).with_extension(unfinished)];

@@ -2,6 +2,7 @@
 //!
 //! - `process` has log lines, signals and the last message, `folder` the data folder with its lock, and `describe` the
 //!   file that SIGUSR2 asks for. `units` reads a settings file, with units for sizes and times.
+//!   `sources` knows where each setting comes from.
 //! - One port serves gRPC and HTTP/1.1. `connections` accepts as many as the process has file descriptors for. `router`
 //!   answers from the start of the process on: with health pages and refusals until the server takes requests.
 //!   `health` has the phase of a server, and reports it to probes. `gateway` is the JSON API.
@@ -36,6 +37,7 @@ pub mod reload;
 pub mod requests;
 pub mod router;
 mod security_report;
+pub mod sources;
 pub mod tls;
 pub mod units;
 pub mod user_service;
@@ -60,7 +62,11 @@ pub fn start_security(
     if tls::server().is_some() {
         users::users().enable(settings.stale_users.unwrap_or(false));
     }
-    data_dir.map_or(Ok(()), |dir| users::users().open_mark(dir))
+    data_dir.map_or(Ok(()), |dir| users::users().open_mark(dir))?;
+    if settings.roles_from_start == Some(true) {
+        users::users().begin_with_roles();
+    }
+    Ok(())
 }
 
 /// HTTP/1.1 beside gRPC: the pages of `health`, `/status` and `/metrics`; anything else is answered 404. `status` and

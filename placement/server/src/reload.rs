@@ -4,7 +4,7 @@
 //! any. Flags and environment variables still override the file.
 
 use crate::exposition::Exposition;
-use crate::{budget, process, requests, units};
+use crate::{budget, process, requests, sources, units};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -117,18 +117,7 @@ fn read(file: &Path) -> Result<Values, String> {
 
 fn parse(text: &str) -> Result<Values, String> {
     let file: toml::Table = units::from_toml(text).map_err(|error| error.message().to_owned())?;
-    let mut values = Values::new();
-    for (name, value) in file {
-        match value {
-            toml::Value::Table(table) => {
-                values.extend(table.into_iter().map(|(key, it)| (format!("{name}.{key}"), it)));
-            }
-            value => {
-                values.insert(name, value);
-            }
-        }
-    }
-    Ok(values)
+    Ok(sources::by_name(file))
 }
 
 pub(crate) fn expose(out: &mut Exposition) {

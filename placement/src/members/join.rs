@@ -4,6 +4,7 @@
 //! same list, and only the first of them does. Silence proves nothing: the cluster may be down.
 //! Members that expect one of theirs at this address greet it, and are followed even without
 //! `--members`: the first member of a cluster that has grown may still have its old command line.
+//! With `--bootstrap never`, it also needs an administrator's permission (`founding.rs`).
 
 use super::GREETING_INTERVAL;
 use super::peers::{DOWN_AFTER, greet, is_original};
@@ -23,6 +24,8 @@ use tonic::{Request, Response, Status};
 /// How long a newcomer listens for members before it founds a cluster.
 const LISTEN_TIME: Duration = GREETING_INTERVAL.saturating_mul(3);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// A permission to found a cluster must not outlast the command that gave it.
+const PERMISSION_LIFETIME: Duration = Duration::from_secs(3);
 
 /// An address, and who is there.
 type Answer = (String, Result<Greeting, String>);
@@ -31,13 +34,25 @@ type Answer = (String, Result<Greeting, String>);
 pub(crate) struct Newcomer {
     own: Greeting,
     bootstrap: Bootstrap,
+    permitted_at: Mutex<Option<Instant>>,
     /// The address of the last member that expected another one here.
     expected_by: Mutex<Option<(Instant, String)>>,
 }
 
 impl Newcomer {
     pub(crate) fn new(own: Greeting, bootstrap: Bootstrap) -> Newcomer {
-        Newcomer { own, bootstrap, expected_by: Mutex::default() }
+        Newcomer { own, bootstrap, permitted_at: Mutex::default(), expected_by: Mutex::default() }
+    }
+
+    /// Suspends `--bootstrap never` for [`PERMISSION_LIFETIME`].
+    pub(crate) fn permit_founding(&self) {
+        *self.permitted_at.lock() = Some(Instant::now());
+    }
+
+    fn may_found(&self) -> bool {
+        self.bootstrap == Bootstrap::Auto
+            || self.own.recovers
+            || self.permitted_at.lock().is_some_and(|at| at.elapsed() < PERMISSION_LIFETIME)
     }
 
     /// Waits until a cluster has given this process an identity; `None`: it is to found one.
@@ -60,7 +75,7 @@ impl Newcomer {
         let expected_by = self.expected_by.lock().clone();
         let caller = expected_by.filter(|(at, _)| at.elapsed() < DOWN_AFTER).map(|(_, from)| from);
         let answers = greet_all(&self.own, self.own.seeds.iter().chain(&caller)).await;
-        if self.bootstrap == Bootstrap::Never && !self.own.recovers {
+        if !self.may_found() {
             expect_member(&answers)?;
         }
         match choose(&self.own, &answers)? {
@@ -105,7 +120,7 @@ fn expect_member(answers: &[Answer]) -> Result<(), String> {
     let failure = answers.iter().find_map(failure).unwrap_or_default();
     Err(format!(
         "no listed member answers with a cluster{failure}, and --bootstrap is never: start a \
-         member, or list a running one"
+         member, or list a running one; a new cluster waits for `kv init DIR --create`"
     ))
 }
 
@@ -211,6 +226,16 @@ mod tests {
         assert!(why.contains("(c: silent), and --bootstrap is never"), "{why}");
         assert!(expect_member(&[]).is_err());
         assert_eq!(expect_member(&beside_silent(member("b", 1))), Ok(()));
+    }
+
+    #[test]
+    fn a_permission_to_found_expires() {
+        let empty = Newcomer::new(newcomer("a"), Bootstrap::Never);
+        assert!(!empty.may_found());
+        empty.permit_founding();
+        assert!(empty.may_found());
+        *empty.permitted_at.lock() = Some(Instant::now() - PERMISSION_LIFETIME);
+        assert!(!empty.may_found());
     }
 
     #[test]

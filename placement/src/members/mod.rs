@@ -10,6 +10,7 @@
 //! 3. The leader promotes learners that have the map, and removes members whose addresses they have
 //!    taken (`plan.rs`).
 
+pub(crate) mod founding;
 pub(crate) mod join;
 pub(crate) mod peers;
 pub(crate) mod plan;

@@ -87,15 +87,25 @@ impl Files {
 impl TlsSettings {
     /// Checks the settings, and the files that they name. The error begins with the setting's name.
     pub fn validate(&self) -> Result<(), String> {
+        let has_roles = self.roles_from_start == Some(true);
         let Some(dir) = &self.tls_dir else {
             let given = [
                 ("tls_mode", self.tls_mode.is_some()),
                 ("tls_node_name", self.tls_node_name.is_some()),
+                ("roles_from_start", has_roles),
             ];
             let needless = given.into_iter().find(|(_, is_given)| *is_given);
             return needless.map_or(Ok(()), |(name, _)| Err(format!("{name} needs --tls-dir")));
         };
-        self.read(dir, None).map(drop).map_err(|why| format!("tls_dir: {why}"))
+        let (mode, _) = self.read(dir, None).map_err(|why| format!("tls_dir: {why}"))?;
+        if has_roles && mode != Mode::Require {
+            return Err(format!(
+                "roles_from_start needs the TLS mode require, and the mode is {}: change the mode, \
+                 or remove this setting",
+                mode.name()
+            ));
+        }
+        Ok(())
     }
 
     /// Reads the mode and the files. Files that equal those `in_use` are not checked again, so the

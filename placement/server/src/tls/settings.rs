@@ -50,6 +50,10 @@ pub struct TlsSettings {
     /// revocation then does not reach a server that is cut off. Otherwise it serves them for 30 s
     #[arg(long, env = "FLOTILLA_STALE_USERS", value_name = "BOOL")]
     pub stale_users: Option<bool>,
+    /// With true, roles are on in a cluster in which `kv auth` has changed nothing yet. So a new
+    /// cluster is never open. Give it to all servers. It needs the TLS mode require
+    #[arg(long, env = "FLOTILLA_ROLES_FROM_START", value_name = "BOOL")]
+    pub roles_from_start: Option<bool>,
 }
 
 impl TlsSettings {
@@ -61,6 +65,7 @@ impl TlsSettings {
             tls_mode: self.tls_mode.or(file.tls_mode),
             tls_node_name: self.tls_node_name.or(file.tls_node_name),
             stale_users: self.stale_users.or(file.stale_users),
+            roles_from_start: self.roles_from_start.or(file.roles_from_start),
         }
     }
 

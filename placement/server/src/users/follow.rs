@@ -98,7 +98,11 @@ impl Follower {
         let head = self.users.corrected(stored);
         if head != stored && tls_required {
             // New servers and gates have no mark, and learn the mode only from the record.
-            tracing::warn!("the record of the mode is missing or outdated, and roles stay on");
+            if head == Head::first_with_roles() {
+                records::keep_together(&self.kv).await?;
+            } else {
+                tracing::warn!("the record of the mode is missing or outdated, and roles stay on");
+            }
             let unchanged = Txn::new().when(Condition::mod_revision(HEAD, version));
             self.kv.txn(unchanged.then(Op::put(HEAD, head.encode_to_vec()))).await?;
             return Ok(());

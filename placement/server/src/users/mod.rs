@@ -114,6 +114,15 @@ impl Users {
         Ok(())
     }
 
+    /// The setting `roles_from_start`: the server acts as if it had seen a first change that turned
+    /// roles on. So a missing head opens nothing, and every stored change takes precedence.
+    pub(crate) fn begin_with_roles(&self) {
+        if self.last_known.lock().as_ref().is_some_and(|(head, _)| head.sequence > 0) {
+            return;
+        }
+        self.remember(&Mark::new(Head::first_with_roles(), &[]));
+    }
+
     /// Whether other servers may need this one to read the users. They never need a gate.
     pub(crate) fn may_hold_users(&self) -> bool {
         self.mark_file.get().is_some()
@@ -269,6 +278,17 @@ mod tests {
         assert!(!is_on(0));
         users.remember(&Mark::new(Head::new(AuthMode::On, 5), &[]));
         assert_eq!([0, 4, 6].map(is_on), [true, true, false]);
+    }
+
+    #[test]
+    fn roles_from_the_start_yield_to_every_stored_change_and_keep_a_later_mark() {
+        let users = Users::default();
+        let is_on = |sequence| users.corrected(Head::new(AuthMode::Off, sequence)).is_on();
+        users.begin_with_roles();
+        assert_eq!([0, 1, 2].map(is_on), [true, false, false]);
+        users.remember(&Mark::new(Head::new(AuthMode::On, 5), &[]));
+        users.begin_with_roles();
+        assert!(is_on(4));
     }
 
     #[test]

@@ -37,6 +37,11 @@ impl Head {
         Head { format: FORMAT, mode: mode.into(), sequence, users: 0 }
     }
 
+    /// The head of a cluster whose first change has turned roles on.
+    pub(super) fn first_with_roles() -> Head {
+        Head::new(AuthMode::On, 1)
+    }
+
     pub(super) fn is_on(&self) -> bool {
         self.format == FORMAT && self.mode() == AuthMode::On
     }

@@ -2,6 +2,7 @@
 //! pages name exist.
 
 mod commands;
+mod deploy;
 mod example_programs;
 mod links;
 mod shell;
