@@ -6,6 +6,7 @@
 //!
 //! `scan` and `watch` print as they go.
 
+mod delete_range;
 mod flags;
 mod print;
 mod records;
@@ -61,6 +62,7 @@ Deleting several keys is not atomic. `kv txn` deletes keys of one region atomica
 Examples:
   kv delete greeting
   kv delete greeting --if-value hello
+  kv delete --prefix user/ --dry-run
   kv delete --prefix user/
   kv delete --prefix jobs/ --keep-locks --keep-sequences
   kv delete log/2024 --to log/2025")]
@@ -110,7 +112,7 @@ impl DataCommand {
             DataCommand::Put(args) => args.run(cx).await,
             DataCommand::Get(args) => args.run(cx).await,
             DataCommand::Contains(args) => args.run(cx).await,
-            DataCommand::Delete(args) => cx.run(args.call(cx.common)?).await,
+            DataCommand::Delete(args) => args.run(cx).await,
             DataCommand::Scan(args) => args.run(cx).await,
             DataCommand::Append(args) => cx.run(args.call(cx.common)?).await,
             DataCommand::Add(args) => cx.run(args.call(cx.common)?).await,

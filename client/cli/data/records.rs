@@ -11,6 +11,7 @@ use flotilla_client::{Client, Done, Expected, Got, Keep, VALUE_BYTES_MAX, pb};
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::Context;
+use super::delete_range::DeleteRange;
 use super::flags::{Condition, Expiry, Extent, Reading, key_input};
 use crate::common::Common;
 use crate::failure::{Failure, print_note};
@@ -130,6 +131,9 @@ pub struct Delete {
     /// In a prefix or range, do not delete sequences (NAME#seq)
     #[arg(long, requires = "extent")]
     keep_sequences: bool,
+    /// Print the keys of the prefix or range, and delete nothing
+    #[arg(long, requires = "extent", conflicts_with_all = ["more", "condition", "previous"])]
+    dry_run: bool,
     #[command(flatten)]
     condition: Condition,
     /// Print the previous value instead, if there was one
@@ -276,11 +280,15 @@ impl Add {
 }
 
 impl Delete {
-    pub fn call(&self, common: &Common) -> Result<Call, Failure> {
-        if let Some(range) = self.extent.range(common, &self.key)? {
-            let keep = Keep::default().locks(self.keep_locks).sequences(self.keep_sequences);
-            return Ok(Call::DeleteRange { range, force: self.force, keep });
-        }
+    pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
+        let Some(range) = self.extent.range(cx.common, &self.key)? else {
+            return cx.run(self.call(cx.common)?).await;
+        };
+        let keep = Keep::default().locks(self.keep_locks).sequences(self.keep_sequences);
+        DeleteRange { range, force: self.force, keep, dry_run: self.dry_run }.run(cx).await
+    }
+
+    fn call(&self, common: &Common) -> Result<Call, Failure> {
         if !self.more.is_empty() {
             return keys_input(common, &self.key, &self.more).map(Call::DeleteMany);
         }

@@ -44,10 +44,16 @@ impl Keep {
         Keep { sequences, ..self }
     }
 
-    fn keeps(self, key: &[u8]) -> bool {
+    /// Whether a delete of `range` leaves `key`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keeps(self, range: &KeyRange, key: &[u8]) -> bool {
+        // A store protects the users from a delete of a wider range, but not from deletes key by key.
+        let is_user = |key: &[u8]| key.starts_with(crate::auth::PREFIX.as_bytes());
         let is_waiter = || key.windows(WAITER.len()).any(|part| part == WAITER.as_bytes());
         (self.locks && (key.ends_with(LOCK.as_bytes()) || is_waiter()))
             || (self.sequences && key.ends_with(SEQUENCE.as_bytes()))
+            || (self != Keep::default() && is_user(key) && !is_user(&range.start))
     }
 }
 
@@ -89,14 +95,10 @@ impl Client {
         deleted: &mut Deleted,
     ) -> KvResult<()> {
         let reader = self.with_consistency(Consistency::Linearizable);
-        // A store protects the users from a delete of a wider range, but not from deletes key by key.
-        let is_user = |key: &[u8]| key.starts_with(crate::auth::PREFIX.as_bytes());
-        let keeps_users = !is_user(&range.start);
-        let mut scanner = reader.scanner(range.start, range.end).keys_only();
+        let mut scanner = reader.scanner(range.start.clone(), range.end.clone()).keys_only();
         while let Some(page) = scanner.page().await? {
             let keys = page.records.into_iter().map(|record| record.key);
-            let keys: Vec<Bytes> =
-                keys.filter(|key| !(keep.keeps(key) || keeps_users && is_user(key))).collect();
+            let keys: Vec<Bytes> = keys.filter(|key| !keep.keeps(&range, key)).collect();
             for keys in keys.chunks(DELETE_PAGE as usize) {
                 let ops = keys.iter().map(|key| Op::delete(key.clone()).previous().keys_only());
                 self.write_each(ops.collect(), |result| deleted.count(result)).await?;
