@@ -50,6 +50,7 @@ pub use counts::Counts;
 pub use export::Export;
 pub use folder::Folder;
 pub use import::Import;
+pub use split::FILE_PART_BYTES;
 pub use stored::Stored;
 pub use tables::{Codec, Kind};
 

@@ -14,7 +14,7 @@ use super::{Records, coerce, keys};
 use crate::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
 /// A file's own record is cut into pieces of this size.
-const FILE_PART_BYTES: usize = 512 << 10;
+pub const FILE_PART_BYTES: usize = 512 << 10;
 
 /// The records of a broker's files. Errors name the file.
 pub fn split(prefix: &str, broker: &str, contents: Contents) -> Result<Records, String> {

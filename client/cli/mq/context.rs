@@ -61,14 +61,23 @@ pub struct Context<'a> {
     pub servers: &'a [Addresses],
 }
 
+/// A client of `servers`, or of the cluster's stores if there are none.
+pub async fn mq_client(
+    common: &Common,
+    connector: &Connector<'_>,
+    servers: &[Addresses],
+) -> Result<MqClient, Failure> {
+    let servers: Vec<&str> = servers.iter().flatten().map(Address::as_str).collect();
+    let mq = match servers.is_empty() {
+        true => MqClient::of(connector.client(common).await?).await?,
+        false => MqClient::at_cluster(&servers, common.cluster_id.as_deref())?,
+    };
+    Ok(mq.with_timeout(common.timeout))
+}
+
 impl Context<'_> {
     pub async fn mq(&self) -> Result<MqClient, Failure> {
-        let servers: Vec<&str> = self.servers.iter().flatten().map(Address::as_str).collect();
-        let mq = match servers.is_empty() {
-            true => MqClient::of(self.connector.client(self.common).await?).await?,
-            false => MqClient::at_cluster(&servers, self.common.cluster_id.as_deref())?,
-        };
-        Ok(mq.with_timeout(self.common.timeout))
+        mq_client(self.common, self.connector, self.servers).await
     }
 
     pub fn cluster(&self) -> String {

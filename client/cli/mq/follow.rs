@@ -14,7 +14,7 @@ use crate::common::parse_timeout;
 use crate::failure::{Failure, print_note};
 
 /// The client repeats a call after a quarter of its timeout. That must outlast a silent broker.
-const BROKERS_TIMEOUT: Duration = Duration::from_secs(120);
+pub const BROKERS_TIMEOUT: Duration = Duration::from_secs(120);
 const INTERVAL_MS: u64 = 2_000;
 const OFF: &str = "off";
 const OBSERVE: &str = "observe";

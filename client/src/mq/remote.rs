@@ -24,8 +24,13 @@ const ATTEMPTS: u32 = 4;
 /// After each server has failed once.
 const PAUSE: Duration = Duration::from_millis(100);
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Version 0.4 lacks these. Their callers have a fallback, so a call does not wait for an upgrade.
-const OPTIONAL_SERVICES: [&str; 2] = ["/flotilla.mq.v1.BrokerChecks/", "/flotilla.mq.v1.Repairs/"];
+/// Version 0.4 lacks these. Their callers handle that, so a call does not wait for an upgrade.
+const OPTIONAL_SERVICES: &[&str] = &[
+    "/flotilla.mq.v1.BrokerChecks/",
+    "/flotilla.mq.v1.OxiaTransfers/",
+    "/flotilla.mq.v1.Repairs/",
+    "/flotilla.mq.v1.Restores/",
+];
 
 #[derive(Clone)]
 struct Server {

@@ -57,6 +57,10 @@ impl Access {
         if role.is_administrative() {
             request = prepare_admin_call(&caller, &path, request)?;
         }
+        if path == pb::RestoreRecordsRequest::PATH && caller.is_restricted() {
+            let limited = pb::RestoreRecordsRequest { catalog_only: true, ..decode(&request)? };
+            request = limited.encode_to_vec().into();
+        }
         let (subjects, owner) = match role {
             Role::Admin => (Vec::new(), None),
             _ => (subjects_of(&path, &request)?, owner_of_shared(&path, &request)?),
@@ -213,7 +217,7 @@ fn subjects_of(path: &str, request: &Bytes) -> MqResult<Vec<Subject>> {
             commits.dedup();
             commits.iter().map(|commit| cluster(&commit.name)).collect()
         }
-        ("Catalog" | "Offsets" | "Standbys", _)
+        ("Catalog" | "Offsets" | "Restores" | "Standbys", _)
         | ("Election", "ClaimBrokerId" | "JoinBrokerSet") => vec![cluster(&first()?)],
         ("Election", "ListBrokerSets") | ("Registry", "ListBrokers" | "ListRoutes") => {
             let name = Some(first()?).filter(|name| !name.is_empty());
@@ -270,6 +274,7 @@ fn prepare_admin_call(caller: &Caller, path: &str, request: Bytes) -> MqResult<B
         CloneOffsetsRequest { cluster, source, group, topic, dry_run } actor;
         DeleteOffsetsRequest { cluster, group, group_prefix, topic, dry_run } actor;
         SetOffsetPolicyRequest { cluster, group } actor;
+        RestoreRecordsRequest { cluster, replace, dry_run } actor;
         GetUserRequest { tenant, access_key };
         ImportUsersRequest { broker_address, tenant, dry_run };
         ElectMasterRequest { set, id };
@@ -295,6 +300,10 @@ fn prepare_admin_call(caller: &Caller, path: &str, request: Bytes) -> MqResult<B
         DeleteOxiaNamespaceRequest { namespace };
         PrepareOxiaCopyRequest { namespace };
         ImportOxiaRecordsRequest { namespace, shard };
+        BeginOxiaTransferRequest { namespace, dry_run };
+        WriteOxiaTransferRequest { namespace, shard };
+        FinishOxiaTransferRequest { namespace };
+        OpenOxiaNamespaceRequest { namespace };
         FollowPrimaryRequest { cluster, primary };
         PromoteStandbyRequest { cluster, force };
     }

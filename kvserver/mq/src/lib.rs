@@ -34,6 +34,7 @@ pub mod offsets;
 pub mod oxia;
 mod port_settings;
 pub mod registry;
+mod restore;
 mod rocketmq;
 mod rooms;
 pub mod rpc;

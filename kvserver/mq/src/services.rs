@@ -10,6 +10,7 @@ use crate::log::Logs;
 use crate::metering::Metering;
 use crate::offsets::Offsets;
 use crate::registry;
+use crate::restore::Restores;
 use crate::rocketmq::checks::BrokerChecks;
 use crate::rocketmq::controller::Controller;
 use crate::rocketmq::follow::Follow;
@@ -53,6 +54,7 @@ impl Services {
         methods.unary(&Arc::new(context.clone()), describe_server);
         let catalog = Catalog::start(&context, &mut methods);
         let offsets = Offsets::start(&context, &mut methods, &catalog);
+        Restores::start(&context, &mut methods, &catalog, &offsets);
         Logs::start(&context, &mut methods);
         Metering::start(&context, &mut methods)?;
         let auth = Auth::start(&context, &mut methods)?;

@@ -2,11 +2,13 @@
 //!
 //! 1. `take` gets the moment from the stores, and `settings` from placement. `writer` stores both in
 //!    the `format` while there is `space`, and `retention` deletes older backups.
+//!    `offsite` runs the command that copies a backup to another site.
 //! 2. `verify` reads a backup and checks it. `browse` lists backups and prints their records.
 //! 3. `restore` verifies a backup, and applies its `settings`. Then it writes the `records` and the
 //!    `users`. After an interruption, it looks for `changes` that clients have made. The `gate`
 //!    keeps clients out meanwhile.
-//! 4. `prefix` restores some records into a running cluster.
+//! 4. `partial` restores some records into a running cluster: those of a `prefix`, of `queues`, or of an
+//!    Oxia `namespace`.
 //!
 //! The command's task talks to the cluster. Blocking threads compress, write and read the files.
 
@@ -17,7 +19,11 @@ mod format;
 mod format_test;
 pub mod gate;
 pub mod meter;
+mod namespace;
+mod offsite;
+mod partial;
 mod prefix;
+mod queues;
 mod records;
 pub mod restore;
 mod retention;

@@ -42,8 +42,8 @@ enum Outcome {
 impl PrefixRestore {
     pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
         if self.prefix.is_empty() || is_reserved(&self.prefix) {
-            let why = "--prefix must not be empty, nor name the records of users or MQ services: \
-                       only a whole restore has those";
+            let why = "--prefix must not be empty, nor name records below /flotilla-auth/ or /mq-: \
+                       only a whole restore has those. See --cluster and --namespace";
             return Err(Failure::Usage(why.to_owned()));
         }
         let (keys, json) = (KeyRange::prefix(self.prefix.clone()), cx.common.json);
@@ -91,6 +91,9 @@ impl PrefixRestore {
                 json,
                 &format!("{sequences} sequences move ahead by {}", self.sequence_margin),
             );
+        }
+        if ["/mq/", "/oxia/"].iter().any(|it| keys.contains(it.as_bytes())) && left_out > 0 {
+            print_note(json, "the records of services need --prefix /mq/ or --prefix /oxia/");
         }
         let verb = if self.dry_run { "would restore" } else { "restored" };
         cx.out.result(

@@ -27,7 +27,7 @@ use serde_json::json;
 use super::changes::missing_records;
 use super::format::{Record, time_text};
 use super::meter::Meter;
-use super::prefix::PrefixRestore;
+use super::partial::PartArgs;
 use super::records::{Phase, put_all};
 use super::settings::{ShapeArgs, switch_schedulers};
 use super::verify::Archive;
@@ -45,12 +45,14 @@ have its secrets key. If the command is interrupted, run it again: it continues.
 All revisions, and so all fencing tokens, continue above those of the old cluster. Locks and other
 records of sessions are not restored. A record with a time to live gets the time that it had left.
 
-With --prefix, the cluster keeps serving, and only absent keys are written. Locks, expired records,
-and the records of users and MQ services are left out.
+With --prefix, --group, --topic, --cluster or --namespace, the cluster keeps serving, and only absent
+records are written. Locks, expired records and users are left out. Records below /mq/ and /oxia/
+go through their services, and to followed brokers. For these, the command first prints its plan.
 
 Examples:
   kv restore /backup/before-upgrade
   kv restore /backup/before-upgrade --prefix app/ --dry-run
+  kv restore /backup/before-upgrade --group billing --cluster prod
   kv restore --resume-jobs
   kv restore /backup/daily/backup-20260301T020000Z --map-stores 1=1,2=2 --unmet-rules skip";
 
@@ -67,13 +69,10 @@ const OXIA_JOBS: &str = "/mq-oxia-job/";
 pub struct Restore {
     /// The directory of the backup
     #[arg(required_unless_present = "resume_jobs")]
+    #[arg(value_parser = crate::files::local_path())]
     dir: Option<PathBuf>,
-    /// Restore only the absent keys that begin with this, into a running cluster
-    #[arg(long, conflicts_with_all = ["ShapeArgs", "bump_revision", "without_secrets_key", "resume_jobs"])]
-    prefix: Option<String>,
-    /// Print the keys that --prefix would restore, and write nothing
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    part: PartArgs,
     /// Start the restored jobs that contact other systems, such as standbys. Without DIR, do only that
     #[arg(long)]
     resume_jobs: bool,
@@ -92,7 +91,7 @@ pub struct Restore {
     #[arg(long)]
     without_secrets_key: bool,
     /// Do not turn roles on, although they are on in the backup. Everybody can then read the records
-    #[arg(long, conflicts_with = "prefix")]
+    #[arg(long)]
     without_roles: bool,
 }
 
@@ -151,9 +150,7 @@ impl Survey {
 
 impl Restore {
     pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
-        if self.dry_run && self.prefix.is_none() {
-            return Err(Failure::Usage("--dry-run needs --prefix".to_owned()));
-        }
+        let is_partial = self.part.is_partial()?;
         let Some(dir) = &self.dir else {
             if !self.resume_jobs {
                 return Err(Failure::Usage("give the directory of the backup".to_owned()));
@@ -165,11 +162,10 @@ impl Restore {
         let archive = Arc::new(Archive::open(dir)?);
         let age = numbers::age(archive.manifest.header.moment.unix_ms);
         let sequence_margin = self.skip_sequences.unwrap_or(numbers::sequence_margin(age));
-        let Some(prefix) = &self.prefix else {
-            return self.restore_all(archive, sequence_margin, cx).await;
-        };
-        let (prefix, dry_run) = (cx.common.bytes(prefix)?, self.dry_run);
-        PrefixRestore { archive, prefix, age, sequence_margin, dry_run }.run(cx).await
+        match is_partial {
+            true => self.part.run(archive, age, sequence_margin, cx).await,
+            false => self.restore_all(archive, sequence_margin, cx).await,
+        }
     }
 
     async fn restore_all(

@@ -10,7 +10,7 @@ use super::{Catalog, records};
 use crate::context::now_ms;
 use crate::keys;
 use crate::transact::Transact;
-use flotilla_client::mq::{MqError, MqResult, pb};
+use flotilla_client::mq::{ErrorKind, MqError, MqResult, pb};
 use flotilla_client::rocketmq::Import;
 use flotilla_client::{Condition, Op, Txn};
 use futures::future::join_all;
@@ -27,6 +27,8 @@ enum Edit {
     Put(Patch),
     Delete,
     RollBack(Option<u64>),
+    /// The configuration of a backup. A followed master has it already.
+    Restore(String),
     /// It is written already.
     Imported {
         before: String,
@@ -79,6 +81,22 @@ impl Catalog {
         let subject = Subject::new(&request.cluster, Kind::parse(&request.kind)?, &name, &broker)?;
         let edit = Edit::RollBack(request.version);
         self.change(Change { subject, edit, if_version, actor, call_id }).await
+    }
+
+    /// Makes `json` the next version on the subject's broker. Returns `false` if it keeps a present one.
+    pub(crate) async fn restore_config(
+        &self,
+        subject: Subject,
+        json: String,
+        replace: bool,
+        actor: &str,
+    ) -> MqResult<bool> {
+        let (edit, if_version, actor) =
+            (Edit::Restore(json), (!replace).then_some(0), actor.into());
+        match self.change(Change { subject, edit, if_version, actor, call_id: 0 }).await {
+            Err(error) if error.kind == ErrorKind::Conflict => Ok(false),
+            changed => changed.map(|_| true),
+        }
     }
 
     /// Adds to histories and audit logs what a committed import has changed.
@@ -139,13 +157,13 @@ impl Catalog {
         let subject = &change.subject;
         optional_name("actor", &change.actor)?;
         if subject.kind != Kind::Producer
-            && !matches!(change.edit, Edit::Imported { .. })
+            && !matches!(change.edit, Edit::Imported { .. } | Edit::Restore(_))
             && let Some(masters) = self.masters(&subject.cluster).await?
         {
             return self.guard(&subject.cluster, self.change_brokers(&change, &*masters)).await;
         }
         let homes = match change.edit {
-            Edit::Put(_) => self.homes(subject).await?,
+            Edit::Put(_) | Edit::Restore(_) => self.homes(subject).await?,
             _ => Vec::new(),
         };
         let log = AuditLog::new(&subject.cluster, subject.kind);
@@ -379,7 +397,7 @@ impl Change {
                 entries.retain(|_, entry| order(entry) == last);
             }
             _ if exists => entries.retain(|_, entry| entry.version() > 0),
-            Edit::Put(_) => {
+            Edit::Put(_) | Edit::Restore(_) => {
                 let entry =
                     |home: &String| (home.clone(), entries.remove(home).unwrap_or_default());
                 *entries = homes.iter().map(entry).collect();
@@ -407,6 +425,7 @@ impl Change {
             Edit::Put(patch) => ("update", patch.apply(*kind, name, &entry.json)?),
             Edit::Delete => ("delete", String::new()),
             Edit::RollBack(to) => ("rollback", entry.earlier(&what, *to)?),
+            Edit::Restore(json) => ("restore", json.clone()),
             Edit::Imported { .. } => ("import", entry.json.clone()),
         };
         Ok((if json.is_empty() { "delete" } else { action }, json))

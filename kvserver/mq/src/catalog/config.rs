@@ -97,6 +97,11 @@ impl Patch {
     }
 }
 
+/// Checks a complete configuration as a change checks its fields.
+pub fn check_whole(kind: Kind, name: &str, json: &str) -> MqResult<()> {
+    Patch::new(&[], BTreeMap::new(), json)?.apply(kind, name, "").map(drop)
+}
+
 fn check_size(json: &str) -> MqResult<()> {
     match json.len() {
         ..=JSON_BYTES_MAX => Ok(()),

@@ -128,7 +128,8 @@ fn parse(json: &str) -> Value {
     serde_json::from_str(json).unwrap_or_else(|_| json.into())
 }
 
-fn summary(before: &str, after: &str) -> String {
+/// The fields that differ between two configurations.
+pub fn summary(before: &str, after: &str) -> String {
     if before.is_empty() || after.is_empty() {
         return String::new();
     }

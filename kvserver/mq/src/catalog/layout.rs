@@ -74,6 +74,7 @@ impl Kind {
 }
 
 /// A topic or group, on one broker or on all.
+#[derive(Clone)]
 pub struct Subject {
     pub cluster: Cluster,
     pub kind: Kind,

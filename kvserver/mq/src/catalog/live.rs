@@ -9,6 +9,7 @@
 use super::Catalog;
 use super::layout::{Cluster, Kind};
 use crate::keys;
+use bytes::Bytes;
 use flotilla_client::Client;
 use flotilla_client::mq::pb::reset_offsets_request::To;
 use flotilla_client::mq::{MqError, MqResult, pb};
@@ -121,6 +122,22 @@ pub struct Reply {
     pub is_unreachable: bool,
 }
 
+/// Whether a master may get a record of a backup.
+#[derive(PartialEq)]
+pub enum Verdict {
+    /// It has the saved value.
+    Equal,
+    Valid,
+    /// It may get only this offset, in place of the saved one.
+    Offset(i64),
+    /// The broker has the record for its own use.
+    Internal,
+    Refused(String),
+}
+
+/// For each record: the master's value, and the verdict.
+pub type Verdicts = Vec<(Option<Bytes>, Verdict)>;
+
 pub trait Brokers: Send + Sync {
     /// `None` if following is off, or if the queue cluster has no followed broker set. Fails if its
     /// sets are only observed.
@@ -149,6 +166,14 @@ pub trait Masters: Send + Sync {
     fn follows(&self, broker: &str) -> bool;
 
     fn send(&self, broker: String, order: Order) -> BoxFuture<'_, Reply>;
+
+    /// Compares `saved` topics, groups and offsets of the request with those of the set's master.
+    fn check_restore<'a>(
+        &'a self,
+        broker: String,
+        request: &'a pb::RestoreRecordsRequest,
+        saved: Vec<(Bytes, Bytes)>,
+    ) -> BoxFuture<'a, MqResult<Verdicts>>;
 }
 
 impl Catalog {

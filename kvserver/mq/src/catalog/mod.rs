@@ -30,6 +30,7 @@ mod read;
 pub(crate) mod records;
 
 pub(crate) use audit::offsets_change;
+pub(crate) use history::summary;
 
 use crate::context::Context;
 use crate::rpc::Methods;

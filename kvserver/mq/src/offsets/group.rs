@@ -13,6 +13,7 @@ use flotilla_base::planted;
 use flotilla_client::mq::{MqError, MqResult, pb};
 use flotilla_client::{Condition, KeyRange, KeyValue, KvError, Op, Txn, TxnResult};
 use prost::Message;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub const NEWEST: &str = "newest";
@@ -233,6 +234,39 @@ impl<'a> Group<'a> {
             }
         }
         Ok(true)
+    }
+
+    /// Writes the records of offsets that are absent. Returns the keys of the others.
+    pub(super) async fn fill(
+        &self,
+        mut offsets: Vec<(Bytes, Bytes)>,
+        now_ms: u64,
+    ) -> MqResult<BTreeSet<Bytes>> {
+        let mut present = BTreeSet::new();
+        for _ in 0..ATTEMPTS_MAX {
+            let (mut write, mut read) = (self.touch(now_ms), Txn::new());
+            for (key, value) in offsets.clone() {
+                read = read.then(Op::get(key.clone()));
+                write = write.when(Condition::absent(key.clone())).then(Op::put(key, value));
+            }
+            if offsets.is_empty() || self.kv.transact(write).await?.succeeded {
+                return Ok(present);
+            }
+            let found = self.kv.transact(read).await?;
+            present
+                .extend(found.results.iter().flat_map(|it| &it.records).map(|it| it.key.clone()));
+            offsets.retain(|(key, _)| !present.contains(key));
+        }
+        Err(contended(self.name))
+    }
+
+    /// Gives the group at least this generation, unless that would fence its members.
+    pub(super) async fn raise_generation(&self, number: u64, now_ms: u64) -> MqResult<()> {
+        let edit = |rules: &mut Rules| {
+            let before = std::mem::replace(&mut rules.generation.number, number);
+            Ok(before < number && rules.generation.members.is_empty())
+        };
+        self.update(&edit, &[], now_ms).await.map(drop)
     }
 
     pub async fn begin_generation(

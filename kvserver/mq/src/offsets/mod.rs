@@ -16,7 +16,7 @@
 //! ```
 //!
 //! `group` has the transactions. `commit` gathers those of many groups, `operate` resets and deletes,
-//! `policy` keeps the defaults and expires offsets.
+//! `policy` keeps the defaults and expires offsets. `restore` writes those of a backup.
 
 mod commit;
 mod delay;
@@ -26,6 +26,7 @@ mod lag_metrics;
 mod layout;
 mod operate;
 mod policy;
+pub(crate) mod restore;
 mod uncommitted;
 
 pub(crate) use ends::{end_keys, queue_of_end};

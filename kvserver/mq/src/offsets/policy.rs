@@ -29,9 +29,9 @@ const SWEEP_PAUSE_MAX: Duration = Duration::from_secs(600);
 const PAUSE_PER_RECORD: Duration = Duration::from_micros(500);
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct Defaults {
+pub(super) struct Defaults {
     #[prost(message, required, tag = "1")]
-    policy: pb::OffsetPolicy,
+    pub policy: pb::OffsetPolicy,
     /// That the cluster or one of its groups was ever given.
     #[prost(uint64, optional, tag = "2")]
     shortest_retention_ms: Option<u64>,
@@ -230,7 +230,7 @@ impl Offsets {
 }
 
 /// Checks the fields that are set, and names them for the audit log.
-fn describe(policy: &pb::OffsetPolicy) -> MqResult<String> {
+pub(super) fn describe(policy: &pb::OffsetPolicy) -> MqResult<String> {
     let rule = policy.rule.as_deref().map(|rule| match rule {
         NEWEST | FORWARD => Ok(format!("rule {rule}")),
         _ => Err(format!("rule = {rule:?}: give {NEWEST} or {FORWARD}")),

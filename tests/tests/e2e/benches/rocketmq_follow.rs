@@ -118,6 +118,18 @@ async fn a_real_broker_with_acl_is_followed_changed_and_restored_long() -> Resul
     }
     shows("offset lag billing --topic orders --json", &format!(r#""lag":{},"#, sent - 7)).await?;
 
+    let backup = dir.join("backup").display().to_string();
+    let restore = |flag: &str| {
+        let words = ["--timeout=60s", "restore", &backup, "--cluster", Broker::CLUSTER, flag];
+        let said = kv(&cluster.placement_address(), &words);
+        assert!(said.code == 0 && said.out.contains("have confirmed"), "{said:?}");
+    };
+    cluster.kv(&["backup", &backup]);
+    ok("group delete billing");
+    restore("--group=billing");
+    confirms(admin, progress, &format!("orders broker-a 0 {sent} 7")).await?;
+    confirms(admin, "getConsumerConfig -g billing", "retryMaxTimes = 5").await?;
+
     ok("topic delete audit");
     ok("group delete reports");
     admin.run(&format!("exportMetadata -c shop -f {}", dir.display())).await?;
@@ -134,5 +146,10 @@ async fn a_real_broker_with_acl_is_followed_changed_and_restored_long() -> Resul
     confirms(admin, progress, &format!("orders broker-a 0 {sent} 7")).await?;
     confirms(admin, "getConsumerConfig -g billing", "retryMaxTimes = 5").await?;
     shows("follow status", "following").await?;
-    shows("follow drift", "broker-a: 0 differences").await
+    shows("follow drift", "broker-a: 0 differences").await?;
+
+    // The restarted broker has the backup's store. The saved offset counts messages that go with the topic.
+    ok("topic delete orders");
+    restore("--topic=orders");
+    confirms(admin, progress, "orders broker-a 0 0 0").await
 }

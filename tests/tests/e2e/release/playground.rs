@@ -32,6 +32,28 @@ pub(super) fn restore_backup(version: Fixtures, check_additions: fn(&Playground)
     kv(&cluster, &["restore", backup.to_str().unwrap()]);
     check_content(&cluster);
     check_additions(&cluster);
+
+    let list = ["mq", "offset", "list", "GID_order_settle"];
+    let before = kv(&cluster, &list).out;
+    kv(&cluster, &["mq", "offset", "delete", "GID_order_settle"]);
+    kv(&cluster, &["restore", backup.to_str().unwrap(), "--group", "GID_order_settle"]);
+    assert_eq!(kv(&cluster, &list).out, before);
+}
+
+#[test]
+fn a_queue_cluster_of_a_backup_is_restored_into_a_running_cluster_long() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup");
+    super::V0_3.unpack("playground/backup", &backup);
+    let backup = backup.to_str().unwrap();
+    let cluster = Playground::start(&dir.path().join("cluster"), &["--stores=1", "--regions=1"]);
+    until(WAIT_MAX, || cluster.kv(&["mq", "topic", "put", "own"]).code == 0).unwrap();
+    kv(&cluster, &["restore", backup, "--cluster", "default", "--json"]);
+    let restored = kv(&cluster, &["scan", "--prefix", "/mq/"]).out;
+    let restored = std::collections::BTreeSet::from_iter(restored.lines());
+    let saved = kv(&cluster, &["backup", "read", backup, "--prefix", "/mq/"]).out;
+    assert!(saved.lines().count() > 20_000);
+    assert_eq!(saved.lines().find(|line| !restored.contains(line)), None);
 }
 
 fn check_content(cluster: &Playground) {

@@ -8,7 +8,8 @@
 //! - `marks` stores confirmed changes and doubts. A set with doubts, or whose master rejects a record, is
 //!   *held*, and `drift` lets an administrator decide.
 //! - `inherit` fills a new set. `plugin` has the requests for a master with Flotilla's jar.
-//! - `push` runs on any server. It sends the catalog's changes with `requests`.
+//! - `push` runs on any server. It sends the catalog's changes with `requests`. `backup` checks those of a
+//!   restore first.
 //!
 //! | key under `/mq-follow/` | value |
 //! |---|---|
@@ -24,6 +25,7 @@
 //! | `job/follow` | the lock of the gate that follows |
 //! | `lock/CLUSTER` | the lock for changes of topics and groups |
 
+mod backup;
 mod copies;
 mod deletion;
 mod drift;

@@ -1,10 +1,10 @@
 //! Sends the changes of the catalog to the masters.
 
 use super::master::Connected;
-use super::{Follow, NO_MASTER, READS_MAX, SetName, journal, requests};
+use super::{Follow, NO_MASTER, READS_MAX, SetName, backup, journal, requests};
 use crate::catalog::config::same_settings;
 use crate::catalog::layout::Kind;
-use crate::catalog::live::{self, Brokers, Masters, Mode, Order, Reply, Setting};
+use crate::catalog::live::{self, Brokers, Masters, Mode, Order, Reply, Setting, Verdicts};
 use crate::context::now_ms;
 use crate::rocketmq::import::broker::GROUPS;
 use crate::rocketmq::repair::{Difference, Doubts, Mark, Master, Reason, offset_value, text};
@@ -22,7 +22,7 @@ use tokio::sync::Semaphore;
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// How many replaced configurations a mark remembers.
 const EARLIER_MAX: usize = 8;
-const REASON: &str = "a change through `kv mq` or the catalog's API";
+const REASON: &str = "a change through `kv mq`, `kv restore` or the catalog's API";
 
 struct Locked {
     follow: Arc<Follow>,
@@ -91,6 +91,28 @@ impl Masters for Locked {
 
     fn follows(&self, broker: &str) -> bool {
         self.sets.contains_key(broker)
+    }
+
+    fn check_restore<'a>(
+        &'a self,
+        broker: String,
+        request: &'a pb::RestoreRecordsRequest,
+        saved: Vec<(Bytes, Bytes)>,
+    ) -> BoxFuture<'a, MqResult<Verdicts>> {
+        Box::pin(async move {
+            let status = self.sets.get(&broker).cloned().unwrap_or_default();
+            let (follow, set) =
+                (&self.follow, &SetName { cluster: status.cluster.clone(), broker });
+            let _read = self.reads.acquire().await;
+            let check = async {
+                let master = &mut follow.connect(set, &status.address).await?;
+                let (copy, doubts) = (follow.source_of(set).await?, follow.doubts(set).await?);
+                check_copy(&status, copy.trusts(&master.process), &doubts)?;
+                backup::check(set, master, copy.source.id, request, saved).await
+            };
+            let checked = tokio::time::timeout(TIMEOUT, check).await;
+            checked.map_err(|_| MqError::unavailable(format!("it took over {TIMEOUT:?}")))?
+        })
     }
 
     fn send(&self, broker: String, order: Order) -> BoxFuture<'_, Reply> {

@@ -26,4 +26,5 @@ pub use records::{
     BROADCAST_SUFFIX, Difference, Records, SetName, json, number, offset_value, text,
 };
 pub use survivors::Reference;
+pub(crate) use survivors::Survivors;
 pub use verdict::{Action, Reason};

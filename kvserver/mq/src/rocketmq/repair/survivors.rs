@@ -29,7 +29,7 @@ pub enum Reference {
     Before(u64),
 }
 
-pub(super) struct Survivors<'a, M> {
+pub(crate) struct Survivors<'a, M> {
     pub master: &'a mut M,
     reference: &'a Reference,
     status: Status,

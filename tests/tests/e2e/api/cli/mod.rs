@@ -10,6 +10,7 @@ mod incidents;
 mod lock;
 mod restore;
 mod shell;
+mod undo;
 
 use flotilla_harness::child::{self, ChildProcess};
 use flotilla_harness::cluster::{Cluster, Options};

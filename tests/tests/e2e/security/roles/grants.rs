@@ -52,9 +52,33 @@ async fn each_job_works_with_its_own_grant_and_can_do_no_more() {
     ] {
         person.gets(line, code, text);
     }
+    a_restore_needs_the_grant_of_its_queue_cluster(&site, &root, &deploy, &confined);
     a_name_outlasts_its_broker(&site, &prod, &staging).await;
     a_token_expires(&site, &root).await;
     a_standby_takes_over(&site).await;
+}
+
+fn a_restore_needs_the_grant_of_its_queue_cluster(
+    site: &Site,
+    root: &Person,
+    deploy: &Person,
+    broker: &Person,
+) {
+    let dir = site.cluster.dir().join("undo").display().to_string();
+    for (person, line, code, text) in [
+        (root, "mq offset commit billing orders 0=5 --cluster prod", 0, ""),
+        (root, "mq offset commit billing orders 0=5 --cluster test", 0, ""),
+        (root, "put /mq/prod/user/ada/default {}", 0, ""),
+        (root, "backup DIR", 0, ""),
+        (root, "delete --prefix /mq/prod/", 0, ""),
+        (broker, "restore DIR --cluster prod", 3, "mq-admin"),
+        (deploy, "restore DIR --cluster test", 3, "mq-admin:test"),
+        (deploy, "restore DIR --cluster prod --actor other", 0, "restored 2 records"),
+        (deploy, "mq audit --cluster prod --by deploy", 0, "restore"),
+        (root, "get /mq/prod/user/ada/default", 1, ""),
+    ] {
+        person.gets(&line.replace("DIR", &dir), code, text);
+    }
 }
 
 async fn a_name_outlasts_its_broker(site: &Site, prod: &str, staging: &str) {
