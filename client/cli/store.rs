@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::common::Setting;
 use crate::doctor::can_stop::{self, CanStop};
+use crate::doctor::end_wait::{self, EndWait};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::progress::Progress;
@@ -23,6 +24,9 @@ pub enum StoreCommand {
     /// Check that every Raft group keeps its quorum without a store, and print how far replicas lag
     #[command(after_help = can_stop::HELP)]
     CanStop(CanStop),
+    /// End the wait of a stop hook, for example in a pod that stays Terminating
+    #[command(after_help = end_wait::HELP)]
+    EndWait(EndWait),
     #[command(flatten)]
     Order(StoreOrder),
 }

@@ -61,7 +61,7 @@ pub struct CanStop {
     #[arg(long)]
     reserve: bool,
     /// For the stop hook of a supervisor: as --reserve, and end the wait if it cannot protect a
-    /// quorum, for example because all other servers have stopped
+    /// quorum, for example because all other servers have stopped. `kv store end-wait` also ends it
     #[arg(long, requires = "wait")]
     hook: Option<Hook>,
     /// The end of `--wait`, from the first attempt on.
@@ -75,7 +75,7 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
 }
 
 #[derive(Clone, Debug)]
-enum Target {
+pub(super) enum Target {
     Id(u64),
     Address(Address),
 }
@@ -150,6 +150,11 @@ impl CanStop {
             progress.show(&format!("waiting: {}", failure.line(false).unwrap_or_default()));
             sleep(RETRY_PAUSE_MIN).await;
         }
+    }
+
+    /// The server that is to stop, if this is a stop hook.
+    pub(super) fn hook_target(&self) -> Option<&Target> {
+        self.hook.map(|_| &self.store)
     }
 
     fn deadline(&self) -> Instant {

@@ -70,7 +70,7 @@ impl Facts<'_> {
 }
 
 /// A time for people, in whole minutes if it is long.
-fn span(seconds: f64) -> humantime::FormattedDuration {
+pub(super) fn span(seconds: f64) -> humantime::FormattedDuration {
     let seconds = seconds.abs() as u64;
     let rounded = if seconds < 120 { seconds } else { seconds / 60 * 60 };
     humantime::format_duration(Duration::from_secs(rounded))

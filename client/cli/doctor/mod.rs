@@ -10,7 +10,9 @@ mod brokers;
 mod bundle;
 pub mod can_stop;
 mod checks;
+mod copies;
 mod details;
+pub mod end_wait;
 mod finding;
 mod gates;
 mod hold;
@@ -20,6 +22,7 @@ mod judging_test;
 mod ledger_ids;
 mod lists;
 mod maps;
+mod namespaces;
 mod planned_stop;
 mod quorum;
 mod status;
@@ -67,7 +70,7 @@ pub struct Doctor {
     /// Keep the keys in the bundle: the bounds of regions, and the prefixes of rules and key groups
     #[arg(long, requires = "bundle")]
     bundle_keys: bool,
-    /// Warn if the last backup is older than this
+    /// Warn if the last backup, or the last one that was copied, is older than this
     #[arg(long, value_name = "TIME", default_value = "26h", value_parser = parse_time)]
     backup_age_max: Duration,
     /// Also check the mqgate processes that have these values of --addr
@@ -91,7 +94,9 @@ impl Doctor {
         );
         let mut findings = checks::run(&survey, &details, self.backup_age_max);
         findings.extend(of_gates);
+        let of_copies = copies::check(&details, self.backup_age_max);
         let optional_checks = [
+            of_copies.is_some().then_some(copies::CHECK),
             (!self.gates.is_empty()).then_some(gates::CHECK),
             of_ledgers.is_some().then_some(ledger_ids::CHECK),
             of_brokers.is_some().then_some(brokers::CHECK),
@@ -99,6 +104,7 @@ impl Doctor {
         findings.extend(of_ledgers.unwrap_or_default());
         findings.extend(of_brokers.unwrap_or_default());
         let survives = survival::confirmed(&details, &Groups::current(&survey));
+        findings.extend(of_copies);
         let worst = findings.iter().map(|finding| finding.severity).max();
         let servers = survey.servers.iter().map(|(name, server)| {
             json!({

@@ -177,7 +177,11 @@ impl RunningStore {
             flotilla_placement::pb::DESCRIPTORS,
             flotilla_raftstore::transport::grpc::DESCRIPTORS,
         ];
-        let mut absent = vec!["flotilla.placement.v1.Members"];
+        let mut absent = vec![
+            "flotilla.kv.v1.Founding",
+            "flotilla.placement.v1.Members",
+            "flotilla.placement.v1.Survivor",
+        ];
         if self.settings.placement_member.is_none() {
             absent.extend(flotilla_placement::relay::services());
         }
