@@ -9,7 +9,7 @@
 //! can read one message at a time beyond the quota, and the service then answers its requests with `Busy`.
 
 use super::account::{Busy, Charge, Retries};
-use super::items::Method;
+use super::items::{Method, first_oxia_key};
 use super::link::{Link, Meter, Paused, Progress};
 use bytes::{Buf, Bytes};
 use flotilla_client::settled_status;
@@ -25,6 +25,8 @@ use tonic::body::Body;
 
 /// The compression flag and the length.
 const PREFIX_BYTES: usize = 5;
+/// So much of an oversized write of Oxia is read, so that the error can name its key.
+const NAMING_BYTES: usize = 320;
 /// How long a message may stall, or wait for memory.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(20);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -219,7 +221,7 @@ impl Intake {
                 let prefix = if partial.bytes.is_empty() { &input[..] } else { &partial.bytes };
                 let Some(length) = announced(prefix) else { return Ok(Ok(None)) };
                 if length - PREFIX_BYTES > method.message_bytes_max {
-                    return Err(too_long(length - PREFIX_BYTES, method.message_bytes_max));
+                    return partial.reject(input, length - PREFIX_BYTES, method).map(|()| Ok(None));
                 }
                 match Unfinished::begin(meter, length, method.is_streaming) {
                     Ok(unfinished) => partial.unfinished = Some(unfinished),
@@ -293,6 +295,23 @@ impl Partial {
         input.advance(count);
     }
 
+    /// Fails for a message of `length`, which is too long. Succeeds if the error needs more input.
+    #[cold]
+    fn reject(&mut self, input: &mut Bytes, length: usize, method: &Method) -> Result<(), Status> {
+        let max = method.message_bytes_max;
+        let mut text = format!("the message is too large: it has {length} bytes, at most {max}");
+        if method.is_oxia_write {
+            self.fill(input, NAMING_BYTES);
+            if self.bytes.len() < NAMING_BYTES {
+                return Ok(());
+            }
+            if let Some(key) = first_oxia_key(&self.bytes[PREFIX_BYTES..]) {
+                text += &format!("; its first key is {:?}", String::from_utf8_lossy(key));
+            }
+        }
+        Err(Status::out_of_range(text))
+    }
+
     /// A message that arrives in one piece is not copied.
     fn take_if_complete(&mut self, input: &mut Bytes) -> Option<Bytes> {
         let length = self.unfinished.as_ref()?.length;
@@ -335,10 +354,6 @@ impl Unfinished {
 fn announced(bytes: &[u8]) -> Option<usize> {
     let [_, length @ ..] = *bytes.first_chunk::<PREFIX_BYTES>()?;
     Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
-}
-
-fn too_long(length: usize, max: usize) -> Status {
-    Status::out_of_range(format!("the message is too large: it has {length} bytes, at most {max}"))
 }
 
 #[cfg(test)]

@@ -47,6 +47,8 @@ pub struct Method {
     /// The client may send more than one message.
     pub(super) is_streaming: bool,
     pub(super) is_between_servers: bool,
+    /// Its requests are Oxia's `WriteRequest`.
+    pub(super) is_oxia_write: bool,
     /// The service itself may have a lower limit.
     pub(super) message_bytes_max: usize,
 }
@@ -83,7 +85,8 @@ impl Method {
             Some("kv") => (false, 8 << 20),
             _ => (false, 64 << 10),
         };
-        Method { request, is_streaming, is_between_servers, message_bytes_max }
+        let is_oxia_write = path.contains(".OxiaClient/Write");
+        Method { request, is_streaming, is_between_servers, is_oxia_write, message_bytes_max }
     }
 
     /// The memory that the items of `message` will take. Fails if that is above the limit.
@@ -99,6 +102,20 @@ impl Method {
                 max >> 20
             ))),
             None => Err(Status::internal("the message is not valid protobuf")),
+        }
+    }
+}
+
+/// The key of the first put, as far as `start` has it. `start` is the beginning of Oxia's `WriteRequest`.
+pub(super) fn first_oxia_key(mut start: &[u8]) -> Option<&[u8]> {
+    loop {
+        match (decode_key(&mut start).ok()?, decode_varint(&mut start).ok()?) {
+            ((1, WireType::LengthDelimited), length) => {
+                return Some(&start[..start.len().min(length as usize)]);
+            }
+            // It skips the shard, and enters the put.
+            ((1, WireType::Varint) | (2, WireType::LengthDelimited), _) => {}
+            _ => return None,
         }
     }
 }
