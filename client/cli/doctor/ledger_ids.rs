@@ -1,12 +1,14 @@
-//! Checks that Pulsar's next ledger id is above its existing ledgers, in each Oxia namespace.
+//! Checks that each Oxia namespace is served, and that Pulsar's next ledger id is above its ledgers.
 
 use flotilla_client::KeyRange;
 use flotilla_client::mq::{MqClient, MqResult, pb};
 use tokio::time::{Instant, timeout_at};
 
 use super::finding::{Finding, Severity};
+use super::namespaces;
 use crate::common::Common;
 use crate::connect::Connector;
+use crate::oxia::target;
 
 pub const CHECK: &str = "pulsar";
 const SHARDS: &str = "/oxia/";
@@ -22,15 +24,20 @@ pub async fn check(common: &Common, connector: &Connector<'_>) -> Option<Vec<Fin
     if !routes.regions.iter().any(|region| region.start.starts_with(SHARDS.as_bytes())) {
         return None;
     }
+    let mut findings = Vec::new();
     let ask = async {
         let mq = MqClient::of(client).await?.with_timeout(common.timeout);
+        let states = target::states(&mq).await?;
+        findings.extend(states.iter().filter_map(|state| namespaces::finding(CHECK, state)));
         MqResult::Ok(mq.check_oxia_ledger_ids(pb::CheckOxiaLedgerIdsRequest {}).await?.problems)
     };
-    Some(match timeout_at(deadline, ask).await {
-        Ok(Ok(problems)) => problems.into_iter().map(too_low).collect(),
-        Ok(Err(error)) => vec![unchecked(&error.message)],
-        Err(_) => vec![unchecked("no answer in time")],
-    })
+    let answer = timeout_at(deadline, ask).await;
+    match answer {
+        Ok(Ok(problems)) => findings.extend(problems.into_iter().map(too_low)),
+        Ok(Err(error)) => findings.push(unchecked(&error.message)),
+        Err(_) => findings.push(unchecked("no answer in time")),
+    }
+    Some(findings)
 }
 
 fn too_low(found: pb::OxiaLedgerIdProblem) -> Finding {

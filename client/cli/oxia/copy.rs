@@ -1,4 +1,5 @@
 //! `kv oxia copy`: copies a namespace shard by shard, and then compares both sides.
+//! The target is served only after that.
 //!
 //! Oxia's protocol does not return partition keys, so a record cannot be assigned to another shard.
 //! Therefore the target gets exactly the hash ranges of the source.
@@ -14,13 +15,12 @@ use prost::Message;
 use serde_json::json;
 
 use super::source::{Shard, Source};
+use super::target::{self, LEDGERS_WARNING, SERVING, Target};
 use super::{CHANGE_TIMEOUT_MIN, inspect};
 use crate::common::Common;
 use crate::failure::{Failure, print_note};
 use crate::output::Output;
 
-const BATCH_BYTES: usize = 256 << 10;
-const BATCH_RECORDS: usize = 1_000;
 const VALUE_BYTES_MAX: usize = 10 << 20;
 
 #[derive(Args, Debug)]
@@ -30,7 +30,7 @@ pub struct CopyArgs {
     /// The target namespace. It is created if it is missing [default: the name of the source]
     #[arg(long, value_name = "NAME")]
     namespace: Option<String>,
-    /// Replace records that the target already has, for example after an interrupted copy
+    /// Replace all records that the target already has. A target in use is never replaced
     #[arg(long)]
     overwrite: bool,
     /// Only compare the source with the target
@@ -82,13 +82,15 @@ impl CopyArgs {
             skip_ephemeral: self.skip_ephemeral,
         };
         let shards = transfer.source.shards(address, name).await?;
-        if !self.verify_only {
+        let Totals { records, index_entries } = if self.verify_only {
+            transfer.verify(&shards).await?
+        } else {
             transfer.check_source(&shards).await?;
-            for (from, to) in shards.iter().zip(transfer.prepare(&shards, self.overwrite).await?) {
-                transfer.copy(from, to.id).await?;
-            }
-        }
-        let Totals { records, index_entries } = transfer.verify(&shards).await?;
+            let url = format!("oxia://{address}/{name}");
+            let target = transfer.begin(url, &shards, self.overwrite, common.json).await?;
+            let note = target::unfinished_note(transfer.namespace);
+            transfer.copy(&shards, &target).await.inspect_err(|_| print_note(common.json, &note))?
+        };
         if index_entries == 0 {
             let note = "the source lists no index entries: if its clients use indexes, the copy lacks them";
             print_note(common.json, note);
@@ -161,42 +163,53 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    async fn prepare(
+    async fn begin(
         &self,
+        source: String,
         shards: &[Shard],
         overwrite: bool,
-    ) -> Result<Vec<pb::OxiaShard>, Failure> {
-        let (name, hash_starts) = (self.namespace, shards.iter().map(|it| it.hash_min).collect());
-        let request = pb::PrepareOxiaCopyRequest { namespace: name.into(), hash_starts };
-        let target = self.mq.prepare_oxia_copy(request).await?;
-        let first =
-            pb::ListOxiaKeysRequest { namespace: name.into(), limit: 1, ..Default::default() };
-        if !overwrite && !self.mq.list_oxia_keys(first).await?.keys.is_empty() {
-            return Err(Failure::refused(format!(
-                "{name} has records: choose another --namespace, or add --overwrite"
-            )));
+        json: bool,
+    ) -> Result<Target<'_>, Failure> {
+        let name = self.namespace;
+        let state = target::state(&self.mq, name).await?.unwrap_or_default();
+        let request = pb::BeginOxiaTransferRequest {
+            namespace: name.to_owned(),
+            hash_starts: shards.iter().map(|it| it.hash_min).collect(),
+            transfer: Some(pb::OxiaTransfer { source, is_restore: false, replaces: true }),
+            ..Default::default()
+        };
+        let check = pb::BeginOxiaTransferRequest { dry_run: true, ..request.clone() };
+        self.mq.begin_oxia_transfer(check).await?;
+        if state.has_records && state.transfer != request.transfer {
+            if !overwrite {
+                return Err(Failure::refused(format!(
+                    "{name} has records: choose another --namespace, or add --overwrite"
+                )));
+            }
+            print_note(json, &format!("replacing {name}: {LEDGERS_WARNING}"));
         }
-        Ok(target.shards)
+        let target = Target::begin(&self.mq, request).await?;
+        // If the source is the target, it no longer answers. Nothing is cleared yet.
+        if state.state == SERVING
+            && let Err(failure) = self.source.records(&shards[0]).await
+        {
+            target.finish().await?;
+            print_note(
+                json,
+                &format!("{name} keeps its records: check that the source is another namespace"),
+            );
+            return Err(failure);
+        }
+        Ok(target)
     }
 
-    async fn copy(&self, from: &Shard, shard: i64) -> Result<(), Failure> {
-        let import = |entries| {
-            let namespace = self.namespace.to_owned();
-            self.mq.import_oxia_records(pb::ImportOxiaRecordsRequest { namespace, shard, entries })
-        };
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        let add = async |entry: pb::OxiaEntry| -> Result<(), Failure> {
-            bytes += entry.encoded_len();
-            batch.push(entry);
-            if bytes >= BATCH_BYTES || batch.len() >= BATCH_RECORDS {
-                import(std::mem::take(&mut batch)).await?;
-                bytes = 0;
-            }
-            Ok(())
-        };
-        self.visit(from, add).await?;
-        import(batch).await?;
-        Ok(())
+    async fn copy(&self, shards: &[Shard], target: &Target<'_>) -> Result<Totals, Failure> {
+        for (from, mut writer) in shards.iter().zip(target.writers()) {
+            self.visit(from, async |entry| writer.add(entry).await).await?;
+            writer.flush().await?;
+        }
+        let totals = self.verify(shards).await?;
+        target.finish().await.map(|_| totals)
     }
 
     /// It reads the source again, so it also finds the writes that the source got during the copy.
@@ -247,6 +260,6 @@ fn digest(entry: pb::OxiaEntry) -> (String, u64) {
 
 fn difference(what: &str) -> Failure {
     Failure::refused(format!(
-        "the target is no copy of the source: {what}. Stop all clients, and copy into an empty namespace"
+        "the target is no copy of the source: {what}. Stop all clients, and copy again"
     ))
 }

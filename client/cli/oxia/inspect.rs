@@ -133,16 +133,18 @@ fn print_session(shard: i64, session: &pb::OxiaSession, out: &mut Output) -> Res
     object["id"] = id.to_string().into();
     object["shard"] = shard.into();
     let state = if session.ended { "ended" } else { "alive" };
-    let mut text = format!(
+    let text = format!(
         "session {id}: {state}, shard {shard}, timeout {timeout_ms} ms, owner {client_identity:?} at {client_address}"
     );
+    out.result(&object, &text)?;
+    if out.json {
+        return Ok(());
+    }
     for key in &session.keys {
-        text += &format!("\n  {}", out.show(key.as_bytes()));
+        let line = format!("  {}", out.show(key.as_bytes()));
+        out.line(&line)?;
     }
-    if session.has_more_keys {
-        text += "\n  (and more keys)";
-    }
-    out.result(&object, &text)
+    if session.has_more_keys { out.line("  (and more keys)") } else { Ok(()) }
 }
 
 pub async fn shards(mq: &MqClient, namespace: &str) -> Result<Vec<pb::OxiaShard>, Failure> {

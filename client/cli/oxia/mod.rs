@@ -2,8 +2,9 @@
 
 mod copy;
 mod edit;
-mod inspect;
-mod source;
+pub mod inspect;
+pub mod source;
+pub mod target;
 
 use std::time::Duration;
 
@@ -16,12 +17,12 @@ use crate::failure::{Failure, print_note};
 use crate::output::{Output, insert_bytes, table};
 
 /// The shortest time limit for creating or deleting a namespace, which splits or clears regions.
-const CHANGE_TIMEOUT_MIN: Duration = Duration::from_secs(120);
+pub const CHANGE_TIMEOUT_MIN: Duration = Duration::from_secs(120);
 const PAGE_KEYS_MAX: u64 = 1_000;
 
 #[derive(Subcommand, Debug)]
 pub enum OxiaCommand {
-    /// Create, list and delete namespaces
+    /// Create, list, open and delete namespaces
     #[command(subcommand, after_help = "Example:\n  kv oxia namespace list")]
     Namespace(NamespaceCommand),
     /// Print the keys directly below a path, or all keys
@@ -88,6 +89,21 @@ pub enum NamespaceCommand {
     /// Print the namespaces
     #[command(after_help = "Example:\n  kv oxia namespace list")]
     List,
+    /// Print the state and the generation of a namespace
+    #[command(after_help = "Example:\n  kv oxia namespace show default")]
+    Show {
+        /// The name
+        name: String,
+    },
+    /// Abandon a copy or a restore, and serve the records that the namespace has
+    #[command(after_help = "Example:\n  kv oxia namespace open default --force")]
+    Open {
+        /// The name
+        name: String,
+        /// Confirm it. Bookies then delete the ledgers that these records lack
+        #[arg(long, required = true)]
+        force: bool,
+    },
     /// Delete a namespace
     #[command(after_help = "Example:\n  kv oxia namespace delete bookkeeper")]
     Delete {
@@ -144,11 +160,24 @@ impl NamespaceCommand {
                     ..Default::default()
                 };
                 let created = patient.create_oxia_namespace(request).await?;
+                // A lost namespace keeps its shards.
+                let shards = created.shards.len();
                 out.result(&json!(created), &format!("created {name}, shards: {shards}"))
             }
             NamespaceCommand::List => {
                 let listed = mq.list_oxia_namespaces(pb::ListOxiaNamespacesRequest {}).await?;
-                print_namespaces(&listed.namespaces, out)
+                // The list must not depend on the regions of the shards.
+                let states = target::states(mq).await;
+                let states = states.inspect_err(|error| print_note(out.json, &error.message)).ok();
+                print_namespaces(&listed.namespaces, states.as_deref(), out)
+            }
+            NamespaceCommand::Show { name } => {
+                let missing = || Failure::Missing(format!("there is no namespace {name}"));
+                print_state(&target::state(mq, name).await?.ok_or_else(missing)?, out)
+            }
+            NamespaceCommand::Open { name, force: _confirmed } => {
+                let request = pb::OpenOxiaNamespaceRequest { namespace: name.clone() };
+                print_state(&patient.open_oxia_namespace(request).await?, out)
             }
             NamespaceCommand::Delete { name, force } => {
                 if !force {
@@ -200,20 +229,46 @@ async fn require_empty(mq: &MqClient, name: &str) -> Result<(), Failure> {
         Ok(_) => Err(Failure::refused(format!("{name} has records: add --force to delete them"))),
         // An earlier deletion may be incomplete.
         Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind == ErrorKind::Refused => {
+            Err(Failure::refused(format!("{}. Add --force to delete it", error.message)))
+        }
         Err(error) => Err(error.into()),
     }
 }
 
-fn print_namespaces(namespaces: &[pb::OxiaNamespace], out: &mut Output) -> Result<(), Failure> {
+fn print_state(state: &pb::OxiaState, out: &mut Output) -> Result<(), Failure> {
+    let pb::OxiaState { namespace, state: word, generation, has_sessions, has_writes, .. } = state;
+    let usage =
+        if word == target::SERVING && (*has_sessions || *has_writes) { ", in use" } else { "" };
+    out.result(&json!(state), &format!("{namespace}: {word}, generation {generation}{usage}"))
+}
+
+fn print_namespaces(
+    namespaces: &[pb::OxiaNamespace],
+    states: Option<&[pb::OxiaState]>,
+    out: &mut Output,
+) -> Result<(), Failure> {
+    let state = |namespace: &pb::OxiaNamespace| match states {
+        _ if namespace.deleting => "deleting",
+        Some(states) => {
+            let found = states.iter().find(|it| it.namespace == namespace.name);
+            found.map_or(target::SERVING, |it| it.state.as_str())
+        }
+        None => "unknown",
+    };
     if out.json {
-        return namespaces.iter().try_for_each(|namespace| out.object(&json!(namespace)));
+        return namespaces.iter().try_for_each(|namespace| {
+            let mut object = json!(namespace);
+            object["state"] = state(namespace).into();
+            out.object(&object)
+        });
     }
     let mut rows = table(&["NAMESPACE", "STATE", "SHARDS", "RETENTION"]);
     for namespace in namespaces {
         let retention = Duration::from_millis(namespace.notifications_retention_ms);
         rows.add_row([
             namespace.name.clone(),
-            (if namespace.deleting { "deleting" } else { "serving" }).to_owned(),
+            state(namespace).to_owned(),
             namespace.shards.len().to_string(),
             humantime::format_duration(retention).to_string(),
         ]);

@@ -36,6 +36,7 @@ pub struct Shard {
 /// A scan of one shard.
 pub struct Records {
     responses: Responses,
+    previous_key: String,
     /// By primary key.
     indexes: BTreeMap<String, Vec<pb::OxiaIndexEntry>>,
 }
@@ -89,6 +90,7 @@ impl Source {
             }
         }
         Ok(Records {
+            previous_key: String::new(),
             responses: self.call(&shard.leader, "RangeScan", &all(false)).await?,
             indexes,
         })
@@ -130,19 +132,20 @@ impl Records {
     /// `None` after the last page.
     pub async fn page(&mut self) -> Result<Option<Vec<pb::OxiaEntry>>, Failure> {
         let Some(page) = self.responses.next::<RecordPage>().await? else { return Ok(None) };
+        for Record { key, .. } in
+            page.records.iter().filter(|it| !it.key.starts_with(INTERNAL_PREFIX))
+        {
+            let previous = std::mem::replace(&mut self.previous_key, key.clone());
+            if shows_natural_order(&previous, key) {
+                return Err(Failure::refused(format!(
+                    "the source lists {previous:?} before {key:?}, so it has the natural key order, and \
+                     Flotilla has only the hierarchical one"
+                )));
+            }
+        }
         let entry = |Record { version, value, key }| pb::OxiaEntry {
             indexes: self.indexes.remove(&key).unwrap_or_default(),
-            record: Some(pb::OxiaRecord {
-                shard: 0,
-                key,
-                value,
-                version_id: version.id,
-                modifications_count: version.modifications_count,
-                created_ms: version.created_ms,
-                modified_ms: version.modified_ms,
-                session: version.session,
-                client_identity: version.client_identity,
-            }),
+            record: Some(version.into_record(key, value)),
             ..Default::default()
         };
         let records = page.records.into_iter().filter(|it| !it.key.starts_with(INTERNAL_PREFIX));
@@ -174,6 +177,14 @@ async fn within<T>(
             _ => Failure::refused(message),
         }
     })
+}
+
+/// Oxia 0.15 to 0.17 do not name their order. In the hierarchical one, the children of a path come before
+/// its deeper keys.
+fn shows_natural_order(previous: &str, key: &str) -> bool {
+    let parent = &key[..key.rfind('/').map_or(0, |at| at + 1)];
+    let is_deeper = previous.strip_prefix(parent).is_some_and(|rest| rest.contains('/'));
+    is_deeper && previous < key && !previous.ends_with("//")
 }
 
 /// `text` is `INDEX/SECONDARY`, the byte 1, and the percent-encoded primary key.
@@ -262,7 +273,7 @@ struct Record {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Version {
+pub struct Version {
     #[prost(int64, tag = "1")]
     id: i64,
     #[prost(int64, tag = "2")]
@@ -272,7 +283,35 @@ struct Version {
     #[prost(fixed64, tag = "4")]
     modified_ms: u64,
     #[prost(int64, optional, tag = "5")]
-    session: Option<i64>,
+    pub session: Option<i64>,
     #[prost(string, optional, tag = "6")]
     client_identity: Option<String>,
+}
+
+impl Version {
+    pub fn into_record(self, key: String, value: Vec<u8>) -> pb::OxiaRecord {
+        pb::OxiaRecord {
+            shard: 0,
+            key,
+            value,
+            version_id: self.id,
+            modifications_count: self.modifications_count,
+            created_ms: self.created_ms,
+            modified_ms: self.modified_ms,
+            session: self.session,
+            client_identity: self.client_identity,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_deeper_key_before_a_child_shows_the_natural_order() {
+        assert!(shows_natural_order("/t/a/b", "/t/b") && shows_natural_order("/t/b", "top"));
+        let hierarchical = ["", "top", "a/", "/a", "/b", "/a/", "/a/z", "/a//", "/b/a", "/a/b/c"];
+        assert!(!hierarchical.windows(2).any(|pair| shows_natural_order(pair[0], pair[1])));
+    }
 }

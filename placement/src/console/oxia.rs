@@ -53,7 +53,14 @@ impl Namespaces {
         let mq = self.mq.get_or_try_init(|| MqClient::of(kv.clone())).await?;
         let namespaces = mq.list_oxia_namespaces(pb::ListOxiaNamespacesRequest {}).await?;
         let KeyRange { start, end } = KeyRange::prefix(SHARDS);
-        Ok(describe(&namespaces.namespaces, &kv.routes_in(start, end).await?.regions))
+        let mut report = describe(&namespaces.namespaces, &kv.routes_in(start, end).await?.regions);
+        let brief = mq.with_timeout(TIMEOUT / 2);
+        if let Ok(found) = brief.list_oxia_states(pb::ListOxiaStatesRequest::default()).await {
+            let states = found.states.iter().take(ROWS_MAX);
+            report["states"] =
+                states.map(|it| json!({"name": it.namespace, "state": it.state})).collect();
+        }
+        Ok(report)
     }
 }
 

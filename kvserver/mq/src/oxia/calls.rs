@@ -6,11 +6,12 @@ use super::failure::{Failure, OxiaResult};
 use super::feed::Feed;
 use super::namespace::or_default;
 use super::operation::{self, KEY_BYTES_MAX, Operation};
+use super::pb::KeyComparisonType::{Floor, Lower};
 use super::queue::Stream;
 use super::read::{self, Scan};
 use super::replies::Replies;
 use super::shards::{Shard, Shards};
-use super::{index_keys, ledger_ids, parts, pb, sequence, session};
+use super::{index_keys, ledger_ids, parts, pb, seal, sequence, session};
 use crate::context::now_ms;
 use bytes::Bytes;
 use flotilla_client::{Client, KeyRange};
@@ -22,7 +23,7 @@ use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use prost::Message;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tonic::Streaming;
 
 /// With so many requests in flight, a write stream is not read.
@@ -38,6 +39,7 @@ pub struct Call {
     pub leader: String,
     /// From the metadata `shard-id`.
     pub stream_shard: Option<i64>,
+    pub used: OnceLock<Arc<Shard>>,
 }
 
 /// Waits for the response to one message of a write stream, and counts the request.
@@ -53,6 +55,20 @@ async fn timed(
 impl Call {
     /// While `requests` exists, the memory budget has the charge for its message.
     pub async fn serve(
+        &self,
+        method: &str,
+        requests: &mut Streaming<Bytes>,
+        trace: &mut Trace,
+    ) -> OxiaResult<()> {
+        let served = self.dispatch(method, requests, trace).await;
+        if let Some(shard) = self.used.get().filter(|it| served.is_err() && it.guard.is_fenced()) {
+            // This fails with the reason if the shard is no longer served.
+            self.shards.get(shard.layout.shard, false).await?;
+        }
+        served
+    }
+
+    async fn dispatch(
         &self,
         method: &str,
         requests: &mut Streaming<Bytes>,
@@ -124,8 +140,17 @@ impl Call {
     /// The shard, if the caller may use it.
     async fn shard(&self, id: Option<i64>) -> OxiaResult<Arc<Shard>> {
         let id = id.ok_or_else(|| Failure::Invalid("the call names no shard".to_owned()))?;
-        let shard = self.shards.get(id).await?;
+        let shard = self.shards.get(id, false).await?;
         self.check_grant(&shard.namespace.name)?;
+        let _ = self.used.set(Arc::clone(&shard));
+        Ok(shard)
+    }
+
+    async fn shard_to_write(&self, id: Option<i64>) -> OxiaResult<Arc<Shard>> {
+        let shard = self.shard(id).await?;
+        if !shard.guard.is_admitted(true) {
+            self.shards.get(shard.layout.shard, true).await?;
+        }
         Ok(shard)
     }
 
@@ -140,7 +165,7 @@ impl Call {
         shard.read(read).await
     }
 
-    /// Runs a long call until its namespace is deleted or its caller loses the grant.
+    /// Runs a long call until its shard is fenced or its caller loses the grant.
     async fn while_allowed(
         &self,
         shard: &Shard,
@@ -151,7 +176,7 @@ impl Call {
         tokio::select! {
             biased;
             denial = denied => Err(denial.into()),
-            () = shard.deleted() => Err(Failure::ShardNotFound(shard.layout.shard)),
+            () = shard.guard.fenced() => Err(seal::changed()),
             ended = call => ended,
         }
     }
@@ -160,7 +185,7 @@ impl Call {
     async fn assignments(&self, request: pb::ShardAssignmentsRequest) -> OxiaResult<()> {
         let name = or_default(&request.namespace);
         self.check_grant(name)?;
-        let first = self.shards.first_of(name).await?;
+        let first = self.shards.one_of(name).await?;
         self.client().record_use(&first.namespace);
         let assignments = first.namespace.describe().shards.into_iter().map(|shard| {
             let hashes = pb::HashRange {
@@ -180,15 +205,16 @@ impl Call {
         };
         let namespaces = [(name.to_owned(), shards)].into();
         self.replies.send(&pb::ShardAssignments { namespaces }).await?;
-        match self.while_serving(&first, std::future::pending()).await {
-            Err(Failure::ShardNotFound(_)) => Err(Failure::NamespaceNotFound(name.to_owned())),
-            ended => ended,
+        let ended = self.while_serving(&first, std::future::pending()).await;
+        if first.guard.is_fenced() {
+            self.shards.one_of(name).await?;
         }
+        ended
     }
 
     async fn write(&self, message: Bytes) -> OxiaResult<()> {
         let (bytes, request) = (message.len(), decode::<pb::WriteRequest>(message)?);
-        let (shard, stream) = (self.shard(request.shard).await?, self.stream());
+        let (shard, stream) = (self.shard_to_write(request.shard).await?, self.stream());
         let response = self.submit(&shard, &stream, request, bytes).await?;
         self.replies.send(&response.await?).await
     }
@@ -209,7 +235,14 @@ impl Call {
                 self.audit(shard, "delete range", &range.start_inclusive, &range.end_exclusive);
             }
             parts::stage(self.kv(), &shard.layout, operation).await?;
-            ledger_ids::protect(self.kv(), &shard.namespace, &shard.layout, operation).await?;
+            ledger_ids::protect(
+                self.kv(),
+                &*shard.guard,
+                &shard.namespace,
+                &shard.layout,
+                operation,
+            )
+            .await?;
         }
         let (request, response) = stream.request(operations, Some(Arc::new(memory)));
         shard.submit(request);
@@ -229,7 +262,7 @@ impl Call {
 
     /// A stop, or a request that is not valid, ends the stream, after the earlier requests are answered.
     async fn write_stream(&self, requests: &mut Streaming<Bytes>) -> OxiaResult<()> {
-        let (shard, stream) = (self.shard(self.stream_shard).await?, self.stream());
+        let (shard, stream) = (self.shard_to_write(self.stream_shard).await?, self.stream());
         let (shard, stream) = (&*shard, &stream);
         self.client().record_use(&shard.namespace);
         let series = self.shards.metrics.series("Write");
@@ -275,9 +308,12 @@ impl Call {
         while !gets.is_empty() {
             let wave = self.shards.gets.join().await;
             let page = self
-                .page(&shard, read::answer_with(self.kv(), &shard.layout, gets, &shard.cache))
+                .page(&shard, read::answer_with(&*shard.guard, &shard.layout, gets, &shard.cache))
                 .await?;
             drop(wave);
+            if matches!(gets[0].comparison_type(), Floor | Lower) {
+                shard.guard.confirm().await?;
+            }
             gets = &gets[page.len()..];
             self.shards.metrics.reads.inc_by(page.len() as u64);
             let message = |gets| pb::ReadResponse { gets };
@@ -290,7 +326,7 @@ impl Call {
         let (shard, end_inclusive) = (self.shard(request.shard).await?, request.end_inclusive);
         let message = move |keys| pb::ListResponse { keys, end_inclusive };
         let (mut scan, mut is_empty) = (Scan::new(&shard.layout, &request), true);
-        while let Some(page) = self.page(&shard, scan.keys(self.kv())).await? {
+        while let Some(page) = self.page(&shard, scan.keys(&*shard.guard)).await? {
             is_empty &= page.is_empty();
             self.replies.send_page(page, String::len, message).await?;
         }
@@ -301,7 +337,7 @@ impl Call {
         {
             let mut rest = Some(KeyRange::prefix(shard.layout.all_index_entries()));
             while let Some(page) =
-                self.page(&shard, index_keys::next(self.kv(), &shard.layout, &mut rest)).await?
+                self.page(&shard, index_keys::next(&*shard.guard, &shard.layout, &mut rest)).await?
             {
                 self.replies.send_page(page, String::len, message).await?;
             }
@@ -322,7 +358,8 @@ impl Call {
         }
         let message = move |records| pb::RangeScanResponse { records, end_inclusive };
         let (mut scan, mut is_empty) = (Scan::new(&shard.layout, &request), true);
-        while let Some(page) = self.page(&shard, scan.records(self.kv(), &shard.layout)).await? {
+        while let Some(page) = self.page(&shard, scan.records(&*shard.guard, &shard.layout)).await?
+        {
             is_empty &= page.is_empty();
             self.replies.send_page(page, pb::GetResponse::encoded_len, message).await?;
         }
@@ -334,14 +371,14 @@ impl Call {
     }
 
     async fn create_session(&self, request: pb::CreateSessionRequest) -> OxiaResult<()> {
-        let shard = self.shard(Some(request.shard)).await?;
-        let session_id = rand::random_range(1..=i64::MAX);
+        let shard = self.shard_to_write(Some(request.shard)).await?;
+        let session_id = session::new_id(shard.guard.generation());
         let owner = session::Owner {
             identity: operation::shown(&request.client_identity).to_owned(),
             address: self.connection.peer().address.to_string(),
             timeout_ms: request.session_timeout_ms,
         };
-        session::create(self.kv(), &shard.layout, session_id, &owner).await?;
+        session::create(&*shard.guard, &shard.layout, session_id, &owner).await?;
         self.client().record_session(&shard.namespace, session_id);
         self.replies.send(&pb::CreateSessionResponse { session_id }).await
     }
@@ -367,7 +404,7 @@ impl Call {
         match feed.page_after(offset).await? {
             Some(shared) => Ok(shared),
             None => self
-                .page(shard, change_log::read(self.kv(), &shard.layout, offset))
+                .page(shard, change_log::read(&*shard.guard, &shard.layout, offset))
                 .await
                 .map(Arc::new),
         }
@@ -377,7 +414,7 @@ impl Call {
         let shard = self.shard(Some(request.shard)).await?;
         // The Java client writes without waiting for the first batch, so this read must not wait.
         let start = request.start_offset_exclusive;
-        let first = change_log::first_batch(self.kv(), &shard.layout, start, now_ms()).await?;
+        let first = change_log::first_batch(&*shard.guard, &shard.layout, start, now_ms()).await?;
         // A negative offset asks for all that the log still has, so that client has no outdated cache.
         if first.timestamp == 0 && start.is_some_and(|start| start >= 0) {
             let (client, id) = (self.connection.peer().address, shard.layout.shard);
@@ -417,7 +454,7 @@ impl Call {
         }
         let (layout, feed) = (&shard.layout, shard.feed(self.kv()));
         let follow = async {
-            let highest = sequence::highest(self.kv(), layout, name);
+            let highest = sequence::highest(&*shard.guard, layout, name);
             let (mut update, mut offset) = shard.read(highest).await?;
             loop {
                 if let Some(highest_sequence_key) = update {

@@ -92,7 +92,7 @@ pub fn last_offset(revision: u64) -> i64 {
 }
 
 /// The empty batch with which a stream begins: at `start`, or at the present offset. If the log is
-/// trimmed beyond `start`, the batch is at the log's beginning, and its timestamp is 0.
+/// trimmed beyond `start`, or never had it, the batch is at the log's beginning, and its timestamp is 0.
 pub async fn first_batch(
     kv: &dyn Kv,
     layout: &Layout,
@@ -101,11 +101,22 @@ pub async fn first_batch(
 ) -> OxiaResult<pb::NotificationBatch> {
     let result = kv.transact(Op::get(layout.trimmed()).into()).await?;
     let (trimmed, present) = (trimmed_in(&result)?, last_offset(result.revision));
-    let (offset, timestamp) = match start.map_or(present, |start| start.clamp(BEGINNING, present)) {
-        offset if offset < trimmed => (trimmed, 0),
+    let (offset, timestamp) = match start.map_or(present, |start| start.max(BEGINNING)) {
+        offset if offset < trimmed || offset > present => (trimmed, 0),
         offset => (offset, now_ms),
     };
     Ok(pb::NotificationBatch { shard: layout.shard, offset, timestamp, notifications: Vec::new() })
+}
+
+/// Gives a gap to all clients whose offsets are from before `revision`.
+pub fn gap_before(layout: &Layout, revision: u64) -> Op {
+    Op::put(layout.trimmed(), Trimmed { offset: last_offset(revision) }.encode_to_vec())
+}
+
+/// Whether a round has changed a record after `revision`.
+pub async fn has_changes_after(kv: &dyn Kv, layout: &Layout, revision: u64) -> OxiaResult<bool> {
+    let result = kv.transact(get_entries(layout, revision + 1)).await?;
+    Ok(result.record(1).is_some() || trimmed_in(&result)? > last_offset(revision))
 }
 
 /// Reads the page that follows the offset `after`.

@@ -2,6 +2,8 @@
 
 use super::commit::commit_all;
 use super::failure::Failure;
+use super::generation::{Needed, Survey, has_writes, settle};
+use super::guard::Guard;
 use super::inspect::describe;
 use super::layout::Layout;
 use super::namespace::{self, or_default};
@@ -10,8 +12,8 @@ use super::pb::{DeleteRequest, PutRequest, PutResponse, SecondaryIndex, Status};
 use super::record::revision_above;
 use super::{ledger_ids, parts, read};
 use crate::context::{Context, now_ms};
+use flotilla_client::Client;
 use flotilla_client::mq::{MqError, MqResult, pb};
-use flotilla_client::{Client, KeyRange};
 use std::sync::Arc;
 
 /// Leaves space for the ids of later records.
@@ -40,7 +42,7 @@ pub async fn put(
         ..Default::default()
     };
     check_put(&put)?;
-    write_one(kv, &layout, key, put.into()).await
+    write_one(kv, &request.namespace, &layout, key, put.into()).await
 }
 
 pub async fn delete(
@@ -51,16 +53,31 @@ pub async fn delete(
         request;
     let layout = locate(&context.kv, &namespace, &key, partition_key.as_deref()).await?;
     let delete = DeleteRequest { key: key.clone(), expected_version_id, op_index: 0 };
-    write_one(&context.kv, &layout, key, Operation::Delete(delete)).await
+    write_one(&context.kv, &namespace, &layout, key, Operation::Delete(delete)).await
 }
 
 pub async fn import(
     context: Arc<Context>,
     request: pb::ImportOxiaRecordsRequest,
 ) -> MqResult<pb::OxiaImported> {
-    let layout = namespace::get(&context.kv, &request.namespace).await?.0.layout(request.shard)?;
+    let (kv, name, needed) = (&context.kv, &request.namespace, Needed::Shard(request.shard));
+    let survey = Survey::take(kv, name, needed).await?;
+    survey.require_served()?;
+    let ((layout, view), (operations, highest_id)) =
+        (survey.shard(request.shard)?, imported(request.entries)?);
+    let is_copy = !has_writes(kv, &layout, view).await?;
+    if let Some(revision) = revision_above(highest_id).filter(|it| *it > view.revision) {
+        view.raise_revision(kv, &layout, revision).await?;
+    }
+    let mut guard = guard(kv, name, &layout).await?;
+    guard.marks_copy = is_copy;
+    write(kv, &guard, &layout, operations).await.map(|_| pb::OxiaImported {})
+}
+
+/// The puts that store `entries`, and their highest version id.
+pub fn imported(entries: Vec<pb::OxiaEntry>) -> MqResult<(Vec<Operation>, i64)> {
     let (mut operations, mut highest_id) = (Vec::new(), 0);
-    for entry in request.entries {
+    for entry in entries {
         let record = entry.record.filter(|record| record.session.is_none());
         let record = record
             .ok_or_else(|| MqError::invalid("entries: each needs a record without a session"))?;
@@ -88,10 +105,12 @@ pub async fn import(
             "version_id = {highest_id}: at most {VERSION_ID_MAX}"
         )));
     }
-    if let Some(revision) = revision_above(highest_id) {
-        context.kv.raise_revision(KeyRange::key(layout.tombstone()), revision).await?;
-    }
-    write(&context.kv, &layout, operations).await.map(|_| pb::OxiaImported {})
+    Ok((operations, highest_id))
+}
+
+async fn guard(kv: &Client, name: &str, layout: &Layout) -> MqResult<Guard> {
+    let survey = settle(kv, or_default(name), Needed::Shard(layout.shard), true).await?;
+    Ok(Guard::of(kv, layout, survey.shard(layout.shard)?.1))
 }
 
 async fn locate(
@@ -118,11 +137,13 @@ async fn locate(
 
 async fn write_one(
     kv: &Client,
+    namespace: &str,
     layout: &Layout,
     key: String,
     operation: Operation,
 ) -> MqResult<pb::OxiaRecord> {
-    let answer = write(kv, layout, vec![operation]).await?.remove(0);
+    let guard = guard(kv, namespace, layout).await?;
+    let answer = write(kv, &guard, layout, vec![operation]).await?.remove(0);
     let name = shown(&key);
     Err(match answer.status() {
         Status::Ok => {
@@ -138,15 +159,16 @@ async fn write_one(
     })
 }
 
-async fn write(
+pub async fn write(
     kv: &Client,
+    guard: &Guard,
     layout: &Layout,
     mut operations: Vec<Operation>,
 ) -> MqResult<Vec<PutResponse>> {
     for operation in &mut operations {
         parts::stage(kv, layout, operation).await?;
     }
-    commit_all(kv, layout, &operations, now_ms()).await.map_err(|failure| match failure {
+    commit_all(guard, layout, &operations, now_ms()).await.map_err(|failure| match failure {
         Failure::Unavailable(message) => MqError::unknown(message),
         failure => failure.into(),
     })

@@ -2,6 +2,8 @@
 
 use super::change_log;
 use super::feed::Feed;
+use super::generation::{self, Needed};
+use super::guard::Guard;
 use super::layout::Layout;
 use super::namespace::{self, or_default};
 use super::pb::{NotificationEntry, NotificationType, SecondaryIndex, Version};
@@ -11,7 +13,7 @@ use super::session::Owner;
 use super::{ledger_ids, parts};
 use crate::context::{Context, now_ms};
 use flotilla_client::mq::{MqError, MqResult, MqStream, pb};
-use flotilla_client::{Client, KeyRange, Op, Txn};
+use flotilla_client::{KeyRange, Op, Txn};
 use futures::{StreamExt, stream};
 use prost::Message;
 use std::sync::Arc;
@@ -118,7 +120,7 @@ pub async fn check_ledger_ids(
 ) -> MqResult<pb::OxiaLedgerIdProblems> {
     let mut problems = Vec::new();
     for namespace in namespace::list(&context.kv).await? {
-        if !namespace.is_deleting {
+        if !namespace.is_deleting && namespace.transfer.is_none() {
             problems.extend(ledger_ids::check(&context.kv, &namespace).await?);
         }
     }
@@ -129,20 +131,21 @@ pub async fn watch(
     context: Arc<Context>,
     request: pb::WatchOxiaKeysRequest,
 ) -> MqResult<MqStream<pb::OxiaChanges>> {
-    let (namespace, _) = namespace::get(&context.kv, or_default(&request.namespace)).await?;
+    let name = or_default(&request.namespace);
+    let survey = generation::settle(&context.kv, name, Needed::All, false).await?;
     let (mut starts, mut streams) = (Vec::new(), Vec::new());
     let prefix: Arc<str> = request.prefix.into();
-    for layout in namespace.layouts() {
-        let (kv, shard) = (context.kv.clone(), layout.shard);
+    for (layout, view) in survey.shards() {
+        let (kv, shard) = (Arc::new(Guard::of(&context.kv, &layout, view)), layout.shard);
         let start = request.offsets.get(&shard).copied();
-        let first = change_log::first_batch(&kv, &layout, start, now_ms()).await?;
+        let first = change_log::first_batch(&*kv, &layout, start, now_ms()).await?;
         if first.timestamp == 0 {
             return Err(MqError::refused(format!(
                 "shard {shard} no longer has the next changes: start a new watch"
             )));
         }
         starts.push(Ok(pb::OxiaChanges { shard, offset: first.offset, changes: Vec::new() }));
-        let feed = Feed::start(kv.clone(), layout.clone());
+        let feed = Feed::start(context.kv.clone(), Arc::clone(&kv), layout.clone());
         let watch =
             ShardWatch { kv, layout, feed, prefix: Arc::clone(&prefix), offset: first.offset };
         streams.push(stream::try_unfold(watch, ShardWatch::advance).boxed());
@@ -151,7 +154,7 @@ pub async fn watch(
 }
 
 struct ShardWatch {
-    kv: Client,
+    kv: Arc<Guard>,
     layout: Layout,
     feed: Feed,
     prefix: Arc<str>,
@@ -162,7 +165,7 @@ impl ShardWatch {
     async fn advance(self) -> MqResult<Option<(pb::OxiaChanges, ShardWatch)>> {
         let page = match self.feed.page_after(self.offset).await? {
             Some(shared) => shared,
-            None => Arc::new(change_log::read(&self.kv, &self.layout, self.offset).await?),
+            None => Arc::new(change_log::read(&*self.kv, &self.layout, self.offset).await?),
         };
         let entries = page.following(self.offset)?.iter().flat_map(|batch| &batch.notifications);
         let changes = entries.filter_map(|entry| self.change(entry)).collect();

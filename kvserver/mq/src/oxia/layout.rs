@@ -3,6 +3,7 @@
 //! | after the prefix | value |
 //! |---|---|
 //! | `a` SESSION | empty. It is ephemeral, and belongs to a Flotilla session with the same id |
+//! | `b` | the head of the seal; see `seal` |
 //! | `c` | how often a round has lost; see `contention` |
 //! | `d` BUCKET | empty. It is written whenever a key with this hash is deleted |
 //! | `e` SESSION key | empty. The session owns the record of this key |
@@ -10,11 +11,13 @@
 //! | `i` LENGTH name ESCAPED(ORDERED(secondary key)) 0 key | empty. An entry of a secondary index |
 //! | `k` ORDERED(key) | a [`Record`](super::record::Record) |
 //! | `n` REVISION | the changes of one round; see [`change_log`](super::change_log) |
+//! | `o` | empty. Up to its revision, only a copy or a restore has written the records |
 //! | `p` UPLOAD POSITION | a part of a large value; see [`parts`](super::parts) |
 //! | `r` SESSION | empty. No gate renews the session |
 //! | `s` SESSION | an [`Owner`](super::session::Owner). The session was opened, and has not been reaped |
 //! | `t` | the offset of the last notification that was trimmed |
 //! | `u` UPLOAD | empty. No record refers to these parts yet |
+//! | `w` REVISION | the tail of the seal |
 //! | `x` | empty. The namespace is deleted, and the shard accepts no writes |
 //!
 //! SESSION, UPLOAD and REVISION have 20 digits. LENGTH has two bytes, big endian. ORDERED is the number of
@@ -40,6 +43,12 @@ pub struct Layout {
 impl Layout {
     pub fn new(shard: i64) -> Layout {
         Layout { shard, prefix: format!("{ROOT}{shard}/") }
+    }
+
+    /// The inverse of [`Layout::prefix`].
+    pub fn with_prefix(prefix: &[u8]) -> Option<Layout> {
+        let id = str::from_utf8(prefix).ok()?.strip_prefix(ROOT)?.strip_suffix('/')?;
+        id.parse().ok().map(Layout::new)
     }
 
     pub fn prefix(&self) -> &str {
@@ -217,17 +226,38 @@ impl Layout {
         self.part(b't', 0).into()
     }
 
+    pub fn seal_head(&self) -> Bytes {
+        self.part(b'b', 0).into()
+    }
+
+    pub fn seal_tail(&self, revision: u64) -> Bytes {
+        self.numbered('w', revision, "")
+    }
+
+    pub fn all_seal_tails(&self) -> Bytes {
+        self.part(b'w', 0).into()
+    }
+
+    /// All keys between the head and the tail of the seal.
+    pub fn sealed(&self) -> KeyRange {
+        KeyRange { start: self.claim(), end: self.all_seal_tails() }
+    }
+
+    pub fn copy_mark(&self) -> Bytes {
+        self.part(b'o', 0).into()
+    }
+
     /// It is the highest key of the shard.
     pub fn tombstone(&self) -> Bytes {
         self.part(b'x', 0).into()
     }
 }
 
-/// Whether a delete, a trim or the revocation of a session writes this stored key.
+/// Whether a delete, a trim, a seal or the revocation of a session writes this stored key.
 pub fn is_bookkeeping(stored: &[u8]) -> bool {
     let Some(rest) = stored.strip_prefix(ROOT.as_bytes()) else { return false };
     let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    matches!(rest[digits..], [b'/', b'c' | b'd' | b'n' | b'r' | b't', ..])
+    matches!(rest[digits..], [b'/', b'b' | b'c' | b'd' | b'n' | b'r' | b't' | b'w', ..])
 }
 
 /// Stored keys in the order of Oxia's keys: the records of a shard, or the entries of one index.

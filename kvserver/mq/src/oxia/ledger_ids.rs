@@ -6,9 +6,13 @@
 //!
 //! The gate raises a migrated counter before its first use. At that time all ledgers have been copied.
 //!
-//! A restore or a forced recovery sets a counter back, while the bookies keep the newer ledgers. Both
-//! raise the revisions to the time in microseconds. So each counter has a *stamp* with a recent revision,
-//! and the gate raises the counter if the region is far ahead of that. A needless raise only skips ids.
+//! A copy, a restore or a forced recovery sets a counter back, while the bookies keep the newer ledgers.
+//! So each counter has a *stamp*, and the gate raises a counter whose stamp is older than the shard's
+//! generation. Version 0.4 has no generations: for it and its backups, the stamp has a recent revision,
+//! and a region that is far from that counts as restored. A needless raise only skips ids.
+//!
+//! `/mq-oxia/floor/NAMESPACE/KEY` has the highest count that a raise or a replacement has seen. It is
+//! outside the shards, so it outlasts their loss.
 
 use super::commit::commit_all;
 use super::failure::{Failure, OxiaResult};
@@ -17,11 +21,16 @@ use super::layout::Layout;
 use super::namespace::Namespace;
 use super::operation::Operation;
 use super::pb;
-use super::record::Record;
+use super::read::{self, next_page};
+use super::record::{Record, decode};
+use super::seal::Head;
+use super::state::FIRST_GENERATION;
 use crate::context::now_ms;
 use flotilla_client::mq::pb::OxiaLedgerIdProblem;
 use flotilla_client::{Condition, Op, Txn};
 
+const FLOORS: &str = "/mq-oxia/floor/";
+const PAGE_KEYS: usize = 1_000;
 const DEFAULT_ROOT: &str = "/ledgers";
 /// Covers the ledgers that were created after the highest existing one, and are deleted.
 const MARGIN: i64 = 100_000_000;
@@ -64,23 +73,38 @@ struct State {
     revision: u64,
     /// In revisions.
     stamp_age: u64,
+    /// The shard has begun a generation since the stamp.
+    is_set_back: bool,
 }
 
 impl State {
     async fn read(kv: &dyn Kv, layout: &Layout, key: &str) -> OxiaResult<State> {
         let txn = Txn::from(Op::get(layout.record(key))).then(Op::get(layout.counter_stamp(key)));
-        let result = kv.transact(txn).await?;
+        let result = kv.transact(txn.then(Op::get(layout.seal_head()))).await?;
         let record = result.record(0).map(|it| Record::read(&it.key, &it.value, it.mod_revision));
         let stamp = result.record(1).and_then(|it| str::from_utf8(&it.value).ok()?.parse().ok());
+        let stamped = result.record(1).map_or(0, |it| it.mod_revision);
+        let head = result.record(2).filter(|it| it.mod_revision > stamped);
+        let head = head.and_then(|it| decode::<Head>(&it.key, &it.value).ok());
         Ok(State {
+            is_set_back: head.is_some_and(|head| head.generation > FIRST_GENERATION),
             version: record.transpose()?.map(|record| record.version),
             revision: result.revision,
             stamp_age: result.revision.abs_diff(stamp.unwrap_or(0)),
         })
     }
 
+    fn is_outdated(&self) -> bool {
+        self.is_set_back || self.stamp_age >= REVISION_JUMP
+    }
+
+    /// Pulsar creates a missing counter before it takes an id, so the count 0 may be a lost counter.
+    fn used_version(&self) -> Option<&pb::Version> {
+        self.version.as_ref().filter(|it| it.modifications_count != 0 || is_migrated(it))
+    }
+
     fn may_be_behind(&self) -> bool {
-        self.stamp_age >= REVISION_JUMP || self.version.as_ref().is_none_or(is_migrated)
+        self.is_outdated() || self.used_version().is_none_or(is_migrated)
     }
 
     /// The count at which the counter must continue. `None` if it is right.
@@ -88,6 +112,7 @@ impl State {
         &self,
         kv: &dyn Kv,
         namespace: &Namespace,
+        key: &str,
         counter: Counter<'_>,
     ) -> OxiaResult<Option<i64>> {
         let highest = match counter {
@@ -95,23 +120,91 @@ impl State {
             Counter::Ledgers(root) => highest_ledger(kv, namespace, root).await?,
             Counter::Other => None,
         };
-        let Some(version) = &self.version else { return Ok(highest.map(|id| id + MARGIN)) };
-        let (count, highest) = (version.modifications_count, highest.unwrap_or(0));
-        Ok(Some(match counter {
-            Counter::Ledgers(_) if is_migrated(version) => count.saturating_add(highest + MARGIN),
-            Counter::Other if is_migrated(version) => count.saturating_add(ZOOKEEPER_MAX),
-            _ => {
-                let age_s = now_ms().saturating_sub(version.modified_timestamp) / 1_000;
-                let margin = RESTORE_MARGIN + (age_s * RESTORE_MARGIN_PER_SECOND) as i64;
-                count.max(highest).saturating_add(margin)
-            }
-        }))
+        let count = match (self.used_version(), highest) {
+            (None, Some(id)) if id > 0 || self.version.is_none() => id + MARGIN,
+            (None, _) if self.is_set_back => MARGIN,
+            (None, _) if self.version.is_some() && self.is_outdated() => RESTORE_MARGIN,
+            (None, _) => return Ok(None),
+            (Some(version), _) => skip(version, counter, highest.unwrap_or(0)),
+        };
+        if !self.is_outdated() {
+            return Ok(Some(count));
+        }
+        let floor = floor(kv, namespace, key).await?;
+        Ok(Some(count.max(floor.saturating_add(RESTORE_MARGIN))))
     }
 }
 
-/// If `operation` takes an id from a counter that is behind, this first raises the counter.
+/// A count above those that a migrated or restored counter may have had.
+fn skip(version: &pb::Version, counter: Counter<'_>, highest_ledger: i64) -> i64 {
+    let count = version.modifications_count;
+    match counter {
+        Counter::Ledgers(_) if is_migrated(version) => {
+            count.saturating_add(highest_ledger + MARGIN)
+        }
+        Counter::Other if is_migrated(version) => count.saturating_add(ZOOKEEPER_MAX),
+        _ => {
+            let age_s = now_ms().saturating_sub(version.modified_timestamp) / 1_000;
+            let margin = RESTORE_MARGIN + (age_s * RESTORE_MARGIN_PER_SECOND) as i64;
+            count.max(highest_ledger).saturating_add(margin)
+        }
+    }
+}
+
+fn floor_key(namespace: &Namespace, key: &str) -> String {
+    format!("{FLOORS}{}/{key}", namespace.name)
+}
+
+async fn floor(kv: &dyn Kv, namespace: &Namespace, key: &str) -> OxiaResult<i64> {
+    let result = kv.transact(Op::get(floor_key(namespace, key)).into()).await?;
+    Ok(result.record(0).and_then(|it| str::from_utf8(&it.value).ok()?.parse().ok()).unwrap_or(0))
+}
+
+async fn raise_floor(kv: &dyn Kv, namespace: &Namespace, key: &str, count: i64) -> OxiaResult<()> {
+    let (key, digits) = (floor_key(namespace, key), format!("{:020}", count.max(0)));
+    let is_higher = Condition::value(key.clone(), digits.clone()).greater();
+    kv.transact(Txn::new().when(is_higher).otherwise(Op::put(key, digits))).await?;
+    Ok(())
+}
+
+/// Keeps the counts of a shard that is about to be cleared.
+pub async fn save_floors(kv: &dyn Kv, namespace: &Namespace, layout: &Layout) -> OxiaResult<()> {
+    let mut rest = Some(layout.space(None).all());
+    while let Some(page) = next_page(kv, &mut rest, PAGE_KEYS, false).await? {
+        let keys = page.iter().map(|record| layout.key_of_record(&record.key));
+        let counters: Vec<_> = keys.filter(|key| counter(key).is_some()).collect();
+        for key in counters {
+            match read::record(kv, layout, &key).await {
+                Ok(Some(it)) => {
+                    raise_floor(kv, namespace, &key, it.version.modifications_count).await?
+                }
+                Ok(None) | Err(Failure::Damaged(_)) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Gives a copied counter a stamp with which version 0.4 raises it, too. Returns whether it is a
+/// migrated counter, which must keep its version id.
+pub async fn prepare_import(
+    kv: &dyn Kv,
+    layout: &Layout,
+    put: &pb::PutRequest,
+) -> OxiaResult<bool> {
+    if counter(&put.key).is_none() {
+        return Ok(false);
+    }
+    kv.transact(Op::put(layout.counter_stamp(&put.key), u64::MAX.to_string()).into()).await?;
+    Ok(put.override_version_id == put.override_modifications_count)
+}
+
+/// If `operation` takes an id from a counter that is behind, this first raises the counter. `guard`
+/// reaches only the counter's shard.
 pub async fn protect(
     kv: &dyn Kv,
+    guard: &dyn Kv,
     namespace: &Namespace,
     layout: &Layout,
     operation: &Operation,
@@ -122,36 +215,45 @@ pub async fn protect(
         && put.override_modifications_count.is_none()
         && let Some(counter) = counter(&put.key)
     {
-        Box::pin(raise(kv, namespace, layout, &put.key, counter)).await?;
+        Box::pin(raise(kv, guard, namespace, layout, &put.key, counter)).await?;
     }
     Ok(())
 }
 
 async fn raise(
     kv: &dyn Kv,
+    guard: &dyn Kv,
     namespace: &Namespace,
     layout: &Layout,
     key: &str,
     counter: Counter<'_>,
 ) -> OxiaResult<()> {
     for _ in 0..RAISE_ATTEMPTS_MAX {
-        let state = State::read(kv, layout, key).await?;
-        if let Some(count) = state.raised(kv, namespace, counter).await? {
+        let state = State::read(guard, layout, key).await?;
+        let raised = state.raised(kv, namespace, key, counter).await?;
+        if let Some(count) = raised {
             let put = pb::PutRequest {
                 key: key.to_owned(),
                 expected_version_id: Some(state.version.map_or(-1, |it| it.version_id)),
                 override_modifications_count: Some(count),
                 ..Default::default()
             };
-            if commit_all(kv, layout, &[put.into()], now_ms()).await?[0].status() != pb::Status::Ok
+            if commit_all(guard, layout, &[put.into()], now_ms()).await?[0].status()
+                != pb::Status::Ok
             {
                 continue;
             }
             tracing::info!(namespace = namespace.name, key, count, "raised a counter of Pulsar");
         }
-        if state.stamp_age > STAMP_AGE_MAX {
+        if state.is_set_back || state.stamp_age > STAMP_AGE_MAX {
             let stamp = Op::put(layout.counter_stamp(key), state.revision.to_string());
-            kv.transact(Txn::new().when(Condition::absent(layout.tombstone())).then(stamp)).await?;
+            guard
+                .transact(Txn::new().when(Condition::absent(layout.tombstone())).then(stamp))
+                .await?;
+        }
+        // This comes last, so that its failure does not repeat the raise.
+        if let Some(count) = raised {
+            raise_floor(kv, namespace, key, count).await?;
         }
         return Ok(());
     }

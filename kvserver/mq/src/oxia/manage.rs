@@ -1,10 +1,12 @@
 //! The service `flotilla.mq.v1.Oxia`. Every server has it, also one that is not a gate.
 
+use super::generation::{Needed, Survey};
 use super::layout::ordered;
 use super::namespace::{self, Namespace, or_default};
 use super::pb::{GetRequest, Status};
 use super::read::{answer_some, next_page};
-use super::{edit, inspect};
+use super::state::Step;
+use super::{creation, edit, inspect, transfer};
 use crate::context::Context;
 use crate::rpc::Methods;
 use flotilla_client::mq::{ErrorKind, MqError, MqResult, pb};
@@ -29,50 +31,54 @@ pub fn add_methods(context: &Context, methods: &mut Methods) {
     methods.unary(&context, inspect::sessions);
     methods.unary(&context, inspect::check_ledger_ids);
     methods.stream(&context, inspect::watch);
+    methods.unary(&context, transfer::states);
+    methods.unary(&context, transfer::begin);
+    methods.unary(&context, transfer::write);
+    methods.unary(&context, transfer::finish);
+    methods.unary(&context, transfer::open);
 }
 
-pub async fn create(
+/// A namespace that has lost its records is created again in its shards.
+async fn create(
     context: Arc<Context>,
     request: pb::CreateOxiaNamespaceRequest,
 ) -> MqResult<pb::OxiaNamespace> {
-    create_with_regions(&context, &request, &[]).await
+    let conflict = match creation::create(&context, creation::requested(&request)?).await {
+        Err(error) if error.kind == ErrorKind::Conflict => error,
+        created => return Ok(created?.describe()),
+    };
+    let survey = Survey::take(&context.kv, &request.namespace, Needed::Nothing).await;
+    let survey =
+        survey.ok().filter(|it| matches!(it.step(false), Step::Lost(_))).ok_or(conflict)?;
+    transfer::serve_remains(&context.kv, &survey).await?;
+    Ok(survey.namespace.describe())
 }
 
+/// The copy of version 0.4 does not say when it ends, so its target is served.
 async fn prepare_copy(
     context: Arc<Context>,
     request: pb::PrepareOxiaCopyRequest,
 ) -> MqResult<pb::OxiaNamespace> {
-    let pb::PrepareOxiaCopyRequest { namespace, hash_starts } = request;
-    if hash_starts.first() != Some(&0) || !hash_starts.is_sorted_by(|a, b| a < b) {
-        return Err(MqError::invalid("hash_starts: give ascending numbers that begin with 0"));
-    }
-    let shards = hash_starts.len() as u32;
-    let request = pb::CreateOxiaNamespaceRequest { namespace, shards, ..Default::default() };
-    let found = match create_with_regions(&context, &request, &hash_starts).await {
-        Err(error) if error.kind == ErrorKind::Conflict => {
-            namespace::get(&context.kv, &request.namespace).await?.0.describe()
+    let (kv, pb::PrepareOxiaCopyRequest { namespace, hash_starts }) = (&context.kv, request);
+    let request = pb::CreateOxiaNamespaceRequest { namespace, ..Default::default() };
+    let wanted = creation::with_hash_starts(kv, request, &hash_starts).await?;
+    let survey = match creation::create(&context, wanted.clone()).await {
+        Err(conflict) if conflict.kind == ErrorKind::Conflict => {
+            let survey = Survey::take(kv, &wanted.name, Needed::All).await;
+            survey.map_err(|it| if it.kind == ErrorKind::NotFound { conflict } else { it })?
         }
-        created => created?,
+        created => return Ok(created?.describe()),
     };
-    if found.deleting || found.shards.iter().map(|shard| shard.hash_min).ne(hash_starts) {
-        return Err(MqError::conflict(format!(
-            "the namespace {} does not have the {shards} hash ranges of the source: copy into a new namespace",
-            found.name
-        )));
-    }
-    Ok(found)
+    creation::require_same_ranges(&survey.namespace, &wanted)?;
+    survey.require_served()?;
+    transfer::require_unused(&transfer::describe(kv, &survey).await?, true)?;
+    Ok(survey.namespace.describe())
 }
 
-async fn create_with_regions(
-    context: &Context,
-    request: &pb::CreateOxiaNamespaceRequest,
-    hash_starts: &[u32],
-) -> MqResult<pb::OxiaNamespace> {
-    let created = namespace::create(context, request, hash_starts).await?;
-    if let Err(error) = namespace::give_regions(&context.kv, &created.name).await {
-        tracing::info!(%error, namespace = created.name, "a gate will split the shards' regions later");
-    }
-    Ok(created.describe())
+async fn served(context: &Context, name: &str) -> MqResult<Namespace> {
+    let survey = Survey::take(&context.kv, or_default(name), Needed::Nothing).await?;
+    survey.require_served()?;
+    Ok(survey.namespace)
 }
 
 async fn list(
@@ -105,7 +111,7 @@ async fn list_keys(
     context: Arc<Context>,
     request: pb::ListOxiaKeysRequest,
 ) -> MqResult<pb::OxiaKeys> {
-    let (namespace, _) = namespace::get(&context.kv, or_default(&request.namespace)).await?;
+    let namespace = served(&context, &request.namespace).await?;
     let limit = if request.limit == 0 { KEYS_MAX } else { request.limit.min(KEYS_MAX) } as usize;
     // The lowest keys of all shards. The one beyond the limit is the next start.
     let mut lowest = BTreeMap::new();
@@ -134,7 +140,7 @@ async fn get_record(
     context: Arc<Context>,
     request: pb::GetOxiaRecordRequest,
 ) -> MqResult<pb::OxiaRecords> {
-    let (namespace, _) = namespace::get(&context.kv, or_default(&request.namespace)).await?;
+    let namespace = served(&context, &request.namespace).await?;
     let gets = [GetRequest { key: request.key.clone(), include_value: true, ..Default::default() }];
     let mut records = Vec::new();
     for layout in namespace.layouts() {

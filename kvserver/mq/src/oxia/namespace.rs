@@ -1,16 +1,13 @@
 //! Namespaces, and the regions of their shards.
 //!
-//! | key | value |
-//! |---|---|
-//! | `/mq-oxia/namespace/NAME` | a [`Namespace`] |
-//! | `/mq-oxia/next-shard` | the first shard id that is not in use. No id is used twice |
+//! The key `/mq-oxia/namespace/NAME` has a [`Namespace`].
 
 use super::failure::{Failure, OxiaResult};
 use super::layout::{Layout, ROOT};
+use super::seal;
 use crate::context::{Context, now_ms};
 use crate::keys::decode;
 use flotilla_client::mq::{MqError, MqResult, pb};
-use flotilla_client::scheduling::KeyGroup;
 use flotilla_client::{Client, Condition, KeyRange, Op, Txn};
 use prost::Message;
 use std::ops::Range;
@@ -19,16 +16,8 @@ use tokio::time::{Instant, sleep};
 
 pub const DEFAULT: &str = "default";
 pub const RECORDS: &str = "/mq-oxia/namespace/";
-const KEY_GROUP: &str = "/mq-oxia/";
-const NEXT_SHARD: &str = "/mq-oxia/next-shard";
 const NAME_BYTES_MAX: usize = 64;
-const SHARDS_DEFAULT: u32 = 8;
-const SHARDS_MAX: u32 = 256;
-const RETENTION_MS_MIN: u64 = 1_000;
-const RETENTION_MS_DEFAULT: u64 = 3_600_000;
-const LOG_BYTES_DEFAULT: u64 = 256 << 20;
-/// The largest size of a key group.
-const SHARD_BYTES_MAX: u64 = 1 << 40;
+pub const SHARDS_MAX: u32 = 256;
 /// For so long after a deletion, the server repeats the merges that have failed.
 const MERGES_TIME_MAX: Duration = Duration::from_secs(3_600);
 const MERGE_PAUSE: Duration = Duration::from_secs(2);
@@ -50,9 +39,9 @@ pub struct Namespace {
     #[prost(uint64, tag = "5")]
     pub log_bytes_max: u64,
     #[prost(uint64, tag = "6")]
-    created_ms: u64,
+    pub created_ms: u64,
     #[prost(fixed64, tag = "7")]
-    call_id: u64,
+    pub call_id: u64,
     /// Each shard has got a region. An administrator may have merged them since.
     #[prost(bool, tag = "8")]
     pub has_regions: bool,
@@ -60,17 +49,49 @@ pub struct Namespace {
     pub is_deleting: bool,
     /// The lowest hash of each shard. If it is empty, the shards divide the hashes evenly.
     #[prost(uint32, repeated, tag = "10")]
-    hash_starts: Vec<u32>,
+    pub hash_starts: Vec<u32>,
+    /// 0 until all shards are sealed, and after version 0.4 has rewritten the record.
+    #[prost(uint64, tag = "11")]
+    pub generation: u64,
+    /// The copy or restore that is unfinished.
+    #[prost(message, optional, tag = "12")]
+    pub transfer: Option<pb::OxiaTransfer>,
 }
 
+/// The stored format of a namespace with a transfer. Version 0.4 reads it as a namespace without shards
+/// and with an invalid name, so it neither serves nor rewrites it.
 #[derive(Clone, PartialEq, Message)]
-struct NextShard {
-    #[prost(int64, tag = "1")]
-    id: i64,
+struct Unfinished {
+    #[prost(string, tag = "1")]
+    label: String,
+    #[prost(message, optional, tag = "13")]
+    namespace: Option<Namespace>,
 }
 
 impl Namespace {
-    fn shard_ids(&self) -> Range<i64> {
+    pub fn read(key: &[u8], value: &[u8]) -> MqResult<Namespace> {
+        decode::<Unfinished>(key, value)?.namespace.map_or_else(|| decode(key, value), Ok)
+    }
+
+    pub fn to_stored(&self) -> Vec<u8> {
+        if self.transfer.is_none() {
+            return self.encode_to_vec();
+        }
+        let label = format!("{} (unfinished)", self.name);
+        Unfinished { label, namespace: Some(self.clone()) }.encode_to_vec()
+    }
+
+    /// `NAME/FIRST_SHARD/CHECKSUM`. The checksum covers the hash ranges.
+    pub fn identity(&self) -> String {
+        let hashes: Vec<u8> = self.lowest_hashes().into_iter().flat_map(u32::to_be_bytes).collect();
+        format!("{}/{}/{}", self.name, self.first_shard, crc32fast::hash(&hashes))
+    }
+
+    pub fn lowest_hashes(&self) -> Vec<u32> {
+        self.describe().shards.iter().map(|shard| shard.hash_min).collect()
+    }
+
+    pub fn shard_ids(&self) -> Range<i64> {
         self.first_shard..self.first_shard.saturating_add(self.shards.min(SHARDS_MAX).into())
     }
 
@@ -119,7 +140,7 @@ pub fn or_default(name: &str) -> &str {
     if name.is_empty() { DEFAULT } else { name }
 }
 
-fn key(name: &str) -> MqResult<String> {
+pub fn key(name: &str) -> MqResult<String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(format!("{RECORDS}{name}"));
@@ -135,7 +156,7 @@ pub async fn get(kv: &Client, name: &str) -> MqResult<(Namespace, u64)> {
     let record = kv.get_record(key(name)?).await?;
     let record =
         record.ok_or_else(|| MqError::not_found(format!("there is no namespace {name}")))?;
-    Ok((decode(&record.key, &record.value)?, record.mod_revision))
+    Ok((Namespace::read(&record.key, &record.value)?, record.mod_revision))
 }
 
 /// Fails unless all stores can read the formats of version 0.4. `what` needs them.
@@ -154,80 +175,10 @@ pub async fn list(kv: &Client) -> MqResult<Vec<Namespace>> {
     let (mut scanner, mut all) = (kv.prefix_scanner(RECORDS), Vec::new());
     while let Some(page) = scanner.page().await? {
         for record in page.records {
-            all.push(decode(&record.key, &record.value)?);
+            all.push(Namespace::read(&record.key, &record.value)?);
         }
     }
     Ok(all)
-}
-
-/// Stores a new namespace. Its shards can be used at once; [`give_regions`] separates them.
-/// `hash_starts` is empty, or has the lowest hash of each shard.
-pub async fn create(
-    context: &Context,
-    request: &pb::CreateOxiaNamespaceRequest,
-    hash_starts: &[u32],
-) -> MqResult<Namespace> {
-    let (kv, key) = (&context.kv, key(&request.namespace)?);
-    let or = |given: u64, default| if given == 0 { default } else { given };
-    let mut namespace = Namespace {
-        name: request.namespace.clone(),
-        shards: if request.shards == 0 { SHARDS_DEFAULT } else { request.shards },
-        retention_ms: or(request.notifications_retention_ms, RETENTION_MS_DEFAULT),
-        log_bytes_max: or(request.notifications_bytes_max, LOG_BYTES_DEFAULT),
-        created_ms: now_ms(),
-        call_id: request.call_id,
-        ..Namespace::default()
-    };
-    if namespace.shards > SHARDS_MAX {
-        return Err(MqError::invalid(format!(
-            "shards = {}: at most {SHARDS_MAX}",
-            namespace.shards
-        )));
-    }
-    if namespace.retention_ms < RETENTION_MS_MIN {
-        let given = namespace.retention_ms;
-        let message = format!("notifications_retention_ms = {given}: at least {RETENTION_MS_MIN}");
-        return Err(MqError::invalid(message));
-    }
-    if namespace
-        .describe()
-        .shards
-        .iter()
-        .zip(hash_starts)
-        .any(|(even, start)| even.hash_min != *start)
-    {
-        require_level(kv, "a namespace with unequal hash ranges").await?;
-        namespace.hash_starts = hash_starts.to_vec();
-    }
-    context.keep_together(KeyGroup::prefix(KEY_GROUP));
-    context.keep_together(KeyGroup::family(ROOT, "/").size(SHARD_BYTES_MAX));
-    loop {
-        let read = kv.txn(Txn::new().then(Op::get(key.clone())).then(Op::get(NEXT_SHARD))).await?;
-        if let Some(record) = read.record(0) {
-            let present: Namespace = decode(&record.key, &record.value)?;
-            return match present.call_id {
-                _ if present.is_deleting => Err(MqError::conflict(format!(
-                    "the namespace {} is being deleted: try again later",
-                    present.name
-                ))),
-                id if id != 0 && id == request.call_id => Ok(present),
-                _ => Err(MqError::conflict(format!("the namespace {} exists", present.name))),
-            };
-        }
-        let next = read.record(1).map(|it| decode::<NextShard>(&it.key, &it.value)).transpose()?;
-        namespace.first_shard = next.unwrap_or_default().id;
-        let txn = Txn::new()
-            .when(Condition::mod_revision(
-                NEXT_SHARD,
-                read.record(1).map_or(0, |it| it.mod_revision),
-            ))
-            .when(Condition::absent(key.clone()))
-            .then(Op::put(NEXT_SHARD, NextShard { id: namespace.shard_ids().end }.encode_to_vec()))
-            .then(Op::put(key.clone(), namespace.encode_to_vec()));
-        if kv.txn(txn).await?.succeeded {
-            return Ok(namespace);
-        }
-    }
 }
 
 /// Splits regions at the borders of the shards, unless that was done. Placement keeps these borders.
@@ -245,17 +196,20 @@ pub async fn give_regions(kv: &Client, name: &str) -> MqResult<()> {
     replace(kv, &Namespace { has_regions: true, ..namespace }, revision).await.map(drop)
 }
 
-async fn replace(kv: &Client, namespace: &Namespace, revision: u64) -> MqResult<bool> {
+/// Returns whether the record still had `revision`.
+pub async fn replace(kv: &Client, namespace: &Namespace, revision: u64) -> MqResult<bool> {
     let key = key(&namespace.name)?;
     let txn = Txn::new().when(Condition::mod_revision(key.clone(), revision));
-    Ok(kv.txn(txn.then(Op::put(key, namespace.encode_to_vec()))).await?.succeeded)
+    Ok(kv.txn(txn.then(Op::put(key, namespace.to_stored()))).await?.succeeded)
 }
 
 /// Marks a namespace as deleted, so that gates stop serving it.
 pub async fn begin_deletion(kv: &Client, name: &str) -> MqResult<Namespace> {
     loop {
         let (present, revision) = get(kv, name).await?;
-        let marked = Namespace { is_deleting: true, ..present.clone() };
+        // Version 0.4 can finish the deletion only if it knows all fields.
+        let marked =
+            Namespace { is_deleting: true, generation: 0, transfer: None, ..present.clone() };
         if present.is_deleting || replace(kv, &marked, revision).await? {
             return Ok(marked);
         }
@@ -271,7 +225,7 @@ pub async fn finish_deletion(context: &Context, namespace: &Namespace) -> MqResu
         kv.delete_range(layout.prefix().to_owned(), layout.tombstone()).await?;
     }
     let key = key(&namespace.name)?;
-    let unchanged = Txn::new().when(Condition::value(key.clone(), namespace.encode_to_vec()));
+    let unchanged = Txn::new().when(Condition::value(key.clone(), namespace.to_stored()));
     if kv.txn(unchanged.then(Op::delete(key))).await?.succeeded {
         context.spawn(merge_regions(kv.clone(), namespace.layouts()));
     }
@@ -300,6 +254,12 @@ async fn merge_region(kv: &Client, layout: &Layout) -> MqResult<()> {
     let KeyRange { start, end } = KeyRange::prefix(layout.prefix().to_owned());
     let routes = kv.routes_in(start.clone(), end).await?;
     if let Some(region) = routes.regions.first().filter(|region| region.start == start) {
+        // A merge takes the higher revision, and a shard would take such a jump for a restore.
+        let left = kv.txn(Op::get(start.slice(..start.len() - 1))).await?.revision;
+        let own = kv.txn(Op::get(layout.tombstone())).await?.revision;
+        if own.saturating_sub(left) > seal::headroom(left, now_ms()) / 2 {
+            return Err(MqError::refused("its revision is far ahead of its neighbour's"));
+        }
         // The left neighbour may be a shard that is larger than the limit for splits.
         kv.scheduling().force(true).merge(region.region).await?;
     }

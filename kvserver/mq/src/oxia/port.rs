@@ -10,15 +10,14 @@ use super::metrics::Metrics;
 use super::replies::{Replies, with_reasons};
 use super::shards::Shards;
 use super::upkeep::Upkeep;
-use super::{manage, namespace, pb, readiness};
+use super::{creation, manage, pb, readiness};
 use crate::context::Context;
 use crate::jobs;
 use crate::rpc::Methods;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use flotilla_client::mq::pb::CreateOxiaNamespaceRequest;
-use flotilla_client::mq::{ErrorKind, MESSAGE_BYTES_MAX, MqError, MqResult, RawCodec};
+use flotilla_client::mq::{MESSAGE_BYTES_MAX, MqError, MqResult, RawCodec};
 use flotilla_server::access::{Caller, role_of};
 use flotilla_server::budget::Prepaid;
 use flotilla_server::connections::{ConnectionHandle, Connections};
@@ -112,15 +111,8 @@ async fn serve(shards: Arc<Shards>, listener: TcpListener, backlog: std::net::Tc
 }
 
 async fn create_default(shards: &Shards) -> MqResult<()> {
-    let request = CreateOxiaNamespaceRequest {
-        namespace: namespace::DEFAULT.to_owned(),
-        shards: shards.context.settings.oxia_shards.unwrap_or(0),
-        ..Default::default()
-    };
-    match manage::create(Arc::new(shards.context.clone()), request).await {
-        Err(error) if error.kind != ErrorKind::Conflict => Err(error),
-        _ => shards.load().await,
-    }
+    creation::create_default(&shards.context).await?;
+    shards.load().await
 }
 
 /// On the wire, every kind of call is a stream in both directions.
@@ -165,6 +157,7 @@ impl StreamingService<Bytes> for Method {
             shards: Arc::clone(&self.shards),
             caller: Caller::of(request.extensions()),
             replies: Replies { account: account(request.extensions()), sender },
+            used: Default::default(),
             leader: self.leader(),
             stream_shard: shard_id.and_then(|id| id.to_str().ok()?.parse().ok()),
         };

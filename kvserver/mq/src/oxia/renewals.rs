@@ -1,6 +1,7 @@
 //! Renews the sessions of one shard. The calls that arrive during one request to the store share the next.
 
 use super::failure::{Failure, OxiaResult};
+use super::guard::Guard;
 use super::layout::Layout;
 use super::session;
 use flotilla_client::limits::RENEW_SESSIONS_MAX;
@@ -28,6 +29,7 @@ pub struct Renewals {
 
 struct Shared {
     kv: Client,
+    guard: Arc<Guard>,
     layout: Layout,
     requests: IntCounter,
     revoked: Mutex<BTreeSet<i64>>,
@@ -38,12 +40,13 @@ impl Renewals {
     /// The caller must spawn the future. It ends when `Renewals` is dropped.
     pub fn new(
         kv: Client,
+        guard: Arc<Guard>,
         layout: Layout,
         requests: IntCounter,
     ) -> (Renewals, impl Future<Output = ()>) {
         let (calls, arrivals) = mpsc::unbounded_channel();
         let (revoked, used) = Default::default();
-        let shared = Arc::new(Shared { kv, layout, requests, revoked, used });
+        let shared = Arc::new(Shared { kv, guard, layout, requests, revoked, used });
         let renewals = Renewals { calls, shared: Arc::clone(&shared) };
         let task = async move {
             tokio::select! {
@@ -55,9 +58,10 @@ impl Renewals {
     }
 
     pub async fn renew(&self, id: i64) -> OxiaResult<()> {
-        let Shared { kv, layout, requests, revoked, used } = &*self.shared;
+        let Shared { kv, guard, layout, requests, revoked, used } = &*self.shared;
         used.notify_one();
-        if id <= 0 || revoked.lock().contains(&id) {
+        let is_revoked = id <= 0 || revoked.lock().contains(&id);
+        if is_revoked || session::is_outdated(&**guard, layout, id, guard.generation()).await? {
             return Err(Failure::SessionNotFound);
         }
         let (reply, replied) = oneshot::channel();
@@ -97,12 +101,12 @@ impl Shared {
         }
     }
 
-    /// No renewal waits for this read, which an overloaded store may delay.
+    /// No renewal waits for this read, which an overloaded store may delay. It also checks the seal.
     async fn follow_revoked(&self) {
         loop {
             self.used.notified().await;
             if let Ok(ids) =
-                background::run_if(true, session::revoked(&self.kv, &self.layout)).await
+                background::run_if(true, session::revoked(&*self.guard, &self.layout)).await
             {
                 *self.revoked.lock() = ids;
             }

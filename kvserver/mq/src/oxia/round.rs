@@ -24,8 +24,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const BYTES_MAX: usize = 1_500 << 10;
 /// The same for the keys in the entry of the change log, which is one value.
 const LOG_BYTES_MAX: usize = 512 << 10;
-/// The most conditions and operations that one operation and the end of the round add.
-const STEPS_RESERVED: usize = 2 * INDEXES_MAX + PARTS_MAX + RETURNED_KEYS_MAX + 18;
+/// The most conditions and operations that one operation, the end of the round and its guard add.
+const STEPS_RESERVED: usize = 2 * INDEXES_MAX + PARTS_MAX + RETURNED_KEYS_MAX + 21;
 const NO_RECORD: i64 = -1;
 
 /// What was read for a round. A key that is missing here has no record.

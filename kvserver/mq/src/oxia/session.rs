@@ -11,6 +11,7 @@ use super::kv::Kv;
 use super::layout::Layout;
 use super::operation::Operation;
 use super::read::next_page;
+use super::state::FIRST_GENERATION;
 use bytes::Bytes;
 use flotilla_base::planted;
 use flotilla_client::{Condition, KeyRange, Op, Txn, pb};
@@ -20,6 +21,8 @@ use std::ops::RangeInclusive;
 
 pub const TIMEOUT_MS: RangeInclusive<u32> = 2_000..=300_000;
 const LIST_PAGE: usize = 1_000;
+/// These bits of an id are those of the generation in which the session was opened.
+const GENERATION_MASK: i64 = (1 << 20) - 1;
 
 /// Who has opened a session. Gates of version 0.3 store an empty message.
 #[derive(Clone, PartialEq, Message)]
@@ -30,6 +33,24 @@ pub struct Owner {
     pub address: String,
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
+}
+
+pub fn new_id(generation: u64) -> i64 {
+    let random: i64 = rand::random_range(GENERATION_MASK + 1..=i64::MAX);
+    (random & !GENERATION_MASK) | (generation as i64 & GENERATION_MASK)
+}
+
+/// Whether a session is from before `generation`. If its keys were deleted behind the gate, nobody
+/// could end it, and the store still renews it. The ids of version 0.4 need a read.
+pub async fn is_outdated(
+    kv: &dyn Kv,
+    layout: &Layout,
+    id: i64,
+    generation: u64,
+) -> OxiaResult<bool> {
+    let is_current =
+        generation <= FIRST_GENERATION || (id ^ generation as i64) & GENERATION_MASK == 0;
+    Ok(!is_current && !exists(kv, layout.alive(id)).await?)
 }
 
 /// Opens the session `id`, which is positive and random.
@@ -74,6 +95,10 @@ pub async fn revoke(kv: &dyn Kv, layout: &Layout, id: i64) -> OxiaResult<()> {
     Ok(())
 }
 
+pub async fn opened(kv: &dyn Kv, layout: &Layout) -> OxiaResult<BTreeSet<i64>> {
+    list(kv, layout, layout.all_opened()).await
+}
+
 pub async fn revoked(kv: &dyn Kv, layout: &Layout) -> OxiaResult<BTreeSet<i64>> {
     list(kv, layout, layout.all_revoked()).await
 }
@@ -108,7 +133,7 @@ pub async fn reap(kv: &dyn Kv, layout: &Layout, session: i64, now_ms: u64) -> Ox
 /// The sessions that have ended and are not reaped.
 pub async fn ended(kv: &dyn Kv, layout: &Layout) -> OxiaResult<Vec<i64>> {
     // In this order, a session that opens between the two reads does not count as ended.
-    let opened = list(kv, layout, layout.all_opened()).await?;
+    let opened = opened(kv, layout).await?;
     let alive = list(kv, layout, layout.all_alive()).await?;
     Ok(opened.difference(&alive).copied().collect())
 }

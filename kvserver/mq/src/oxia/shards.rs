@@ -1,17 +1,23 @@
 //! The shards that a gate serves. It follows the records of the namespaces with a watch.
+//!
+//! A [`Shard`] lasts for one generation. It serves once its guard is admitted, and is replaced when
+//! that is fenced.
 
 use super::cache::Cache;
 use super::failure::{Failure, OxiaResult};
 use super::feed::Feed;
 use super::fence::Fence;
+use super::generation::{self, Needed};
+use super::guard::Guard;
 use super::layout::Layout;
 use super::metrics::Metrics;
 use super::namespace::{self, Namespace};
 use super::queue::{Queue, Request};
 use super::renewals::Renewals;
+use super::seal;
 use super::waves::Waves;
 use crate::context::{Context, now_ms};
-use flotilla_client::mq::MqResult;
+use flotilla_client::mq::{ErrorKind, MqResult};
 use flotilla_client::watch::Keys;
 use flotilla_client::{Client, Error};
 use flotilla_server::drain::Drain;
@@ -19,12 +25,14 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{Semaphore, SetOnce, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
 /// A page is charged to the memory budget only when it has arrived. This bounds the pages before that.
 const READS_IN_FLIGHT_MAX: usize = 8;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// A forced recovery changes the namespaces without an event.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// The cache of a shard's gets is dropped at this interval, and that of its rounds after this idle time.
 const CACHE_TIME: Duration = Duration::from_secs(5);
 const TURNS_PAUSE_MAX: Duration = Duration::from_millis(200);
@@ -34,6 +42,8 @@ const BUSY_ROUND_OPERATIONS: u64 = 8;
 pub struct Shard {
     pub namespace: Arc<Namespace>,
     pub layout: Layout,
+    /// Every read and write of the shard goes through it.
+    pub guard: Arc<Guard>,
     pub renewals: Renewals,
     /// For gets.
     pub cache: Mutex<Cache>,
@@ -41,7 +51,8 @@ pub struct Shard {
     writes: mpsc::UnboundedSender<Request>,
     reads: Semaphore,
     feed: Mutex<Weak<Feed>>,
-    deleted: SetOnce<()>,
+    /// The shards of a namespace share it, because one survey admits them all.
+    admission: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Shard {
@@ -60,15 +71,11 @@ impl Shard {
     pub fn feed(&self, kv: &Client) -> Arc<Feed> {
         let mut shared = self.feed.lock();
         shared.upgrade().unwrap_or_else(|| {
-            let feed = Arc::new(Feed::start(kv.clone(), self.layout.clone()));
+            let feed =
+                Arc::new(Feed::start(kv.clone(), Arc::clone(&self.guard), self.layout.clone()));
             *shared = Arc::downgrade(&feed);
             feed
         })
-    }
-
-    /// Waits until its namespace is deleted.
-    pub async fn deleted(&self) {
-        self.deleted.wait().await;
     }
 }
 
@@ -120,35 +127,101 @@ impl Shards {
         }
     }
 
-    pub async fn get(&self, id: i64) -> OxiaResult<Arc<Shard>> {
-        self.find(|by_id| by_id.get(&id).cloned()).await?.ok_or(Failure::ShardNotFound(id))
+    /// A shard that is served. `writes` says that the caller is about to write it.
+    pub async fn get(&self, id: i64, writes: bool) -> OxiaResult<Arc<Shard>> {
+        self.find(writes, |by_id| by_id.get(&id).cloned()).await?.ok_or(Failure::ShardNotFound(id))
     }
 
-    /// The first shard of a namespace.
-    pub async fn first_of(&self, name: &str) -> OxiaResult<Arc<Shard>> {
-        let found = self.find(|by_id| by_id.values().find(|it| it.namespace.name == name).cloned());
+    /// Any served shard of a namespace.
+    pub async fn one_of(&self, name: &str) -> OxiaResult<Arc<Shard>> {
+        let found = self.find(false, |by_id| {
+            let own = by_id.values().filter(|it| it.namespace.name == name);
+            own.min_by_key(|it| !it.guard.is_admitted(false)).cloned()
+        });
         found.await?.ok_or_else(|| Failure::NamespaceNotFound(name.to_owned()))
     }
 
     /// The watch may be behind, so only a read can show that a shard does not exist.
     async fn find(
         &self,
+        writes: bool,
         look: impl Fn(&BTreeMap<i64, Arc<Shard>>) -> Option<Arc<Shard>>,
     ) -> OxiaResult<Option<Arc<Shard>>> {
-        let known = look(&self.by_id.lock());
-        if known.is_some() {
-            return Ok(known);
+        for is_loaded in [false, true, true] {
+            if is_loaded {
+                Box::pin(self.load()).await.map_err(|it| Failure::Unavailable(it.to_string()))?;
+            }
+            let found = look(&self.by_id.lock());
+            let shard = match found {
+                Some(shard) => shard,
+                None if is_loaded => return Ok(None),
+                None => continue,
+            };
+            if !shard.guard.is_admitted(writes) {
+                Box::pin(self.admit(&shard, Needed::Shard(shard.layout.shard), writes)).await?;
+            }
+            if shard.guard.is_admitted(writes) && !shard.guard.is_fenced() {
+                return Ok(Some(shard));
+            }
         }
-        self.load().await.map_err(|error| Failure::Unavailable(error.to_string()))?;
-        Ok(look(&self.by_id.lock()))
+        Err(seal::changed())
     }
 
-    async fn follow(&self) -> MqResult<()> {
+    /// Admits the shards of the namespace of `shard`, or fences them if it is not served.
+    async fn admit(&self, shard: &Shard, needed: Needed, writes: bool) -> OxiaResult<()> {
+        let _alone = shard.admission.lock().await;
+        if shard.guard.is_admitted(writes) || shard.guard.is_fenced() {
+            return Ok(());
+        }
+        let name = &shard.namespace.name;
+        let settled = generation::settle(&self.context.kv, name, needed, writes).await;
+        let by_id = self.by_id.lock();
+        match settled {
+            Ok(survey) => {
+                for (layout, view) in survey.shards() {
+                    if let Some(Shard { guard, namespace, .. }) = by_id.get(&layout.shard).map(|it| &**it)
+                        && namespace.created_ms == survey.namespace.created_ms
+                        // A view without a seal may be older than what the guard knows.
+                        && (view.head_revision != 0 || !guard.is_admitted(false))
+                    {
+                        guard.admit(view);
+                    }
+                }
+            }
+            Err(error) if error.kind == ErrorKind::NotFound => shard.guard.fence(),
+            Err(error) => {
+                for (_, other) in by_id.range(shard.namespace.shard_ids()) {
+                    if error.kind == ErrorKind::Refused && other.guard.is_admitted(false) {
+                        other.guard.fence();
+                    }
+                }
+                return Err(Failure::Unavailable(error.message));
+            }
+        }
+        Ok(())
+    }
+
+    async fn follow(self: &Arc<Self>) -> MqResult<()> {
         let keys = Keys::prefix(namespace::RECORDS).keys_only();
         let mut watcher = self.context.kv.watch(keys).await?.lossy();
         loop {
             self.load().await?;
-            watcher.next().await.map_err(Error::from)?;
+            self.admit_early();
+            if let Ok(changes) = timeout(RELOAD_INTERVAL, watcher.next()).await {
+                changes.map_err(Error::from)?;
+            }
+        }
+    }
+
+    /// With this, the first call of a shard needs no other region.
+    fn admit_early(self: &Arc<Self>) {
+        let mut waiting = Vec::from_iter(self.by_id.lock().values().cloned());
+        waiting.retain(|it| !it.guard.is_admitted(false) && it.admission.try_lock().is_ok());
+        waiting.dedup_by_key(|it| it.namespace.first_shard);
+        for shard in waiting {
+            let shards = Arc::clone(self);
+            self.context
+                .spawn(async move { _ = shards.admit(&shard, Needed::Nothing, false).await });
         }
     }
 
@@ -158,24 +231,39 @@ impl Shards {
         let mut by_id = self.by_id.lock();
         let mut before = std::mem::take(&mut *by_id);
         for namespace in namespaces.into_iter().filter(|it| !it.is_deleting).map(Arc::new) {
+            let first = before.get(&namespace.first_shard);
+            let admission = first.map(|it| Arc::clone(&it.admission)).unwrap_or_default();
             for layout in namespace.layouts() {
                 let id = layout.shard;
-                by_id.insert(
-                    id,
-                    before.remove(&id).unwrap_or_else(|| self.open(&namespace, layout)),
-                );
+                let kept = before.remove(&id).filter(|old| {
+                    // A restore of the cluster brings other namespaces with the same ids.
+                    match old.namespace.created_ms == namespace.created_ms {
+                        true => old.guard.announce(namespace.generation),
+                        false => old.guard.fence(),
+                    }
+                    !old.guard.is_fenced()
+                });
+                let open = || self.open(&namespace, layout, Arc::clone(&admission));
+                by_id.insert(id, kept.unwrap_or_else(open));
             }
         }
-        before.values().for_each(|shard| _ = shard.deleted.set(()));
+        before.values().for_each(|shard| shard.guard.fence());
         Ok(())
     }
 
-    fn open(&self, namespace: &Arc<Namespace>, layout: Layout) -> Arc<Shard> {
+    fn open(
+        &self,
+        namespace: &Arc<Namespace>,
+        layout: Layout,
+        admission: Arc<tokio::sync::Mutex<()>>,
+    ) -> Arc<Shard> {
         let (writes, requests) = mpsc::unbounded_channel();
-        let (kv, metrics) = (Arc::clone(&self.fence), Arc::clone(&self.metrics));
+        let guard = Arc::new(Guard::new(self.fence.clone(), &layout));
+        let (kv, metrics) = (Arc::clone(&guard), Arc::clone(&self.metrics));
         self.context.spawn(run_rounds(kv, layout.clone(), requests, self.rounds.clone(), metrics));
         let (renewals, renew) = Renewals::new(
             self.context.kv.clone(),
+            Arc::clone(&guard),
             layout.clone(),
             self.metrics.renewal_requests.clone(),
         );
@@ -188,14 +276,15 @@ impl Shards {
             writes,
             reads: Semaphore::new(READS_IN_FLIGHT_MAX),
             feed: Mutex::default(),
-            deleted: SetOnce::new(),
+            guard,
+            admission,
         })
     }
 }
 
 /// The requests that arrive during one round share the next. Ends when the shard is dropped.
 async fn run_rounds(
-    kv: Arc<Fence>,
+    kv: Arc<Guard>,
     layout: Layout,
     mut requests: mpsc::UnboundedReceiver<Request>,
     waves: Waves,

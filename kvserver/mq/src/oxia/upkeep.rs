@@ -1,22 +1,23 @@
 //! The job of a namespace, which one gate runs at a time. It reaps ended sessions, trims the change
-//! logs and deletes unfinished uploads.
+//! logs, deletes unfinished uploads, and checks and renews the seals.
 //! It also completes a creation or a deletion whose server has failed. Its lock only saves work:
 //! two gates may run it at once.
 
 use super::change_log::Trimmer;
 use super::failure::OxiaResult;
+use super::generation::{self, Needed};
 use super::layout::{JOB_LOCKS, Layout};
 use super::metrics::Metrics;
 use super::namespace::{self, Namespace};
 use super::parts::Sweeper;
 use super::session;
+use super::state::FIRST_GENERATION;
 use crate::context::{Context, now_ms};
 use crate::jobs::Jobs;
 use flotilla_client::Error;
 use flotilla_client::mq::MqResult;
 use flotilla_client::watch::Keys;
 use futures::future::{join_all, try_join_all};
-use prost::Message;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,7 @@ const REAPS_AT_ONCE: usize = 16;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The longest time between two searches for ended sessions, and between two trims.
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
+const SEAL_INTERVAL: Duration = Duration::from_secs(10);
 /// The server that has created a namespace gets so long to split its regions.
 const REGIONS_PAUSE: Duration = Duration::from_secs(3);
 
@@ -38,10 +40,15 @@ impl Jobs for Upkeep {
     const RECORDS: &str = namespace::RECORDS;
     const LOCKS: &str = JOB_LOCKS;
 
-    /// A deletion, and a new namespace with the same name, each get a new job.
+    /// A deletion, a new generation, and a new namespace with the same name each get a new job.
     fn wanted(value: &[u8]) -> Option<String> {
-        let Namespace { name, first_shard, is_deleting, .. } = Namespace::decode(value).ok()?;
-        Some(format!("{name}/{first_shard}{}", if is_deleting { "/delete" } else { "" }))
+        let Namespace { name, first_shard, is_deleting, generation, transfer, .. } =
+            Namespace::read(b"", value).ok()?;
+        transfer.is_none().then(|| match generation {
+            _ if is_deleting => format!("{name}/{first_shard}/delete"),
+            ..=FIRST_GENERATION => format!("{name}/{first_shard}"),
+            _ => format!("{name}/{first_shard}/{generation}"),
+        })
     }
 
     async fn run(&self, job: &str) -> MqResult<()> {
@@ -59,6 +66,7 @@ impl Jobs for Upkeep {
             join_all(reapers),
             join_all(sweepers),
             join_all(trimmers),
+            self.keep_sealed(name),
             self.give_regions(&namespace)
         );
         Ok(())
@@ -74,6 +82,23 @@ impl Upkeep {
             is_done =
                 given.inspect_err(|error| tracing::debug!(%error, "shards share a region")).is_ok();
         }
+    }
+
+    async fn keep_sealed(&self, name: &str) {
+        loop {
+            if let Err(error) = self.renew_seals(name).await {
+                tracing::debug!(%error, namespace = name, "the seals are not renewed");
+            }
+            sleep(SEAL_INTERVAL).await;
+        }
+    }
+
+    async fn renew_seals(&self, name: &str) -> MqResult<()> {
+        let survey = generation::settle(&self.context.kv, name, Needed::Nothing, false).await?;
+        for (layout, view) in survey.shards() {
+            view.renew(&self.context.kv, &layout).await?;
+        }
+        Ok(())
     }
 
     async fn keep_reaping(&self, layout: &Layout) {

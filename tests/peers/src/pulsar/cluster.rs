@@ -57,7 +57,7 @@ impl Pulsar {
     pub async fn start(part: &Part, metadata_url: &str, dir: &Path) -> Result<Pulsar, Error> {
         let base = ports::reserve(5)?;
         initialise(part, metadata_url, base, dir).await?;
-        let bookie = start_bookie(part, metadata_url, base + 4, dir)?;
+        let bookie = start_bookie(part, metadata_url, base + 4, "", dir)?;
         let broker = |port| Broker::start(part, metadata_url, port, dir);
         let brokers = [broker(base)?, broker(base + 2)?];
         let with_log = |server: &Server, error: Error| {
@@ -71,6 +71,17 @@ impl Pulsar {
             ready.map_err(|error| with_log(&broker.server, error))?;
         }
         Ok(Pulsar { brokers, bookie })
+    }
+
+    /// Initialises the metadata, and starts only a bookie. It looks for deleted ledgers every second.
+    pub async fn start_bookie(
+        part: &Part,
+        metadata_url: &str,
+        dir: &Path,
+    ) -> Result<Server, Error> {
+        let base = ports::reserve(3)?;
+        initialise(part, metadata_url, base, dir).await?;
+        start_bookie(part, metadata_url, base + 2, "gcWaitTime=1000\nflushInterval=200\n", dir)
     }
 
     /// The URL for clients, with both brokers.
@@ -121,9 +132,15 @@ async fn initialise(part: &Part, metadata_url: &str, port: u16, dir: &Path) -> R
     }
 }
 
-fn start_bookie(part: &Part, metadata_url: &str, port: u16, dir: &Path) -> Result<Server, Error> {
+fn start_bookie(
+    part: &Part,
+    metadata_url: &str,
+    port: u16,
+    further: &str,
+    dir: &Path,
+) -> Result<Server, Error> {
     let settings = format!(
-        "{BOOKIE_SETTINGS}\nbookiePort={port}\nmetadataServiceUri=metadata-store:{metadata_url}\n"
+        "{BOOKIE_SETTINGS}\n{further}bookiePort={port}\nmetadataServiceUri=metadata-store:{metadata_url}\n"
     );
     files::write(&dir.join("bookie.conf"), &settings)?;
     let mut command = part.java(dir);

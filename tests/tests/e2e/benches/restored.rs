@@ -119,6 +119,48 @@ async fn pulsar_continues_after_a_restore_long() -> Result<(), Error> {
     Ok(())
 }
 
+/// The bookie keeps running while its metadata is gone.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bookie_keeps_its_ledgers_until_its_namespace_is_restored_long() -> Result<(), Error> {
+    let Ok(part) = Part::find(Part::SERVER).inspect_err(|why| not_run(why)) else { return Ok(()) };
+    let (temporary, address) = (tempfile::tempdir().unwrap(), free_address());
+    let (dir, url) = (temporary.path(), format!("oxia://{address}/default"));
+    let flotilla = Flotilla::start(dir, &format!("--oxia-addr={address}"));
+    oxia::wait_ready(&address);
+    let kv = |words: &[&str]| {
+        let said = flotilla.cluster.kv(&[&["--timeout=30s"], words].concat());
+        assert_eq!(said.code, 0, "{said:?}");
+        said.out
+    };
+    let mut bookie = Pulsar::start_bookie(&part, &url, dir).await?;
+    let registers =
+        async || kv(&["oxia", "ls", "/ledgers/available"]).contains("127.").then_some(());
+    eventually("the bookie registers", &registers).await?;
+    let mut ledgers = Program::start("ledgers", part.java(dir).args(["Ledgers", &url]), dir)?;
+    let mut ask = async |line: &str| ledgers.ask(line).await.map(|it| it.parse::<i64>().unwrap());
+    let kept = ask("write 42").await?;
+    ask("producer").await?;
+    flotilla.back_up(dir);
+    let (newer, producer) = (ask("write 43").await?, ask("producer").await?);
+
+    kv(&["delete", "--prefix", "/oxia/"]);
+    // The bookie collects its garbage several times.
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    bookie.kill();
+    kv(&["restore", &dir.join("backup").display().to_string(), "--namespace", "default"]);
+    bookie.start()?;
+    eventually("the bookie registers again", &registers).await?;
+    let listens = async || tokio::net::TcpStream::connect(&bookie.address).await.ok();
+    eventually("the bookie listens", listens).await?;
+    assert_eq!(ask(&format!("read {kept}")).await?, 42);
+    let raised = ask("write 44").await?;
+    assert!(raised > newer && ask("producer").await? > producer);
+
+    kv(&["oxia", "delete", "/ledgers/idgen"]);
+    assert!(ask("write 45").await? > raised);
+    Ok(())
+}
+
 #[test]
 fn the_backup_benchmark_prints_both_rows_long() {
     let mut bench = command("bench");

@@ -49,6 +49,8 @@ async fn large_values_are_whole_and_leave_no_parts(
     eventually("a large put", async || shard.try_put(put("a", largest.clone())).await.ok()).await;
     let refused = shard.try_put(put("a", vec![0; VALUE_BYTES_MAX + 1])).await.unwrap_err();
     assert!(refused.code() == Code::InvalidArgument && refused.message().contains("key \"a\""));
+    let refused = shard.try_put(put("huge", vec![0; 17 << 20])).await.unwrap_err();
+    assert!(refused.message().contains("key is \"huge\""), "{refused}");
     let conflict = pb::PutRequest { expected_version_id: Some(-1), ..put("a", large.clone()) };
     assert_eq!(shard.try_put(conflict).await.unwrap().status(), Status::UnexpectedVersionId);
     assert!(shard.get("a").await.value() == largest);
@@ -136,6 +138,7 @@ async fn a_damaged_record_ends_with_its_session(
     let listed = ok(cluster, "sessions --json").json().remove(0);
     let fields = ["id", "client_identity", "keys"].map(|name| &listed[name]);
     assert_eq!(json!(fields), json!([session.to_string(), "stub", ["damaged", "intact"]]));
+    assert!(ok(cluster, "sessions").out.ends_with("\n  damaged\n  intact\n"));
     let layout = Layout::new(0);
     for key in ["damaged", "/other"] {
         client.put(layout.record(key), vec![0xff]).await.unwrap();

@@ -17,11 +17,11 @@ const limitNote = ({ rows, more }) => more && `Only the first ${rows.length} are
 export function oxiaView() {
   const [namespaces, shards, moreNamespaces, moreShards] = [slot('namespaces'), slot('shards'), faint(), faint()];
 
-  /** @param {{namespaces: {rows: Namespace[], more: boolean}, shards: {rows: Shard[], more: boolean}}} report */
+  /** @param {{namespaces: {rows: Namespace[], more: boolean}, shards: {rows: Shard[], more: boolean}, states?: {name: string, state: string}[]}} report */
   function show(report) {
     showTable(namespaces, report.namespaces.rows, 'This cluster has no Oxia namespaces.', [
       { title: 'Namespace', cell: (one) => name(one.name) },
-      { title: 'State', cell: (one) => badge(one.deleting ? 'deleting' : 'serving') },
+      { title: 'State', cell: (one) => badge(one.deleting ? 'deleting' : (report.states?.find((it) => it.name === one.name)?.state ?? 'unknown')) },
       { title: 'Shards', style: 'number', cell: (one) => count(one.shards) },
       { title: 'Notifications kept', style: 'number minor', cell: (one) => duration(one.notifications_retention_ms) },
     ]);
