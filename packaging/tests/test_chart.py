@@ -78,6 +78,8 @@ class Values(unittest.TestCase):
         pod = "flotilla-1.flotilla-peers.mq.svc.cluster.local:7110"
         assert f'"--lost-stores={pod},10000002,host:7110"' in text, text
         assert "--only-named" in text
+        with self.assertRaisesRegex(AssertionError, "needs an image of version"):
+            run("helm", "template", CHART, f"{values},image.tag=0.4.0", lost)
 
     def test_the_peers_and_their_recovery_hold_the_feature_level(self) -> None:
         values = "--set=image.repository=a,recovery.survivor=flotilla-0,recovery.name=a"

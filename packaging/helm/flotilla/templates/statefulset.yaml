@@ -70,6 +70,9 @@ spec:
             {{- end }}
             - recover
             {{- with include "flotilla.lostStores" $ }}
+            {{- if regexMatch `^0\.[34]\.` $.Values.image.tag }}
+            {{- fail "recovery.lostStores needs an image of version 0.5: remove this value" }}
+            {{- end }}
             - {{ printf "--lost-stores=%s" . | quote }}
             - --only-named
             {{- end }}
