@@ -39,6 +39,9 @@ async fn go_back_and_upgrade_again(mut cluster: MixedCluster) {
     assert!(refused.code == 3 && refused.err.contains("hold_feature_level"), "{refused:?}");
     let backup = cluster.dir.path().join("backup").display().to_string();
     prints(&cluster, &["region", "split", "--at", "p"], "");
+    // This version seals the shard at its first write.
+    prints(&cluster, &["oxia", "namespace", "create", "default", "--shards", "1"], "");
+    prints(&cluster, &["oxia", "put", "/ledger", "held"], "");
     prints(&cluster, &["backup", &backup], "");
 
     // The variable stays, because version 0.4 ignores it.
@@ -47,12 +50,16 @@ async fn go_back_and_upgrade_again(mut cluster: MixedCluster) {
     }
     cluster.wait_until_doctor_finds_only(RELEASE.version);
     cluster.old_kv(&["backup", "verify", &backup]);
+    assert_eq!(cluster.old_kv(&["oxia", "get", "/ledger"]), "held");
+    cluster.old_kv(&["oxia", "put", "/ledger", "back"]);
 
     for index in 0..count {
         cluster.servers[index].1.set_variable(VARIABLE, if index == 0 { "5" } else { "" });
         cluster.restart(index, None, &mut load).await;
     }
     stays_held(&cluster, "held at feature level 5 only by");
+    prints(&cluster, &["oxia", "get", "/ledger"], "back");
+    prints(&cluster, &["oxia", "put", "/ledger", "again"], "");
     cluster.servers[0].1.set_variable(VARIABLE, "");
     cluster.restart(0, None, &mut load).await;
     cluster.wait_for_feature_level(FEATURE_LEVEL);
