@@ -8,11 +8,11 @@ use serde_json::json;
 use super::Context;
 use crate::failure::{Failure, print_note};
 
-/// A prefix, whose records it has, and what brings them back.
-const SERVICES: [(&str, &str, &str); 3] = [
-    ("/mq/", "topics, groups and offsets", "`kv restore BACKUP --cluster NAME`"),
-    ("/oxia/", "Pulsar's metadata", "`kv restore BACKUP --namespace NAME`"),
-    ("/mq-", "the state of the MQ services", "only the restore of a whole backup"),
+/// Each prefix, with its records and what brings them back.
+const SERVICES: [(&str, &str); 3] = [
+    ("/mq/", "topics, groups and offsets. To undo it, run `kv restore BACKUP --cluster NAME`"),
+    ("/oxia/", "Pulsar's metadata. To undo it, run `kv restore BACKUP --namespace NAME`"),
+    ("/mq-", "the services' own state. Except for Oxia's namespaces, only a whole restore has it"),
 ];
 
 pub struct DeleteRange {
@@ -29,24 +29,15 @@ impl DeleteRange {
         call.check().map_err(Failure::Usage)?;
         let client = cx.client().await?;
         let taken = join_all(SERVICES.map(|(prefix, ..)| self.may_take(&client, prefix))).await;
-        let done = match self.dry_run {
-            true => self.list(&client, cx).await,
-            false => match call.run(&client).await {
-                Err(error) if error.applied() == Some(false) => return Err(error.into()),
-                Err(error) => Err(error.into()),
-                Ok(reply) => cx.out.reply(&reply),
-            },
-        };
-        let flushed = cx.out.flush();
-        for ((prefix, what, undo), _) in SERVICES.iter().zip(taken).filter(|(_, taken)| *taken) {
-            let verb = if self.dry_run { "would take" } else { "takes" };
-            let note = format!(
-                "warning: this delete {verb} records of a service, below {prefix} ({what}); \
-                 {undo} brings them back"
-            );
-            print_note(cx.common.json, &note);
+        // The warning comes first, so that the user can still interrupt a long delete.
+        for ((prefix, what), _) in SERVICES.iter().zip(taken).filter(|(_, taken)| *taken) {
+            let note = format!("warning: this delete covers records of a service, below {prefix}");
+            print_note(cx.common.json, &format!("{note}: {what}"));
         }
-        done.and(flushed)
+        if self.dry_run {
+            return self.list(&client, cx).await;
+        }
+        cx.out.reply(&call.run(&client).await?)
     }
 
     /// Whether the range has a record with this prefix. A failed read does not prevent the delete.

@@ -147,7 +147,7 @@ impl Offsets {
             .collect()
     }
 
-    pub(super) async fn add_lag(
+    pub(crate) async fn add_lag(
         &self,
         cluster: &Cluster,
         offsets: &mut [pb::ConsumerOffset],

@@ -38,6 +38,7 @@ impl Restore<'_> {
         }
         self.spare_members(&mut items).await?;
         self.spare_files(&mut items).await?;
+        self.compare_ends(&mut items).await?;
         Ok(items)
     }
 
@@ -88,6 +89,26 @@ impl Restore<'_> {
             }
             if let Some(refusal) = &refusal {
                 item.cancel(Action::Refuse, &refusal.message);
+            }
+        }
+        Ok(())
+    }
+
+    /// The topic may have been created again. The report may also be old, so this only warns.
+    async fn compare_ends(&self, items: &mut [Item]) -> MqResult<()> {
+        let (mut offsets, mut reasons) = (Vec::new(), Vec::new());
+        for item in items.iter_mut().filter(|it| it.is_due() && !it.is_followed) {
+            if let Class::Offset(offset) = &item.class {
+                offsets.push(offset.clone());
+                reasons.push(&mut item.reason);
+            }
+        }
+        self.services.offsets.add_lag(self.cluster, &mut offsets).await?;
+        for (at, reason) in offsets.iter().zip(reasons) {
+            if at.end.is_some_and(|end| end < at.offset) {
+                *reason = "the offset is beyond the reported end of its queue, so it may skip \
+                           messages: see `kv mq offset reset`"
+                    .into();
             }
         }
         Ok(())

@@ -64,7 +64,8 @@ fn a_deleted_group_comes_back(user: &User) {
     assert!(user.ok("kv mq offset policy billing").contains("forward"));
     assert_eq!(generation(user), 3);
     user.fails("kv mq offset commit billing orders 0=1 --generation 3 --member gone", 3, "join");
-    user.ok("kv restore b --topic audit");
+    user.ok("kv mq offset report audit 0=2");
+    user.fails("kv restore b --topic audit", 0, "beyond the reported end");
     assert_eq!(offsets(user, "billing.eu"), [8]);
 }
 
