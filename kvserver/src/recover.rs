@@ -17,7 +17,7 @@ use std::path::PathBuf;
 /// What one store's log cannot tell.
 const RESHAPE_NOTES: &str = "\
 note: if this store has missed a split or a merge, its regions will serve keys that others have: \
-where another store is left, `kv admin group recover` prevents that
+where another store is left, `kvserver recover-cluster` prevents that
 note: a split at the end of a log makes groups that need a recovery too: start the store, and if \
 regions stay without a leader, stop it and run this again
 note: sequences can repeat numbers until you run `kv seq skip --by N`, and a broker set can get an \

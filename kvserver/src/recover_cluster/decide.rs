@@ -78,11 +78,11 @@ pub fn decide(evidence: &Evidence, orders: &Orders) -> Result<Option<Recovery>, 
     decide_within(evidence, orders, None)
 }
 
-/// Only the `confirmed` servers may count as lost, if there is such a list.
+/// With an `approval`, only its servers may count as lost.
 fn decide_within(
     evidence: &Evidence,
     orders: &Orders,
-    confirmed: Option<&BTreeSet<Name>>,
+    approval: Option<&Approval>,
 ) -> Result<Option<Recovery>, Refusal> {
     let mut survivors = Vec::from_iter(evidence.survivors().into_keys());
     planted!(
@@ -96,11 +96,12 @@ fn decide_within(
     let newest = evidence.newest_member();
     let force = newest.and_then(|(_, newest)| force_request(evidence, newest));
     let mut missing = evidence.missing_stores();
-    // The file of an earlier run is no reason to give up a store that is down now.
-    let continues = evidence.unfinished.as_ref().is_some_and(|earlier| {
+    // A killed run may have fenced a region, which shows only when its store runs.
+    let continues = evidence.unfinished_run().is_some_and(|earlier| {
         missing.iter().all(|it| matches!(it.name, Name::Store(id) if earlier.contains(&id)))
     });
-    let has_work = force.is_some() || !region_steps.is_empty() || continues;
+    let is_needed = force.is_some() || !region_steps.is_empty();
+    let has_work = is_needed || continues;
     if !has_work && obstacle.is_none() {
         return Ok(None);
     }
@@ -111,7 +112,7 @@ fn decide_within(
     }
     check_survivors(evidence)?;
     check_missing(evidence, &missing, orders)?;
-    let is_further = |it: &&Missing| confirmed.is_some_and(|lost| !lost.contains(&it.name));
+    let is_further = |it: &&Missing| approval.is_some_and(|given| !given.lost.contains(&it.name));
     if let Some(further) = missing.iter().find(is_further) {
         return Err(Refusal::Unconfirmed(further.name.clone()));
     }
@@ -125,8 +126,10 @@ fn decide_within(
         check_force(evidence, address, newest, &request.survivors)?;
         steps.push(Step::ForcePlacement(address.clone(), request));
     }
-    if newest.stores.iter().any(|it| it.state != State::GivenUp && lost_stores.contains(&it.store))
-    {
+    // The file of an earlier run is no reason to give up a store that is down now.
+    let may_give_up = is_needed || approval.is_some_and(|it| it.was_needed);
+    let mut accepted = newest.stores.iter().filter(|it| it.state != State::GivenUp);
+    if may_give_up && accepted.any(|it| lost_stores.contains(&it.store)) {
         steps.push(Step::GiveUp);
     }
     steps.extend(region_steps);
@@ -224,7 +227,7 @@ fn check_missing(evidence: &Evidence, missing: &[Missing], orders: &Orders) -> R
         Name::Address(address) => !evidence.answers.contains_key(address),
     };
     // The survivors can forget a lost server during the recovery.
-    if evidence.unfinished.is_none()
+    if evidence.unfinished_run().is_none()
         && let Some(name) = orders.lost_stores.iter().find(is_unknown)
     {
         return Err(Refusal::Unknown(name.clone()));
@@ -280,6 +283,8 @@ fn check_force(
 #[derive(Debug)]
 pub struct Approval {
     lost: BTreeSet<Name>,
+    /// The confirmed plan had more to do than to finish an earlier run.
+    was_needed: bool,
     previous: Vec<Step>,
 }
 
@@ -288,7 +293,7 @@ impl Approval {
     pub fn of(confirmed: &Recovery) -> Approval {
         let stores = confirmed.lost_stores.iter().copied().map(Name::Store);
         let lost = confirmed.missing.iter().map(|it| it.name.clone()).chain(stores).collect();
-        Approval { lost, previous: Vec::new() }
+        Approval { lost, was_needed: confirmed.steps.len() > 1, previous: Vec::new() }
     }
 
     /// As [`decide()`], after the confirmation.
@@ -298,7 +303,7 @@ impl Approval {
         orders: &Orders,
     ) -> Result<Option<Recovery>, Refusal> {
         planted!("recover_adds_later_losses", return decide(evidence, orders));
-        decide_within(evidence, orders, Some(&self.lost))
+        decide_within(evidence, orders, Some(self))
     }
 
     /// The step to take now, or `None` to look again. Servers answer at different moments, so a

@@ -113,6 +113,11 @@ impl Evidence {
         all
     }
 
+    /// [`Evidence::unfinished`], unless one of its stores has come back.
+    pub(super) fn unfinished_run(&self) -> Option<&BTreeSet<u64>> {
+        self.unfinished.as_ref().filter(|lost| !self.survivors().keys().any(|it| lost.contains(it)))
+    }
+
     /// The stores that have answered. A store with two addresses occurs twice.
     pub(super) fn stores(&self) -> impl Iterator<Item = (&String, &StoreReport)> {
         self.answers.iter().filter_map(|(address, answer)| match answer {

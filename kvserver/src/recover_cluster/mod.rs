@@ -101,6 +101,9 @@ pub fn run(args: &RecoverClusterArgs, settings: Settings) -> Result<(), Recovery
     let (store, cluster) = (local.member.store, &local.member.cluster);
     let (evidence, recovery) = runtime.block_on(look(&known, cluster, &args.orders))?;
     let Some(recovery) = recovery else {
+        if !args.dry_run && evidence.unfinished.is_some() && evidence.unfinished_run().is_none() {
+            local.mark_finished().map_err(refused)?;
+        }
         say(&describe::nothing(&evidence));
         return Ok(());
     };

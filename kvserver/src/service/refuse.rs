@@ -112,7 +112,7 @@ impl Core {
             return self.no_region(region);
         };
         if meta.is_fenced() {
-            let remedy = "if that stays so, run `kv admin group recover` again";
+            let remedy = "if that stays so, run `kvserver recover-cluster` again";
             return error(Kind::Busy, format!("region {region} is being recovered: {remedy}"));
         }
         if meta.has_ended() {

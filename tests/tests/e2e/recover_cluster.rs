@@ -108,6 +108,12 @@ async fn one_of_three_peers_continues_and_repeats_no_number() {
     cluster.kill_store(1);
     std::fs::write(cluster.store_dir(0).join("recovering"), "99").unwrap();
     recover(&cluster, &["--yes"], 0, "nothing to recover");
+    // An interrupted run has counted both others as lost, and one of them is back.
+    let known = std::fs::read_to_string(cluster.store_dir(0).join("peers")).unwrap();
+    let others = Vec::from_iter(known.lines().filter_map(|line| line.strip_prefix("store = ")));
+    std::fs::write(cluster.store_dir(0).join("recovering"), others.join("\n")).unwrap();
+    recover(&cluster, &["--yes"], 0, "nothing to recover");
+    assert!(!cluster.store_dir(0).join("recovering").exists());
     cluster.process(2).pause();
     recover(&cluster, &["--yes"], 1, "may still run");
     cluster.kill_store(2);
