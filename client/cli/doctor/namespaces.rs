@@ -6,8 +6,7 @@ use super::finding::{Finding, Severity};
 use crate::oxia::target::SERVING;
 
 const RUNBOOK: &str = "docs/guides/move-pulsar.md#a-namespace-is-not-served";
-const ADVICE: &str =
-    "Bookies delete the ledgers that the metadata lacks, so finish or restore it if you can.";
+const ADVICE: &str = "Bookies delete the ledgers that the metadata lacks, so finish or restore it if you can. Stop them before you give it up.";
 
 pub fn finding(check: &'static str, state: &OxiaState) -> Option<Finding> {
     let name = &state.namespace;
@@ -33,12 +32,12 @@ pub fn finding(check: &'static str, state: &OxiaState) -> Option<Finding> {
             )
         }
         None if state.lost_shards.is_empty() => format!(
-            "its record is lost, and its shards remain. {restore}, or `kv oxia namespace create {name} \
+            "its record is lost. {restore}, or `kv oxia namespace create {name} \
              --shards N` with its number of shards"
         ),
         None => format!(
             "records of the shards {:?} were deleted behind the gate, or are lost. {restore}, or give \
-             them up with `kv oxia namespace create {name}`",
+             them up with {open}",
             state.lost_shards
         ),
     };

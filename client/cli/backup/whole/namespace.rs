@@ -55,22 +55,23 @@ impl NamespaceRestore {
         }
         let mq =
             MqClient::of(client).await?.with_timeout(cx.common.timeout.max(CHANGE_TIMEOUT_MIN));
-        let mut states = Vec::new();
-        for saved in &selected {
-            states.push(target::state(&mq, &saved.name).await?.filter(|it| it.state == SERVING));
-        }
-        // The accident has hit other namespaces, and must not bring back what clients have deleted here.
-        let spares_used = states.contains(&None) && !self.replace;
+        // The accident may have hit only one of them. The others must not get their deleted records back.
+        let spares_used = selected.len() > 1 && !self.replace;
         let mut refusal = None;
-        for (saved, served) in selected.iter().zip(states) {
+        for saved in &selected {
+            let served = target::state(&mq, &saved.name).await?.filter(|it| it.state == SERVING);
             if spares_used && served.as_ref().is_some_and(|it| it.has_sessions || it.has_writes) {
-                print_note(json, &format!("{} is in use, and stays as it is", saved.name));
+                print_note(
+                    json,
+                    &format!("{} is in use, so only --namespace restores it", saved.name),
+                );
                 continue;
             }
             match self.restore(&mq, &mut reader, saved, served.is_some(), cx).await {
                 Err(failure @ Failure::Refused { .. }) => {
                     refusal.replace(failure).into_iter().for_each(|earlier| earlier.print(json));
                 }
+                Err(Failure::BrokenPipe) => {}
                 restored => restored?,
             }
         }
@@ -123,10 +124,15 @@ impl NamespaceRestore {
                 "plan for the namespace {name}, from the backup of {time}: add {absent} records, replace \
                  {replaced}, delete {deleted}; end its sessions, and raise its counters"
             );
-            for line in [plan.as_str(), LEDGERS_WARNING] {
-                if json { print_note(json, line) } else { cx.out.line(line)? }
+            let mut lines = vec![plan.as_str(), LEDGERS_WARNING];
+            if present + newer > 0 {
+                lines.push("the records that clients have deleted since the backup return, too");
             }
-            cx.out.flush()?;
+            // A closed output does not stop the restore, because its exit code would be 0.
+            for line in lines {
+                if json { print_note(json, line) } else { _ = cx.out.line(line) }
+            }
+            let _ = cx.out.flush();
         }
         if changes && !self.dry_run {
             let target = Target::begin(mq, self.request(saved, false)).await?;

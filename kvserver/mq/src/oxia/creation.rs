@@ -144,8 +144,9 @@ async fn store(context: &Context, mut namespace: Namespace) -> MqResult<Namespac
 
 /// A namespace that has lost only its record gets its shards back, unless a transfer would clear them.
 async fn first_shard(kv: &Client, namespace: &Namespace, next: i64) -> MqResult<i64> {
+    let orphans = orphans(kv).await?;
     if namespace.transfer.as_ref().is_none_or(|transfer| !transfer.replaces) {
-        for (first_shard, owner) in orphans(kv).await? {
+        for (first_shard, owner) in orphans.clone() {
             if owner == (Namespace { first_shard, ..namespace.clone() }).identity() {
                 return Ok(first_shard);
             }
@@ -153,6 +154,10 @@ async fn first_shard(kv: &Client, namespace: &Namespace, next: i64) -> MqResult<
     }
     let mut first =
         namespace::list(kv).await?.iter().map(|it| it.shard_ids().end).fold(next, i64::max);
+    if namespace.name != DEFAULT {
+        // They stay the evidence of the loss.
+        first = orphans.iter().map(|it| it.0.saturating_add(1)).fold(first, i64::max);
+    }
     let mut id = first;
     while id < first.saturating_add(namespace.shards.into()) {
         let view = View::read(kv, &Layout::new(id)).await?;

@@ -9,16 +9,21 @@
 //! Every step is conditional, so several servers may run them at once, and any continues after a kill.
 
 use super::change_log;
+use super::commit::{OPERATIONS_MAX, commit_all};
 use super::failure::{Failure, OxiaResult};
 use super::guard::Guard;
 use super::layout::Layout;
 use super::namespace::{self, Namespace};
+use super::operation::Operation;
+use super::read::next_page;
+use super::record::Record;
 use super::seal::{self, Head, Seal, View};
 use super::session;
 use super::state::{FIRST_GENERATION, Step, decide};
 use crate::context::now_ms;
+use crate::transact::Transact;
 use flotilla_client::mq::{MqError, MqResult};
-use flotilla_client::{Client, KeyRange, Op};
+use flotilla_client::{Client, KeyRange, Op, Txn};
 use futures::future::{join_all, try_join_all};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -144,15 +149,20 @@ impl Survey {
         if view.head.generation == generation {
             return Ok(view.clone());
         }
-        view.replace(kv, layout, Head { owner, generation, is_closed: true, is_copy: false }).await
+        let needs_repair = view.seal == Seal::Broken || view.head.needs_repair;
+        let head = Head { owner, generation, is_closed: true, is_copy: false, needs_repair };
+        view.replace(kv, layout, head).await
     }
 
     async fn open(&self, kv: &Client, layout: &Layout, view: &View) -> OxiaResult<()> {
         let view = self.close(kv, layout, view).await?;
         let guard = Guard::of(kv, layout, &view);
         end_sessions(kv, &guard, layout).await?;
+        if view.head.needs_repair && !view.head.is_copy {
+            repair(&guard, layout).await?;
+        }
         guard.delete_range(KeyRange::prefix(layout.log())).await?;
-        let head = Head { is_closed: false, ..view.head.clone() };
+        let head = Head { is_closed: false, needs_repair: false, ..view.head.clone() };
         let mark = layout.copy_mark();
         let txn = view
             .replacement(layout, &head, view.new_limit())
@@ -185,6 +195,31 @@ pub async fn end_sessions(kv: &Client, guard: &Guard, layout: &Layout) -> OxiaRe
             if closed != Err(Failure::SessionNotFound) {
                 closed?;
             }
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the remaining records of sessions in a closed shard, and writes all index entries again.
+async fn repair(guard: &Guard, layout: &Layout) -> OxiaResult<()> {
+    let mut rest = Some(layout.space(None).all());
+    while let Some(page) = next_page(guard, &mut rest, OPERATIONS_MAX, true).await? {
+        let (mut reaps, mut entries) = (Vec::new(), Vec::new());
+        for stored in page {
+            let record = Record::read(&stored.key, &stored.value, stored.mod_revision);
+            let (key, record) = (layout.key_of_record(&stored.key), record.unwrap_or_default());
+            match record.version.session_id {
+                Some(session) => reaps.push(Operation::Reap { key, session }),
+                None => {
+                    entries.extend(record.indexes.iter().map(|it| layout.index_entry(it, &key)))
+                }
+            }
+        }
+        commit_all(guard, layout, &reaps, now_ms()).await?;
+        for entries in entries.chunks(OPERATIONS_MAX) {
+            let txn =
+                entries.iter().fold(Txn::new(), |txn, key| txn.then(Op::put(key.clone(), "")));
+            guard.transact(txn).await?;
         }
     }
     Ok(())

@@ -38,7 +38,7 @@ pub fn add_methods(context: &Context, methods: &mut Methods) {
     methods.unary(&context, transfer::open);
 }
 
-/// A namespace that has lost its records is created again in its shards.
+/// A namespace that has lost all its records is created again in its shards.
 async fn create(
     context: Arc<Context>,
     request: pb::CreateOxiaNamespaceRequest,
@@ -50,6 +50,13 @@ async fn create(
     let survey = Survey::take(&context.kv, &request.namespace, Needed::Nothing).await;
     let survey =
         survey.ok().filter(|it| matches!(it.step(false), Step::Lost(_))).ok_or(conflict)?;
+    if survey.views.iter().any(|view| view.as_ref().is_none_or(|it| it.has_records)) {
+        return Err(MqError::conflict(format!(
+            "the namespace {0} exists, and has lost some records: restore it, or serve the others with \
+             `kv oxia namespace open {0} --force`",
+            request.namespace
+        )));
+    }
     transfer::serve_remains(&context.kv, &survey).await?;
     Ok(survey.namespace.describe())
 }

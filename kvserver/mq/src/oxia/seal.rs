@@ -38,6 +38,9 @@ pub struct Head {
     /// The transfer of this generation has begun with an empty shard.
     #[prost(bool, tag = "4")]
     pub is_copy: bool,
+    /// An interrupted delete may have left records without their index and ownership entries.
+    #[prost(bool, tag = "5")]
+    pub needs_repair: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -38,7 +38,9 @@ pub async fn states(
         }
     }
     let orphans = creation::orphans(kv).await?;
-    let owners = orphans.iter().filter_map(|(_, owner)| Some(owner.split_once('/')?.0.to_owned()));
+    // Without a seal the name is not known. Such shards keep the gates from creating `default`.
+    let owners =
+        orphans.iter().map(|it| or_default(it.1.split('/').next().unwrap_or_default()).to_owned());
     for namespace in BTreeSet::from_iter(owners.filter(|name| !names.contains(name))) {
         states.push(pb::OxiaState { namespace, state: "lost".to_owned(), ..Default::default() });
     }
@@ -75,7 +77,7 @@ pub fn require_unused(state: &pb::OxiaState, replaces: bool) -> MqResult<()> {
         "it has a live session. Stop its brokers and bookies, and wait until `kv oxia sessions` shows none"
     } else if replaces && state.has_writes {
         "it has writes of clients, which a replacement would lose. To give them up, take a backup, \
-         and delete the namespace with `kv oxia namespace delete`"
+         and delete the namespace with `kv oxia namespace delete`. Keep its bookies stopped until it is replaced"
     } else {
         return Ok(());
     };

@@ -134,7 +134,7 @@ async fn a_namespace_that_was_deleted_behind_the_gate_waits_for_its_restore() {
     site.expect("restore DIR/b --namespace default --replace", 0, "replace 3");
     site.assert_told(&broker).await;
     let by_index = pb::GetRequest { secondary_index_name: Some("by".into()), ..get("x") };
-    let found = shard.read(vec![by_index, get("/policy")]).await.unwrap();
+    let found = shard.read(vec![by_index.clone(), get("/policy")]).await.unwrap();
     assert!(found[0].value() == large.value && found[1].value() == b"old");
     assert!(found[1].version.as_ref().unwrap().version_id > version.version_id);
     site.expect("restore DIR/b --namespace default --replace", 3, "writes of clients");
@@ -146,6 +146,16 @@ async fn a_namespace_that_was_deleted_behind_the_gate_waits_for_its_restore() {
     site.expect("restore DIR/b --prefix /oxia/0/", 0, "restored 1 records");
     site.assert_told(&broker).await;
     assert_eq!(shard.get("/policy").await.value(), b"newer");
+
+    // An interrupted delete has taken the index and ownership entries, but no record.
+    let broker = site.broker().await;
+    for id in 0..2 {
+        client.delete_range(format!("/oxia/{id}/"), format!("/oxia/{id}/k")).await.unwrap();
+    }
+    site.expect("oxia namespace create default", 3, "--force");
+    site.expect("restore DIR/b --namespace default", 0, "restored 0 records");
+    site.assert_told(&broker).await;
+    assert_eq!(shard.read(vec![by_index]).await.unwrap()[0].key(), LEDGER);
 
     let broker = site.broker().await;
     client.delete_prefix("/oxia/").await.unwrap();
