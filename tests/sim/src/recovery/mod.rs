@@ -12,7 +12,6 @@ mod answers;
 mod cluster;
 mod steps;
 
-use crate::simulator::counts::Counts;
 use answers::machine_at;
 use cluster::{Cluster, PLACEMENT};
 use flotilla_kvserver::recover_cluster::{Absence, Approval, Name, Orders, Refusal, Step, decide};
@@ -34,7 +33,7 @@ const ATTEMPTS_MAX: usize = 16;
 pub struct Run {
     /// What has happened with the last kill point.
     pub lines: Vec<String>,
-    pub counts: Counts,
+    pub counted: Vec<&'static str>,
     pub violation: Option<String>,
 }
 
@@ -107,7 +106,7 @@ impl<'a> Incident<'a> {
                 Ok(()) => return self.cluster.check_recovered(before, self.orders.without_damaged),
                 Err(Stop::Violation(violation)) => return Err(violation),
                 Err(Stop::Killed) => {
-                    self.run.counts.add("recoveries killed");
+                    self.run.counted.push("recoveries killed");
                     self.own = *self.cluster.machines.keys().choose(rng).expect("one survives");
                     (self.hidden, self.stops_later, was_sent_here) = (None, None, false);
                 }
@@ -150,7 +149,7 @@ impl<'a> Incident<'a> {
             }
             Refusal::Unknown(name) => self.orders.lost_stores.retain(|it| *it != name),
             Refusal::Elsewhere(peer) => {
-                self.run.counts.add("recoveries sent to another peer");
+                self.run.counted.push("recoveries sent to another peer");
                 self.own = machine_at(&peer);
             }
             Refusal::OldMember(member) => self.cluster.machine(machine_at(&member)).is_old = false,
@@ -203,14 +202,14 @@ mod tests {
 
     #[test]
     fn no_write_that_a_reachable_survivor_holds_is_lost() {
-        let mut counts = Counts::default();
+        let mut counted = Vec::new();
         for seed in 1..=300 {
             let run = Run::new(seed);
             assert_eq!(run.violation, None, "seed {seed}:\n{}", run.lines.join("\n"));
-            counts.merge(&run.counts);
+            counted.extend(run.counted);
         }
         for what in ["recoveries killed", "recoveries sent to another peer"] {
-            assert!(counts.get(what) > 0, "no {what}");
+            assert!(counted.contains(&what), "no {what}");
         }
     }
 }

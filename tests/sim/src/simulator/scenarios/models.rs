@@ -15,8 +15,9 @@ pub(super) fn run_twins(seed: u64, verbose: bool) -> Report {
 
 pub(super) fn run_recovery(seed: u64, verbose: bool) -> Report {
     report(seed, verbose, || {
-        let run = recovery::Run::new(seed);
-        (run.lines, run.counts, run.violation)
+        let (run, mut counts) = (recovery::Run::new(seed), Counts::default());
+        run.counted.iter().for_each(|what| counts.add(what));
+        (run.lines, counts, run.violation)
     })
 }
 
