@@ -45,9 +45,9 @@ have its secrets key. If the command is interrupted, run it again: it continues.
 All revisions, and so all fencing tokens, continue above those of the old cluster. Locks and other
 records of sessions are not restored. A record with a time to live gets the time that it had left.
 
-With --prefix, --group, --topic, --cluster or --namespace, the cluster keeps serving, and only absent
-records are written. Locks, expired records and users are left out. Records below /mq/ and /oxia/
-go through their services, and to followed brokers. For these, the command first prints its plan.
+With --prefix, --group, --topic, --cluster or --namespace, the cluster keeps serving, and only
+absent records are written. Locks, expired records and users are left out. Records below /mq/ and
+/oxia/ go through their services, and to followed brokers. The command first prints their plan.
 
 Examples:
   kv restore /backup/before-upgrade
