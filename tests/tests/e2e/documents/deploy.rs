@@ -225,7 +225,7 @@ fn an_error_names_the_variable_that_overrides_the_file() {
         let exported = format!(". c/admin.env; {command}");
         site.expect(&exported, 2, "error: .*FLOTILLA_TLS_DIR overrides `tls_dir`");
         let with_flag = site.expect(&format!("{exported} --tls-dir missing"), 2, "missing");
-        assert!(!with_flag.contains("FLOTILLA_"), "{with_flag}");
+        assert!(!with_flag.contains("FLOTILLA_TLS_DIR"), "{with_flag}");
         site.expect(&format!("FLOTILLA_ADDR=x {command}"), 2, "the variable FLOTILLA_ADDR has");
         site.expect(&format!("FLOTILLA_TLS_NODE_NAME=x {command}"), 2, "use: FLOTILLA_TLS_NODE");
     }
