@@ -84,6 +84,9 @@ fn decide_within(
     orders: &Orders,
     approval: Option<&Approval>,
 ) -> Result<Option<Recovery>, Refusal> {
+    if is_majority_back(evidence) {
+        return Err(Refusal::MajorityIsBack);
+    }
     let mut survivors = Vec::from_iter(evidence.survivors().into_keys());
     planted!(
         "recover_believes_the_list",
@@ -135,6 +138,22 @@ fn decide_within(
     steps.extend(region_steps);
     steps.push(Step::Finish(obstacle));
     Ok(Some(Recovery { missing, lost_stores, plan, steps }))
+}
+
+/// Whether an unfinished run has forced this peer's member, and the members that it has removed
+/// have a majority of their own. They exit when they hear the forced one.
+fn is_majority_back(evidence: &Evidence) -> bool {
+    let Some(lost) = &evidence.unfinished else { return false };
+    let own = evidence.stores().find(|(_, it)| it.is_peer && it.store == evidence.own);
+    let member = own.and_then(|(address, _)| evidence.answers.get(&member_address(address)?));
+    let Some(Answer::Member(own)) = member else { return false };
+    let lists = |report: &MemberReport, id: u64| report.members.iter().any(|it| it.member == id);
+    let alike = evidence.members().map(|(_, it)| it).filter(|it| it.lineage == own.lineage);
+    let removed = Vec::from_iter(alike.filter(|it| !lists(own, it.member)));
+    let numbers = Vec::from_iter(removed.iter().map(|it| it.member));
+    lists(own, own.member)
+        && evidence.stores().any(|(_, it)| lost.contains(&it.store))
+        && removed.iter().any(|it| it.has_quorum(&numbers))
 }
 
 /// Also returns the keys that no survivor has.

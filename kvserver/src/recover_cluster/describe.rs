@@ -3,10 +3,14 @@
 use super::decide::{Orders, Recovery, Step};
 use super::evidence::{Evidence, Name};
 use crate::kv::sequences;
+use flotilla_placement::survivor::State;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn nothing(evidence: &Evidence) -> String {
-    let text = "nothing to recover: every region has a majority when this store runs";
+    let text = match evidence.stores_in(State::GivenUp).contains(&evidence.own) {
+        true => "nothing to recover: this store was given up, but every region has a majority",
+        false => "nothing to recover: every region has a majority when this store runs",
+    };
     match evidence.newest_member() {
         Some(_) => format!("{text}, and so has placement"),
         None => format!("{text}\nwarning: no placement member answers: start or rebuild placement"),

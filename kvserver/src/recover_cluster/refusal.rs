@@ -55,6 +55,12 @@ pub enum Refusal {
     #[error("the members at {0} and {1} belong to two placements: stop the one that was replaced")]
     TwoPlacements(String, String),
     #[error(
+        "the lost peers are back with a majority, but an interrupted recovery has removed them \
+         from this peer's placement: do not start this store, because they would exit; move its \
+         data directory aside, and start it with an empty one"
+    )]
+    MajorityIsBack,
+    #[error(
         "no placement member with a state answers: start one, or rebuild placement as \
          docs/guides/runbooks/majority-lost.md describes"
     )]
