@@ -25,7 +25,12 @@ const COPIED: &str = ".copied";
 /// The time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 /// Standard output is for the result of `kv`. With `-e`, a later line cannot hide a failure.
-const LAUNCHER: &str = r#"exec /bin/sh -ec "$0" </dev/null >&2"#;
+/// `pipefail` does the same for a pipeline, but the `sh` of Debian 12 lacks it.
+const LAUNCHER: &str = r#"exec </dev/null >&2
+for shell in /bin/sh /bin/bash; do
+  "$shell" -o pipefail -c : 2>/dev/null && exec "$shell" -o pipefail -ec "$0"
+done
+exec /bin/sh -ec "$0""#;
 /// It differs from all other codes, so that a scheduler need not repeat the backup.
 const EXIT_NOT_COPIED: u8 = 6;
 
