@@ -145,7 +145,8 @@ impl Peers {
         let client = builder.cluster(cluster).connect(&self.members).await.map_err(text)?;
         let mode = client.auth().list().await.map_err(text)?.mode();
         if !is_new {
-            return Ok(mode);
+            // After an interrupted creation, the servers enforce roles before they store the mode.
+            return Ok(client.auth().whoami().await.map_err(text)?.mode());
         }
         let members = client.admin().placement_members().await.map_err(text)?;
         let mut voters = members.iter().filter(|member| member.role == "voter").count();

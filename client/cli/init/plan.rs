@@ -189,7 +189,8 @@ impl Shape {
                      like 10.0.0.1, and give a port with --port"
                 )
             })?;
-            if all.iter().any(|earlier| earlier.host().eq_ignore_ascii_case(&host)) {
+            let name = host.trim_end_matches('.');
+            if all.iter().any(|it| it.host().trim_end_matches('.').eq_ignore_ascii_case(name)) {
                 return Err(format!("--hosts has {host} twice: name each machine once"));
             }
             all.push(address);
