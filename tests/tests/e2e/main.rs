@@ -4,6 +4,7 @@
 mod admin;
 mod api;
 mod backup;
+mod bad_day_reports;
 mod bad_input;
 mod benches;
 mod cache_reports;

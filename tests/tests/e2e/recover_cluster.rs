@@ -31,7 +31,7 @@ pub fn wait_caught_up(cluster: &Cluster, index: u16) {
 }
 
 /// The command for the store with this index, in either deployment.
-fn command_on(cluster: &Cluster, index: u16, flags: &[&str]) -> Command {
+pub fn command_on(cluster: &Cluster, index: u16, flags: &[&str]) -> Command {
     let mut recover = command("kvserver");
     recover.args(["recover-cluster", "--addr", &cluster.store_address(index)]);
     match cluster.peer_indexes().contains(&index) {
@@ -44,7 +44,7 @@ fn command_on(cluster: &Cluster, index: u16, flags: &[&str]) -> Command {
 
 /// Checks the exit code and a part of the output, and returns all of it.
 #[track_caller]
-fn expect(recover: Command, code: i32, text: &str) -> String {
+pub fn expect(recover: Command, code: i32, text: &str) -> String {
     let output = run_within(recover, 2 * WAIT_MAX);
     let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.code() == Some(code) && printed.contains(text), "{printed}");
