@@ -212,7 +212,7 @@ fn run(args: RunArgs) -> Result<(), Failure> {
         tracing::warn!(%error, "memory that is free may stay with this process while it rests");
     }
     let is_peer = settings.placement_member.is_some();
-    node::run(settings).map_err(|error| match error {
+    recover_cluster::run_store(settings).map_err(|error| match error {
         // A removed peer ends with the same code, whether its store or its member hears of it first.
         NodeError::Placement(AgentError::Placement { error: ref refusal, .. })
             if is_peer && refusal.is_given_up() =>

@@ -142,7 +142,7 @@ fn decide_within(
 
 /// Whether an unfinished run has forced this peer's member, and the members that it has removed
 /// have a majority of their own. They exit when they hear the forced one.
-fn is_majority_back(evidence: &Evidence) -> bool {
+pub(super) fn is_majority_back(evidence: &Evidence) -> bool {
     let Some(lost) = &evidence.unfinished else { return false };
     let own = evidence.stores().find(|(_, it)| it.is_peer && it.store == evidence.own);
     let member = own.and_then(|(address, _)| evidence.answers.get(&member_address(address)?));

@@ -5,7 +5,7 @@
 //! 2. `decide` finds nothing to recover, a `refusal`, or steps. The command prints them (`describe`),
 //!    and asks. A dry run ends here.
 //! 3. The store runs in this process, without its gates. `execute` repeats 1 and 2 before each step.
-//! 4. The store stops, so that its supervisor can start it as usual.
+//! 4. The store stops, so that its supervisor can start it as usual. `start` guards that start.
 
 mod ask;
 mod decide;
@@ -14,10 +14,12 @@ mod evidence;
 mod execute;
 mod local;
 mod refusal;
+mod start;
 
 pub use decide::{Approval, Orders, Recovery, Step, decide};
 pub use evidence::{Absence, Answer, Evidence, Missing, Name, StoreReport};
 pub use refusal::Refusal;
+pub use start::run_store;
 
 use crate::config::{RunArgs, Settings};
 use crate::node;

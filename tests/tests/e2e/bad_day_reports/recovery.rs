@@ -43,6 +43,9 @@ async fn a_majority_that_returns_after_a_killed_recovery_keeps_serving_long() {
     for flag in ["--yes", "--dry-run"] {
         recover(&cluster, &[flag], 1, "do not start this store");
     }
+    cluster.start_store(0);
+    assert_eq!(cluster.store(0).wait_end(WAIT_MAX).code(), Some(4));
+    assert!(cluster.store(0).log().contains("the lost peers are back"));
     fs::remove_dir_all(cluster.store_dir(0)).unwrap();
     cluster.start_store(0);
     wait_caught_up(&cluster, 0);
