@@ -386,6 +386,12 @@ pub trait Engine: Send + Sync {
         false
     }
 
+    /// Whether a `write` to `group` now would wait for the group's lock. The answer is a hint: the
+    /// lock can be taken or released right afterwards.
+    fn is_busy(&self, _group: GroupId) -> bool {
+        false
+    }
+
     /// A numeric property of RocksDB's data column family. `None` for other engines. May block.
     fn property(&self, _name: &str) -> Option<u64> {
         None

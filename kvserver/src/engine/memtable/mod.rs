@@ -411,6 +411,10 @@ impl Engine for MemtableEngine {
         self.memtable.nearly_full()
     }
 
+    fn is_busy(&self, group: GroupId) -> bool {
+        self.memtable.stripe(group).is_locked()
+    }
+
     fn property(&self, name: &str) -> Option<u64> {
         self.memtable.base.property(name)
     }
