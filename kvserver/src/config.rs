@@ -338,7 +338,7 @@ impl Default for Limits {
 pub struct ServerSettings {
     /// The number of threads for the network and for requests, 1 to 256. With one worker thread and
     /// one shard, both share a thread, so a request crosses fewer threads. Default: `1` on up to 4
-    /// cores, otherwise `4`.
+    /// cores, otherwise half of the cores.
     pub worker_threads: usize,
     /// The number of concurrent HTTP/2 streams (calls) on one connection. Default: `4096`.
     pub streams_max: u32,
@@ -363,11 +363,15 @@ impl ServerSettings {
     }
 }
 
+/// On few cores, a switch between threads costs more than a second thread gains.
+fn default_worker_threads(cores: usize) -> usize {
+    if cores <= 4 { 1 } else { (cores / 2).min(256) }
+}
+
 impl Default for ServerSettings {
     fn default() -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         ServerSettings {
-            worker_threads: if cores <= 4 { 1 } else { 4 },
+            worker_threads: default_worker_threads(flotilla_base::cores::count()),
             streams_max: 4_096,
             connections_max: None,
             disk_reserve_mib: None,

@@ -193,3 +193,8 @@ fn the_caches_follow_the_memory_unless_their_size_is_set() {
     assert_eq!(sizes("cache_bytes_max = 33554432").unwrap(), [32; 4]);
     assert!(sizes("cache_bytes_max = 512").unwrap_err().contains("kv.cache_bytes_max = 512"));
 }
+
+#[test]
+fn network_threads_take_half_of_the_cores_within_their_limit() {
+    assert_eq!([1, 4, 5, 16, 1_024].map(default_worker_threads), [1, 1, 2, 8, 256]);
+}

@@ -15,6 +15,7 @@ use std::io::{self, Write};
 use tikv_jemalloc_ctl::{background_thread, max_background_threads};
 
 // Many threads free what others allocated: the system's allocator keeps far more memory then.
+// `build.rs` gives RocksDB the same allocator.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -148,6 +149,7 @@ fn main() {
     PROGRAM.install_panic_hook();
     flotilla_server::build_info::set_commit(flotilla_base::commit!());
     let (cli, sources) = Sources::parse::<Cli>(config::name_in_file);
+    process::exit_on_invalid_cores();
     let explained = |Failure(line, code)| Failure(sources.explain(&line, code), code);
     let result = match cli.command {
         Command::Run(args) => run(*args).map_err(explained),

@@ -56,6 +56,7 @@ fn main() {
     PROGRAM.install_panic_hook();
     flotilla_server::build_info::set_commit(flotilla_base::commit!());
     let (cli, sources) = Sources::parse::<Cli>(str::to_owned);
+    process::exit_on_invalid_cores();
     let args = match cli.command {
         Command::Run(args) => args,
         Command::Trust { dir } => trust(&dir),

@@ -67,8 +67,9 @@ pub struct Config {
     /// The largest share of the entry cache that one Raft group can have. Default: `"32 MiB"`.
     pub group_entry_cache_bytes_max: usize,
     /// If a log write has one or two commands, is smaller than this, and the log thread is idle,
-    /// the shard thread does the write itself. This lowers the latency of a single put. With 0, the
-    /// log thread does every write. Default: `"4 KiB"`.
+    /// the shard thread does the write itself. It does so only while recent syncs took under 0.5 ms
+    /// on average. This lowers the latency of a single put. With 0, the log thread does every
+    /// write. Default: `"4 KiB"`.
     pub inline_bytes_max: usize,
     /// Like `inline_bytes_max`, for applying entries. On one or two cores, waking a second thread
     /// costs more than it saves. Default: `"4 KiB"`, or `"256 KiB"` on one or two cores.
@@ -76,7 +77,8 @@ pub struct Config {
     /// The number of Raft groups of a shard that may have an uncommitted small entry at the same
     /// time. The other Raft groups collect commands until one of these entries is committed. Most
     /// of the cost of an entry is fixed, so many busy Raft groups are faster with fewer, larger
-    /// entries. Default: `64`.
+    /// entries. The limit does not apply while the shard is idle for more than a third of the time.
+    /// Default: `64`.
     pub small_entries_max: usize,
     /// The size limit of the store's live Raft log, at least 16 MiB. Each entry counts 80 bytes
     /// extra. At 7/8 of the limit, writes get `Busy`. Commands that only free space are accepted up
@@ -142,7 +144,7 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let cores = flotilla_base::cores::count();
         Config {
             shards: 1,
             tick_interval_ms: 100,

@@ -44,6 +44,7 @@ fn main() {
     flotilla_server::build_info::set_commit(flotilla_base::commit!());
     process::defer_hangups();
     let cli = Cli::parse().args;
+    process::exit_on_invalid_cores();
     let name = cli.settings.validate().and(cli.tls.validate()).and_then(|()| cli.name());
     let (name, common) = name
         .and_then(|name| Ok((name, cli.reloadable()?)))

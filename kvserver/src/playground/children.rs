@@ -69,9 +69,11 @@ impl Children {
         let log_start = log.metadata()?.len();
         let mut command = Command::new(&spec.program);
         // Everything a child needs is on its command line, which is printed: no setting may
-        // reach it in another way.
+        // reach it in another way. The core count describes the machine, so it is inherited.
         for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("FLOTILLA_") {
+            if name.to_string_lossy().starts_with("FLOTILLA_")
+                && name != flotilla_base::cores::VARIABLE
+            {
                 command.env_remove(name);
             }
         }

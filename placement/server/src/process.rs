@@ -118,6 +118,13 @@ pub fn exit_with_message(line: &str, code: u8) -> ! {
     exit(code)
 }
 
+/// Exits as after wrong usage if the environment has an invalid core count. Only a `main` calls it.
+pub fn exit_on_invalid_cores() {
+    if let Err(error) = flotilla_base::cores::validate() {
+        exit_with_message(&format!("error: {error}"), 2);
+    }
+}
+
 /// The program of this process, for its last message.
 #[derive(Clone, Copy, Debug)]
 pub struct Program {

@@ -4,6 +4,7 @@
 #![deny(missing_docs)]
 
 pub mod clock;
+pub mod cores;
 pub mod durable;
 mod fatal;
 pub mod fuzz;

@@ -59,6 +59,9 @@ A program takes each setting from the first of these sources that has it. An emp
 3. The TOML file that `--config` names, with `_` for `-`: `log_level = "debug"`.
 4. The default.
 
+Some defaults follow from the number of cores that the program may use, within its CPU affinity and quota. The environment variable
+`FLOTILLA_CORES` replaces that number. It takes a whole number from 1 to 4096, and has no flag.
+
 An unknown field in a file is an error. An unknown environment variable is ignored. This is a file for a store:
 "#;
 

@@ -37,7 +37,7 @@ pub(super) fn db_options() -> Result<Options, rocksdb::Error> {
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // Flushed files of both column families then show the same moment, even if the WAL is lost.
     options.set_atomic_flush(true);
-    options.set_max_background_jobs(2);
+    options.set_max_background_jobs(background_jobs(flotilla_base::cores::count()));
     options.set_max_total_wal_size(16 * WRITE_BUFFER_BYTES as u64);
     // Write back steadily, so that a sync finds little left.
     options.set_bytes_per_sync(BYTES_PER_SYNC);
@@ -46,6 +46,11 @@ pub(super) fn db_options() -> Result<Options, rocksdb::Error> {
     options.set_keep_log_file_num(2);
     options.set_log_level(LogLevel::Warn);
     Ok(options)
+}
+
+/// Flushes and compactions that may run at the same time. RocksDB needs one job for each kind.
+fn background_jobs(cores: usize) -> i32 {
+    i32::try_from(cores / 4).unwrap_or(i32::MAX).max(2)
 }
 
 /// SST files that are kept open: a quarter of the files that the process may open. Connections and
@@ -178,6 +183,11 @@ mod tests {
         }
         let (live, cached) = ((RECORDS as usize - UNREAD) * VALUE.len(), engine.cache.get_usage());
         assert!((live..3 * live).contains(&cached), "{cached} bytes are cached");
+    }
+
+    #[test]
+    fn background_jobs_take_a_quarter_of_the_cores_and_at_least_two() {
+        assert_eq!([1, 8, 12, 64].map(background_jobs), [2, 2, 3, 16]);
     }
 
     #[test]
