@@ -6,13 +6,15 @@
 //! - [`wait`] polls for a condition, and [`http`] sends requests.
 //! - [`secure`] adds users to a cluster with TLS, and sends requests over TLS.
 //!
-//! These modules panic, and are for tests only:
+//! These modules panic. Tests use them, and so does `bench isolation`, which needs their faults:
 //! - [`process`] is a server that a test can kill and restart.
 //! - [`cluster`] and [`playground`] are whole clusters, and [`oxia`] adds a gate to one.
+//! - [`cores`] chooses the core count of a test's servers.
 //! - [`faulty_disk`] and [`network`] inject faults.
 
 pub mod child;
 pub mod cluster;
+pub mod cores;
 pub mod faulty_disk;
 pub mod http;
 pub mod network;

@@ -2,7 +2,7 @@
 
 use crate::child::{self, ChildProcess, clear_settings, tie_to_parent};
 use crate::faulty_disk::FaultyDisk;
-use crate::{ports, programs};
+use crate::{cores, ports, programs};
 use rustix::process::Signal;
 use std::fmt::Display;
 use std::fs::OpenOptions;
@@ -38,6 +38,8 @@ pub fn command(name: &str) -> Command {
 
 fn without_settings(mut command: Command) -> Command {
     clear_settings(&mut command, "FLOTILLA_");
+    // Some programs are tests themselves, and start servers.
+    command.envs(std::env::var_os(cores::FORCED).map(|count| (cores::FORCED, count)));
     command
 }
 
@@ -96,15 +98,23 @@ pub struct Process {
     args: Vec<String>,
     /// Of two values of one variable, the later one counts.
     variables: Vec<(String, String)>,
+    cores: usize,
     log: PathBuf,
     running: Option<ChildProcess>,
 }
 
 impl Process {
-    /// Not started yet. Its output is appended to `log`.
+    /// Not started yet. Its output is appended to `log`. It has [the test's core
+    /// count](cores::of_this_test).
     pub fn new(name: &str, program: &'static str, args: Vec<String>, log: PathBuf) -> Process {
         let (name, variables) = (name.to_owned(), Vec::new());
-        Process { name, program, release: None, args, variables, log, running: None }
+        let cores = cores::of_this_test();
+        Process { name, program, release: None, args, variables, cores, log, running: None }
+    }
+
+    /// From the next start on, it has this core count.
+    pub fn set_cores(&mut self, cores: usize) {
+        self.cores = cores;
     }
 
     /// From the next start on it is the program in `release`, or this build's.
@@ -163,7 +173,7 @@ impl Process {
     fn spawn(&mut self, mut command: Command) {
         assert!(self.running.is_none(), "{} runs already", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log file");
-        command.envs(self.variables.clone());
+        command.env(cores::SERVER_VARIABLE, self.cores.to_string()).envs(self.variables.clone());
         tie_to_parent(&mut command);
         command.stdout(log.try_clone().expect("a second handle")).stderr(log);
         self.running = Some(ChildProcess::spawn(&self.name, &mut command).expect("a process"));
@@ -254,7 +264,8 @@ impl Process {
         let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
         let tail = &lines[lines.len().saturating_sub(15)..];
-        format!("--- {} ({}):\n{}", self.name, self.log.display(), tail.join("\n"))
+        let Process { name, cores, log, .. } = self;
+        format!("--- {name} with {cores} cores ({}):\n{}", log.display(), tail.join("\n"))
     }
 }
 

@@ -9,7 +9,7 @@
 
 use clap::Parser;
 use flotilla_harness::child::ChildProcess;
-use flotilla_harness::programs;
+use flotilla_harness::{cores, programs};
 use flotilla_kvserver::process::Stop;
 use flotilla_tests::faults::run::{Options, run};
 use flotilla_tests::faults::{Result, network};
@@ -53,6 +53,7 @@ fn unshare() -> Command {
     let mut command = Command::new("unshare");
     command.args(["--net", "--pid", "--mount-proc", "--kill-child", "--"]).env_clear();
     command.env("PATH", std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin");
+    command.envs(std::env::var_os(cores::FORCED).map(|count| (cores::FORCED, count)));
     command
 }
 

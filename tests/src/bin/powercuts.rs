@@ -114,9 +114,11 @@ fn run_all(args: &Args) -> Result<(), String> {
             let begun = Instant::now();
             let report_line = |line: &str| println!("{line}");
             let images = args.images.as_deref();
-            println!("{count} cuts: storage {}, log {}", engines.storage, engines.log_engine);
+            let cores = flotilla_harness::cores::by_number(seed.wrapping_add(number));
+            let Engines { storage, log_engine } = engines;
+            println!("{count} cuts: storage {storage}, log {log_engine}, {cores} cores");
             let report = tokio::select! {
-                report = run(engines, STORES, &cuts, images, report_line) => report?,
+                report = run(engines, STORES, cores, &cuts, images, report_line) => report?,
                 reason = stop.requested() => return Err(format!("interrupted: {reason}")),
             };
             print(&report, begun.elapsed());

@@ -9,7 +9,7 @@ use super::{PATIENCE, Result};
 use flotilla_client::scheduling::KeyGroup;
 use flotilla_client::{Client, pb};
 use flotilla_harness::child::{ChildProcess, tie_to_parent, wait_stopped};
-use flotilla_harness::{programs, wait};
+use flotilla_harness::{cores, programs, wait};
 use rustix::process::Signal;
 use std::fs::{self, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -42,6 +42,8 @@ pub(super) struct Cluster<'a> {
     pub members: usize,
     pub deployment: Deployment,
     pub security: Security,
+    /// The core count of all servers; `None` is that of this machine.
+    cores: Option<usize>,
     directory: PathBuf,
     /// The servers of each machine. A stopped machine has none.
     servers: Vec<Vec<ChildProcess>>,
@@ -55,6 +57,7 @@ impl<'a> Cluster<'a> {
         deployment: Deployment,
         secure: bool,
         members: usize,
+        cores: Option<usize>,
         directory: &Path,
     ) -> Result<Cluster<'a>> {
         fs::create_dir(directory)?;
@@ -66,7 +69,8 @@ impl<'a> Cluster<'a> {
         if secure {
             security.stage = Stage::Clients;
         }
-        let mut cluster = Cluster { network, members, deployment, security, directory, servers };
+        let mut cluster =
+            Cluster { network, members, deployment, security, cores, directory, servers };
         cluster.start_all()?;
         cluster.wait_healthy().await?;
         if secure {
@@ -142,6 +146,7 @@ impl<'a> Cluster<'a> {
         if let Some(dir) = self.security.tls_dir(machine) {
             command.arg("--tls-dir").arg(dir);
         }
+        command.envs(self.cores.map(|count| (cores::SERVER_VARIABLE, count.to_string())));
         command.args(flags).stdout(log.try_clone()?).stderr(log);
         tie_to_parent(&mut command);
         self.servers[machine].push(ChildProcess::spawn(name, &mut command)?);

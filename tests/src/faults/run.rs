@@ -15,7 +15,7 @@ use super::{PATIENCE, Result, name, workloads};
 use crate::prometheus;
 use clap::{ValueEnum, value_parser};
 use flotilla_client::{Client, Consistency};
-use flotilla_harness::{programs, wait};
+use flotilla_harness::{cores, programs, wait};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::fs::File;
@@ -73,7 +73,7 @@ pub struct Options {
     /// The seconds by which a record may outlive its TTL, not counting time without a leader
     #[arg(long, default_value_t = 5)]
     ttl_slack: u64,
-    /// Chooses the machines and the regions; it does not repeat a run's timing [default: random]
+    /// Chooses machines, regions and core counts; it does not repeat a run's timing [default: random]
     #[arg(long)]
     seed: Option<u64>,
     /// A Python interpreter with the client [default: the one of `make faults-python`]
@@ -183,8 +183,11 @@ pub async fn run(options: &Options, directory: &Path) -> Result<()> {
         run.note("a new cluster starts")?;
         let moves_later = faults_of(deployment, &options.faults).contains(&Fault::MoveToTls);
         let secure = deployment == Deployment::Secure && !moves_later;
+        let cores = cores::by_number(seed.wrapping_add(deployment as u64));
+        println!("{}: the servers have {cores} cores", name(&deployment));
         let cluster =
-            Cluster::create(&mut network, deployment, secure, members, &directory).await?;
+            Cluster::create(&mut network, deployment, secure, members, Some(cores), &directory)
+                .await?;
         if let Some(rules) = rules.filter(|_| deployment != Deployment::Secure) {
             run.alerts = Some(Alerts::start(&directory, rules, &cluster.addresses())?);
         }

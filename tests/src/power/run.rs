@@ -59,7 +59,8 @@ pub struct Report {
 /// Replicas by (store, group): their ids, which a cut must not change.
 type Replicas = BTreeMap<(u64, u64), u64>;
 
-/// Runs `cuts` on a cluster of `stores` stores. `report_line` gets one line for each cut.
+/// Runs `cuts` on a cluster of `stores` stores with `cores` each. `report_line` gets one line for
+/// each cut.
 ///
 /// # Errors
 /// The violation and the cut after which it was noticed. Violations of the register workload, and
@@ -67,6 +68,7 @@ type Replicas = BTreeMap<(u64, u64), u64>;
 pub async fn run(
     engines: Engines,
     stores: u16,
+    cores: usize,
     cuts: &[Cut],
     place: Option<&Path>,
     report_line: impl Fn(&str),
@@ -76,6 +78,7 @@ pub async fn run(
         storage: engines.storage,
         log_engine: engines.log_engine,
         settings: SETTINGS,
+        cores: Some(cores),
         ..Options::separate()
     };
     let names: Vec<String> = (1..=stores).map(store_name).chain([PLACEMENT.to_owned()]).collect();

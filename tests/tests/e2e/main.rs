@@ -2,6 +2,7 @@
 //! programs through `flotilla_harness`.
 
 mod admin;
+mod allocator;
 mod api;
 mod backup;
 mod bad_day_reports;
@@ -14,6 +15,7 @@ mod cold_reads;
 mod configuration;
 mod connections;
 mod console;
+mod cores;
 mod damage;
 mod disk;
 mod doctor;

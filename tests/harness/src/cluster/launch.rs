@@ -157,6 +157,9 @@ impl Cluster {
         process.set_flag("--dir", self.data.join(name).display());
         process.set_flag("--addr", local(port));
         process.set_release(self.options.release);
+        if let Some(cores) = self.options.cores {
+            process.set_cores(cores);
+        }
         Server { process, port, listen_port: port }
     }
 }

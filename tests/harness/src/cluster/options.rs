@@ -41,6 +41,8 @@ pub struct Options {
     /// Whether the stores are reached through proxies, which partitions need. The proxies run on
     /// the test's tokio runtime, which must have worker threads.
     pub proxies: bool,
+    /// The core count of all servers; by default [that of the test](crate::cores::of_this_test).
+    pub cores: Option<usize>,
 }
 
 impl Default for Options {
@@ -58,6 +60,7 @@ impl Default for Options {
             release: None,
             disk_mib: 0,
             proxies: false,
+            cores: None,
         }
     }
 }

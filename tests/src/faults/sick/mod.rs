@@ -101,7 +101,8 @@ impl Table<'_> {
     ) -> Result<Report> {
         let secure = deployment == Deployment::Secure;
         let mut cluster =
-            Cluster::create(self.network, deployment, secure, self.members, directory).await?;
+            Cluster::create(self.network, deployment, secure, self.members, None, directory)
+                .await?;
         cluster.wait_settled().await?;
         let drivers = self.installed.start(&cluster).await?;
         let report = ours::observe(&mut cluster, &drivers, sickness, self.reads).await?;
