@@ -13,6 +13,7 @@
 mod admit;
 mod caught_up;
 mod confirm;
+mod core_waits;
 mod member;
 mod open;
 mod reload;

@@ -276,6 +276,9 @@ pub trait Engine: Send + Sync {
     /// one that has begun.
     fn hurry(&self) {}
 
+    /// Lets long work pause while `lacks_core` holds. Without this call, it never pauses.
+    fn throttle_while(&self, _lacks_core: memtable::LacksCore) {}
+
     /// The current state of `group`. Hold it briefly: it may block `write`.
     fn view(&self, group: GroupId) -> Box<dyn View + '_>;
 
@@ -283,6 +286,24 @@ pub trait Engine: Send + Sync {
     /// and its result is wrong. Default: `view`.
     fn cached_view<'a>(&'a self, group: GroupId, _misses: &'a Misses) -> Box<dyn View + 'a> {
         self.view(group)
+    }
+
+    /// A [`cached_view`](Self::cached_view) for a client's read. Its scans do a bounded amount of work
+    /// besides their records. Beyond it they note a miss, and the view [gives up](View::has_given_up).
+    /// Default: `cached_view`, for an engine whose views block nobody.
+    fn bounded_view<'a>(&'a self, group: GroupId, misses: &'a Misses) -> Box<dyn View + 'a> {
+        self.cached_view(group, misses)
+    }
+
+    /// The current state of `group` for a read that may take long: it blocks nobody, also while it reads
+    /// the disk. Of `System` it may have only the records with the `system_keys`. The calling thread must
+    /// hold no other view until it has dropped this one. Default: `view`.
+    fn detached_view(
+        &self,
+        group: GroupId,
+        _system_keys: &[Bytes],
+    ) -> Result<Box<dyn View + '_>, Fatal> {
+        Ok(self.view(group))
     }
 
     /// Reads the blocks of `miss` into the cache, until `take` refuses a record. The records may be
@@ -352,6 +373,13 @@ pub trait Engine: Send + Sync {
         Ok(())
     }
 
+    /// While compactions are paused, does one step towards a compaction of overwritten records whose
+    /// output fits into `spare` bytes. Returns whether this step has completed one. Blocks on the disk.
+    /// Default: does nothing, for an engine whose overwritten records take no space.
+    fn compact_overwritten(&self, _spare: u64) -> Result<bool, Fatal> {
+        Ok(false)
+    }
+
     /// Reads `range` of `group` up to its first record, so that later scans can seek past the
     /// tombstones before it. Default: does nothing, for an engine that does not remember them.
     fn skip_tombstones(&self, _group: GroupId, _range: &KeyRange) {}
@@ -386,9 +414,9 @@ pub trait Engine: Send + Sync {
         false
     }
 
-    /// Whether a `write` to `group` now would wait for the group's lock. The answer is a hint: the
-    /// lock can be taken or released right afterwards.
-    fn is_busy(&self, _group: GroupId) -> bool {
+    /// Whether a `write` to `group` now would wait longer than `patience` for the group's lock. It may
+    /// block for so long. The answer is a hint: the lock can be taken or released right afterwards.
+    fn is_busy(&self, _group: GroupId, _patience: std::time::Duration) -> bool {
         false
     }
 
@@ -510,6 +538,12 @@ pub trait View {
     /// Announces gets of a few `Data` keys, so that their CPU cache misses overlap. It changes no
     /// result. Default: nothing.
     fn prefetch(&self, _keys: &[Bytes]) {}
+
+    /// Whether a scan of an [`Engine::bounded_view`] has reached the bound. No load helps then: the read
+    /// needs an [`Engine::detached_view`].
+    fn has_given_up(&self) -> bool {
+        false
+    }
 
     /// Records of `[start, end)`, ascending (`end` empty = to the end), at most `limit` of them
     /// and at most `bytes_max` of keys and values together, but at least one if there is one and

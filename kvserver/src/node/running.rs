@@ -1,5 +1,6 @@
 //! A running store: its recovered groups, and what they work with.
 
+use super::core_waits::CoreWaits;
 use super::open::OpenedStore;
 use super::server::StoreServer;
 use super::{Embedded, NodeError};
@@ -41,6 +42,32 @@ pub(super) struct RunningStore {
     pub(super) disk: DiskMonitor,
 }
 
+/// Starts the shards, and lets the engine's long work pause while they wait for a core.
+fn start_store(
+    builder: StoreBuilder,
+    settings: &Settings,
+    machine: &KvStateMachine,
+) -> Result<Store, NodeError> {
+    // With one thread for everything, a request is served without a switch of threads.
+    let shares_thread = settings.server.worker_threads == 1 && settings.raft.shards == 1;
+    let waits = Arc::new(CoreWaits::new());
+    let store = builder.start_with(&|shard| {
+        let waits = Arc::clone(&waits);
+        let shard = async move {
+            waits.watch_this_thread();
+            shard.await;
+        };
+        if shares_thread {
+            tokio::spawn(shard);
+            return Ok(());
+        }
+        let thread = std::thread::Builder::new().name("shard".to_owned());
+        thread.spawn(move || futures::executor::block_on(shard)).map(drop)
+    })?;
+    machine.engine().throttle_while(Box::new(move || waits.shards_lack_a_core()));
+    Ok(store)
+}
+
 impl RunningStore {
     /// Recovers the groups and starts their threads; nothing is served yet. Blocks on the disk;
     /// must be called on a thread of the runtime.
@@ -78,15 +105,7 @@ impl RunningStore {
             on_fatal: Arc::new(|fatal| PROGRAM.exit_on_fatal(&fatal)),
             seed: rand::random(),
         };
-        // With one thread for everything, a request is served without a switch of threads.
-        let store = if settings.server.worker_threads == 1 && settings.raft.shards == 1 {
-            builder.start_with(&|shard| {
-                tokio::spawn(shard);
-                Ok(())
-            })?
-        } else {
-            builder.start()?
-        };
+        let store = start_store(builder, &settings, &machine)?;
         check_reserve(folder.identity().storage, &settings, settings.server.disk_reserve_mib);
         let reserve = settings.server.disk_reserve_bytes();
         let folders = vec![folder.log_dir(), folder.data_dir(), folder.snapshots_dir()];

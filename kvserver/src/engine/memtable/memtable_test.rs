@@ -454,6 +454,7 @@ fn a_sync_that_nobody_waits_for_rests_longer() {
     let work = Duration::from_millis(2);
     *disk.checkpoint_takes.lock() = work;
     let engine = open(&disk, 1 << 20).with_flusher().unwrap();
+    engine.throttle_while(Box::new(|| true));
     let timed = |sync: &dyn Fn() -> Result<(), Fatal>| {
         write(&engine, GroupId(1), vec![put(b"key", b"value")]).unwrap();
         let begin = Instant::now();

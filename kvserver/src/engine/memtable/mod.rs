@@ -28,15 +28,18 @@
 //! `delete_range`, which ends with a checkpoint.
 //!
 //! Scans remember long runs of tombstones as empty key ranges, and seek past them (`skip.rs`).
+//! A client's read that would hold the lock for long runs without it (`detached.rs`).
 //! Gets remember small records of the base (`cache.rs`).
 
 mod base;
 mod cache;
+mod detached;
 mod frozen;
 mod group;
 mod index;
 mod layers;
 mod metrics;
+mod put_logs;
 mod records;
 mod sample;
 mod segments;
@@ -46,12 +49,12 @@ mod throttle;
 mod together;
 mod view;
 
-pub use base::{Base, GroupCheckpoint};
+pub use base::{Base, BaseSnapshot, GroupCheckpoint};
 pub use layers::{Layers, Merged};
 pub(crate) use records::PREFETCH_BATCH;
 pub(super) use records::hash_of;
 pub use records::{Records, Sorted};
-pub use throttle::{IdleDetector, Throttle, ThrottleLevel};
+pub use throttle::{CoreLack, IdleDetector, LacksCore, Throttle, ThrottleLevel};
 
 use super::empty_ranges::EmptyRanges;
 use super::{
@@ -63,7 +66,7 @@ use cache::RecordCache;
 use flotilla_raftstore::{Fatal, GroupId, planted};
 use group::Columns;
 use metrics::Metrics;
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -72,7 +75,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Instant;
 use stripe::Stripe;
-use view::MemtableView;
+use view::{Bound, MemtableView};
 
 /// Lock striping: a group belongs to the stripe `group % STRIPES`, so each group of a small store
 /// has a lock of its own.
@@ -129,6 +132,7 @@ struct Memtable {
     fence: RwLock<Option<Fatal>>,
     /// Whether checkpoints and other long work pause for writers.
     throttled: bool,
+    core_lack: CoreLack,
     run_steps_min: u64,
     /// [`Engine::close`] was called.
     closed: AtomicBool,
@@ -156,6 +160,7 @@ impl MemtableEngine {
             hurried_at: AtomicU64::new(0),
             fence: RwLock::default(),
             throttled: false,
+            core_lack: CoreLack::default(),
             run_steps_min: skip::RUN_STEPS_MIN,
             closed: AtomicBool::new(false),
             metrics: Metrics::new(),
@@ -181,7 +186,7 @@ impl MemtableEngine {
     }
 
     /// Adds a thread that makes a checkpoint when the memtable is half full, and throttles
-    /// checkpoints while there is space and somebody writes.
+    /// checkpoints while there is space, somebody writes, and a shard lacks a core.
     pub fn with_flusher(mut self) -> std::io::Result<MemtableEngine> {
         Arc::get_mut(&mut self.memtable).expect("nobody has it yet").throttled = true;
         // At most one wake-up is queued: a checkpoint covers everything.
@@ -202,7 +207,7 @@ impl MemtableEngine {
         let own = Cell::new(0);
         let writes = || self.memtable.writes.load(Ordering::Relaxed) - own.get();
         let detector = IdleDetector::new(writes());
-        let level = || detector.throttle_level(writes());
+        let level = || self.memtable.core_lack.limit(detector.throttle_level(writes()));
         work(&if self.memtable.throttled { Throttle::new(&level) } else { Throttle::off() }, &own)
     }
 }
@@ -251,6 +256,10 @@ impl Engine for MemtableEngine {
         self.memtable.sync(ThrottleLevel::Heavy)
     }
 
+    fn throttle_while(&self, lacks_core: LacksCore) {
+        self.memtable.core_lack.follow(lacks_core);
+    }
+
     fn hurry(&self) {
         let writes = self.memtable.writes.load(Ordering::Relaxed);
         self.memtable.hurried_at.store(writes, Ordering::Relaxed);
@@ -262,6 +271,19 @@ impl Engine for MemtableEngine {
 
     fn cached_view<'a>(&'a self, group: GroupId, misses: &'a Misses) -> Box<dyn View + 'a> {
         Box::new(MemtableView { misses: Some(misses), ..self.memtable.view(group) })
+    }
+
+    fn bounded_view<'a>(&'a self, group: GroupId, misses: &'a Misses) -> Box<dyn View + 'a> {
+        let (misses, bound) = (Some(misses), Some(Bound::from_now()));
+        Box::new(MemtableView { misses, bound, ..self.memtable.view(group) })
+    }
+
+    fn detached_view(
+        &self,
+        group: GroupId,
+        system_keys: &[Bytes],
+    ) -> Result<Box<dyn View + '_>, Fatal> {
+        self.memtable.detach(group, system_keys)
     }
 
     fn load(&self, group: GroupId, miss: &Miss, take: Visitor<'_>) -> Result<(), Fatal> {
@@ -381,6 +403,10 @@ impl Engine for MemtableEngine {
         self.memtable.base.pause_compactions(paused)
     }
 
+    fn compact_overwritten(&self, spare: u64) -> Result<bool, Fatal> {
+        self.memtable.base.compact_overwritten(spare)
+    }
+
     fn close(&self) {
         self.memtable.closed.store(true, Ordering::SeqCst);
         self.memtable.base.close();
@@ -411,8 +437,9 @@ impl Engine for MemtableEngine {
         self.memtable.nearly_full()
     }
 
-    fn is_busy(&self, group: GroupId) -> bool {
-        self.memtable.stripe(group).is_locked()
+    fn is_busy(&self, group: GroupId, patience: std::time::Duration) -> bool {
+        let stripe = self.memtable.stripe(group);
+        stripe.is_locked() && (patience.is_zero() || stripe.try_write_for(patience).is_none())
     }
 
     fn property(&self, name: &str) -> Option<u64> {
@@ -430,14 +457,23 @@ impl Memtable {
     }
 
     fn view(&self, group: GroupId) -> MemtableView<'_> {
-        let (stripe, run_steps_min) = (self.stripe(group).read(), self.run_steps_min);
+        self.view_of(self.stripe(group).read(), group)
+    }
+
+    fn view_of<'a>(
+        &'a self,
+        stripe: RwLockReadGuard<'a, Stripe>,
+        group: GroupId,
+    ) -> MemtableView<'a> {
         MemtableView {
             stripe,
             group,
             base: &*self.base,
             cache: self.cache.as_ref(),
+            snapshot: None,
             misses: None,
-            run_steps_min,
+            bound: None,
+            run_steps_min: self.run_steps_min,
         }
     }
 
@@ -446,6 +482,7 @@ impl Memtable {
     fn forget_reads(&self, group: GroupId) {
         let mut stripe = self.stripe(group).write();
         stripe.empty.get_mut().remove(&group);
+        stripe.put_logs.get_mut().cancel(group);
         self.cache.iter().for_each(|cache| cache.remove(group));
     }
 
@@ -613,6 +650,7 @@ impl Memtable {
                 level_max
             }
         };
+        let level = || self.core_lack.limit(level());
         let throttle = if self.throttled { Throttle::new(&level) } else { Throttle::off() };
         if let Err(why) = self.base.checkpoint(&groups, &moves, &throttle) {
             *self.fence.write() = Some(why.clone());

@@ -1,7 +1,10 @@
 //! Throttles checkpoints and the ingestion of snapshots: seconds of work that nobody waits for,
 //! beside requests that somebody waits for.
+//!
+//! Work pauses only while somebody writes ([`IdleDetector`]) and a shard lacks a core ([`CoreLack`]).
 
 use std::cell::Cell;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 /// Work between two pauses.
@@ -80,6 +83,27 @@ impl<'a> Throttle<'a> {
     }
 }
 
+/// Reports whether a shard lacks a core. It is called after each slice of work, so it must be cheap.
+pub type LacksCore = Box<dyn Fn() -> bool + Send + Sync>;
+
+/// Whether pauses give a core to a shard. They do not until [`Self::follow`] is called.
+#[derive(Default)]
+pub struct CoreLack(OnceLock<LacksCore>);
+
+impl CoreLack {
+    /// Sets the source of the answer. Only the first call counts.
+    pub fn follow(&self, lacks_core: LacksCore) {
+        self.0.get_or_init(|| lacks_core);
+    }
+
+    /// `level` while a shard lacks a core, and otherwise a level without pauses.
+    #[must_use]
+    pub fn limit(&self, level: ThrottleLevel) -> ThrottleLevel {
+        let pauses = level.factor() > 0 && self.0.get().is_some_and(|lacks_core| lacks_core());
+        if pauses { level } else { level.min(ThrottleLevel::Off) }
+    }
+}
+
 /// Notices by a counter of writes that nobody writes.
 pub struct IdleDetector {
     /// The last value of the counter, and since when.
@@ -137,6 +161,18 @@ mod tests {
         // Quick on its own, but the machine may be busy: one of many is enough.
         assert!((0..100).any(|_| work(&throttle) < after(ThrottleLevel::Light)));
         assert!((0..100).any(|_| work(&Throttle::off()) < after(ThrottleLevel::Light)));
+    }
+
+    #[test]
+    fn work_pauses_only_while_a_shard_lacks_a_core() {
+        use ThrottleLevel::{Heavy, Light, Off, Urgent};
+        let levels = |lack: &CoreLack| [Urgent, Off, Light, Heavy].map(|level| lack.limit(level));
+        let (lacking, not_lacking) = (CoreLack::default(), CoreLack::default());
+        assert_eq!(levels(&lacking), [Urgent, Off, Off, Off], "no shard runs yet");
+        lacking.follow(Box::new(|| true));
+        not_lacking.follow(Box::new(|| false));
+        assert_eq!(levels(&lacking), [Urgent, Off, Light, Heavy]);
+        assert_eq!(levels(&not_lacking), [Urgent, Off, Off, Off]);
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! - `read.rs`: gets, scans and views.
 //! - `damage.rs`: records damage, and rewrites the data without it.
 //! - `compaction.rs`: manual compactions, and what the files say of deleted records.
+//! - `overwrites.rs`: reclaims overwritten records while automatic compactions are paused.
 //! - `ingest.rs`: SST files with the records of one region.
 //! - `estimate.rs`: how many records a range has, and where.
 //! - `packed.rs`: the copy of `system` in memory.
@@ -22,6 +23,7 @@ mod estimate;
 mod ingest;
 mod open;
 mod options;
+mod overwrites;
 mod packed;
 mod read;
 mod system_changes;
@@ -29,7 +31,7 @@ mod system_changes;
 pub use checkpoint::RocksBase;
 pub(crate) use options::{COMPACTION_BYTES_MAX, reserve_bytes_min};
 
-use crate::engine::memtable::{IdleDetector, Throttle};
+use crate::engine::memtable::{CoreLack, IdleDetector, LacksCore, Throttle};
 use crate::engine::{
     Column, Engine, Frozen, GroupChanges, Histogram, KeyRange, RangeStats, RecordIter, View,
     delete_range_by_scan, group_of, ingest_by_writing,
@@ -82,8 +84,10 @@ pub struct RocksEngine {
     cancelled: AtomicBool,
     /// RocksDB starts no compaction by itself.
     paused: AtomicBool,
+    survey: Mutex<overwrites::Survey>,
     /// Held while records are ingested: one region at a time.
     ingest: Mutex<ingest::IngestWriter>,
+    core_lack: CoreLack,
 }
 
 impl RocksEngine {
@@ -157,7 +161,11 @@ impl Engine for RocksEngine {
         self.sync()?;
         let detector = IdleDetector::new(self.db.latest_sequence_number());
         let level = || detector.throttle_level(self.db.latest_sequence_number());
-        self.ingest_records(records, &Throttle::new(&level))
+        self.ingest_records(records, &Throttle::new(&|| self.core_lack.limit(level())))
+    }
+
+    fn throttle_while(&self, lacks_core: LacksCore) {
+        self.core_lack.follow(lacks_core);
     }
 
     fn compact_range(&self, start: &[u8], end: &[u8]) -> Result<bool, Fatal> {
@@ -179,6 +187,10 @@ impl Engine for RocksEngine {
 
     fn pause_compactions(&self, paused: bool) -> Result<(), Fatal> {
         self.set_paused(paused)
+    }
+
+    fn compact_overwritten(&self, spare: u64) -> Result<bool, Fatal> {
+        self.reclaim_overwritten(spare)
     }
 
     fn close(&self) {

@@ -91,7 +91,9 @@ impl RocksEngine {
             damage_noted,
             cancelled,
             paused,
+            survey: Mutex::default(),
             ingest,
+            core_lack: Default::default(),
         };
         checkpoint::merge_system_records(&engine, &engine.dir)?;
         Ok(engine)
