@@ -112,6 +112,22 @@ impl Stepped {
 }
 
 #[test]
+fn a_shard_with_idle_time_has_entries_of_all_groups_in_flight() {
+    const GROUPS: u64 = 20;
+    let appended = |round: Round| round.log.iter().map(|t| t.write.append.len()).sum::<usize>();
+    for (has_idle_time, at_once, later) in [(true, 20, 0), (false, 1, 19)] {
+        let mut stepped = Stepped::new();
+        (1..=GROUPS).for_each(|group| stepped.lead(group));
+        stepped.shard.set_has_idle_time(has_idle_time);
+        let inbox = (1..=GROUPS).map(|group| stepped.propose(group, "small")).collect();
+        assert_eq!(appended(stepped.round(inbox)), at_once);
+        // No entry is committed meanwhile.
+        stepped.shard.set_has_idle_time(true);
+        assert_eq!(appended(stepped.round(Vec::new())), later);
+    }
+}
+
+#[test]
 fn a_removed_replica_answers_everybody_and_gives_its_turn_away() {
     let mut stepped = Stepped::new();
     stepped.lead(1);

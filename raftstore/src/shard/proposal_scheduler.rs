@@ -4,12 +4,17 @@
 //! processor's caches. So only a limited number of a shard's groups may have an entry in flight.
 //! The others batch their commands and wait in a queue, which advances with every commit. A group
 //! whose batch is no longer small does not wait, and no group waits longer than about two ticks.
+//!
+//! The limit saves only CPU time. It does not apply while the shard has idle time: the entries in
+//! flight then merely wait for the network or for a disk.
 
 use crate::types::GroupId;
 use std::collections::VecDeque;
 
 /// Decides which group may propose its next small entry.
 pub(super) struct ProposalScheduler {
+    max_when_busy: usize,
+    /// The limit that applies now.
     max: usize,
     in_flight: usize,
     /// Each with the tick at which it was queued. A group may have been removed meanwhile.
@@ -19,7 +24,11 @@ pub(super) struct ProposalScheduler {
 
 impl ProposalScheduler {
     pub(super) fn new(max: usize) -> Self {
-        ProposalScheduler { max, in_flight: 0, queue: VecDeque::new(), tick: 0 }
+        ProposalScheduler { max_when_busy: max, max, in_flight: 0, queue: VecDeque::new(), tick: 0 }
+    }
+
+    pub(super) fn set_has_idle_time(&mut self, has_idle_time: bool) {
+        self.max = if has_idle_time { usize::MAX } else { self.max_when_busy };
     }
 
     /// Whether a small entry must wait. Nobody overtakes the groups in the queue.
@@ -77,5 +86,18 @@ mod tests {
         scheduler.tick();
         assert_eq!(scheduler.next(), Some(GroupId(8)));
         assert_eq!(scheduler.next(), None);
+    }
+
+    #[test]
+    fn the_limit_applies_only_without_idle_time() {
+        let mut scheduler = ProposalScheduler::new(1);
+        scheduler.update_in_flight(false, true);
+        scheduler.enqueue(GroupId(7));
+        scheduler.set_has_idle_time(true);
+        assert!(scheduler.must_queue(), "nobody overtakes a queued group");
+        assert_eq!(scheduler.next(), Some(GroupId(7)));
+        assert!(!scheduler.must_queue());
+        scheduler.set_has_idle_time(false);
+        assert!(scheduler.must_queue());
     }
 }

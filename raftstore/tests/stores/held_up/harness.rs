@@ -78,6 +78,7 @@ impl Transport for Link {
 pub struct SlowLog {
     log: Arc<MemoryLog>,
     sync_ms: AtomicU64,
+    pub syncs_by_shard: AtomicU64,
 }
 
 impl SlowLog {
@@ -93,6 +94,8 @@ impl LogStore for SlowLog {
 
     fn write(&self, writes: &[GroupWrite]) -> Result<(), Fatal> {
         std::thread::sleep(Duration::from_millis(self.sync_ms.load(Ordering::Relaxed)));
+        let by_shard = std::thread::current().name() == Some("shard");
+        self.syncs_by_shard.fetch_add(u64::from(by_shard), Ordering::Relaxed);
         self.log.write(writes)
     }
 
@@ -194,7 +197,10 @@ pub struct Cluster {
 impl Cluster {
     pub fn start(count: u64, config: &Config) -> Cluster {
         let network = Arc::new(Network::default());
-        let disk = |_| Arc::new(SlowLog { log: MemoryLog::new(), sync_ms: AtomicU64::new(0) });
+        let disk = |_| {
+            let (sync_ms, syncs_by_shard) = Default::default();
+            Arc::new(SlowLog { log: MemoryLog::new(), sync_ms, syncs_by_shard })
+        };
         let disks: Vec<Arc<SlowLog>> = (0..count).map(disk).collect();
         let journals: Vec<Arc<Journal>> = (0..count).map(|_| Arc::default()).collect();
         let start = |id: u64| {

@@ -146,3 +146,23 @@ fn where_all_disks_are_slow_every_group_keeps_its_leader() {
     });
     cluster.stop();
 }
+
+#[test]
+fn a_shard_syncs_only_a_fast_disk_itself() {
+    let cluster = Cluster::start(3, &Config::default());
+    cluster.disks.iter().for_each(|disk| disk.set_sync_ms(5));
+    let (group, command) = (GroupId(1), Bytes::from_static(b"small"));
+    let by_shards = || -> u64 {
+        cluster.disks.iter().map(|disk| disk.syncs_by_shard.load(Ordering::Relaxed)).sum()
+    };
+    cluster.create(group);
+    (0..50).for_each(|_| cluster.write(group, &command));
+    assert_eq!(by_shards(), 0);
+
+    cluster.disks.iter().for_each(|disk| disk.set_sync_ms(0));
+    until("a shard syncs", || {
+        (0..10).for_each(|_| cluster.write(group, &command));
+        (by_shards() > 0).then_some(())
+    });
+    cluster.stop();
+}
