@@ -38,7 +38,8 @@ pub fn configure(mib: Option<u64>) {
     super::budget().set_limit(usize::try_from(mib << 20).unwrap_or(usize::MAX));
 }
 
-/// The machine's memory, or the lowest limit of this process's cgroup and its ancestors.
+/// The machine's memory, or the lowest limit of this process's cgroup and its ancestors. `memory.high`
+/// counts as a limit, because the kernel throttles a process above it.
 fn system_memory(root: &Path) -> Option<u64> {
     let read = |path: &str| read_to_string(root.join(path)).unwrap_or_default();
     let machine = read("proc/meminfo").lines().find_map(|line| {
@@ -47,15 +48,22 @@ fn system_memory(root: &Path) -> Option<u64> {
     });
     let mut limits = Vec::from_iter(machine);
     for line in read("proc/self/cgroup").lines() {
-        let (mount, file, path) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", path] => ("sys/fs/cgroup", "memory.max", path),
-            [_, "memory", path] => ("sys/fs/cgroup/memory", "memory.limit_in_bytes", path),
+        let (mount, files, path) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", path] => ("sys/fs/cgroup", &["memory.max", "memory.high"][..], path),
+            [_, controllers, path] if controllers.split(',').any(|name| name == "memory") => {
+                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..], path)
+            }
             _ => continue,
         };
-        // The file of a cgroup without a limit has "max".
-        let limit = |cgroup: &Path| read(&format!("{mount}{}/{file}", cgroup.display()));
-        let cgroups = Path::new(path).ancestors();
-        limits.extend(cgroups.filter_map(|cgroup| limit(cgroup).trim().parse::<u64>().ok()));
+        for cgroup in Path::new(path).ancestors() {
+            let read = |file: &str| read(&format!("{mount}{}/{file}", cgroup.display()));
+            // The file of a cgroup without a limit has "max".
+            limits.extend(files.iter().filter_map(|file| read(file).trim().parse::<u64>().ok()));
+            // In version 1, this covers the ancestors that a container does not see.
+            limits.extend(read("memory.stat").lines().find_map(|line| {
+                line.strip_prefix("hierarchical_memory_limit ")?.parse::<u64>().ok()
+            }));
+        }
     }
     limits.into_iter().min()
 }
@@ -79,6 +87,12 @@ mod tests {
         assert_eq!(write("sys/fs/cgroup/a/memory.max", "5000\n"), Some(5000));
         assert_eq!(write("sys/fs/cgroup/memory.max", "4000\n"), Some(4000));
         assert_eq!(write("sys/fs/cgroup/memory/old/memory.limit_in_bytes", "3000\n"), Some(3000));
+        assert_eq!(write("sys/fs/cgroup/a/b/memory.high", "max\n"), Some(3000));
+        assert_eq!(write("sys/fs/cgroup/a/b/memory.high", "2500\n"), Some(2500));
+        assert_eq!(write("sys/fs/cgroup/a/memory.high", "2000\n"), Some(2000));
+        let stat = "cache 1\nhierarchical_memory_limit 1500\n";
+        assert_eq!(write("sys/fs/cgroup/memory/memory.stat", stat), Some(1500));
+        assert_eq!(write("proc/self/cgroup", "4:cpu,memory:/old\n"), Some(1500));
         std::fs::remove_dir_all(root).unwrap();
     }
 }
