@@ -43,10 +43,10 @@ impl Metrics {
     /// Adds the metrics of the process to those of `parts`, whose names differ.
     pub fn new(mut parts: Vec<Registry>) -> Result<Metrics, prometheus::Error> {
         let heap = Registry::new();
-        let help = "Allocations so far, RocksDB's own apart; 0 without jemalloc.";
+        let help = "Allocations so far, with those of RocksDB; 0 without jemalloc.";
         let allocations = IntCounter::new(ALLOCATIONS, help)?;
         heap.register(Box::new(allocations.clone()))?;
-        let help = "Bytes allocated and not freed, RocksDB's own apart; 0 without jemalloc.";
+        let help = "Bytes allocated and not freed, with those of RocksDB; 0 without jemalloc.";
         let heap_bytes = gauge(&heap, HEAP_BYTES, help);
         parts.push(heap);
         Ok(Metrics { parts, updating: Mutex::default(), allocations, heap_bytes })
