@@ -111,6 +111,13 @@ pub struct Writes<'a> {
     at: usize,
 }
 
+impl Writes<'_> {
+    /// The offset in the batch at which the last returned write ends.
+    pub(super) fn offset(&self) -> usize {
+        self.at
+    }
+}
+
 impl Iterator for Writes<'_> {
     type Item = Result<Write, Malformed>;
 

@@ -8,12 +8,13 @@
 //! DELETE: key
 //! ```
 //!
-//! A batch is copied in one piece, and taken apart only if somebody watches.
+//! A batch is copied in one piece, and taken apart only if somebody watches or its region splits.
 
 use super::command;
 use super::record::Record;
 use bytes::{Buf, Bytes};
 use flotilla_client::pb;
+use std::collections::BTreeMap;
 use std::iter;
 use std::ops::RangeInclusive;
 
@@ -104,16 +105,54 @@ impl Event<'_> {
 }
 
 /// The changes of `items` that come after the revision `after`.
-pub(super) fn events(mut items: &[u8], after: u64) -> impl Iterator<Item = Event<'_>> {
-    let items = iter::from_fn(move || {
-        let kind = items.try_get_u8().ok()?;
-        let (first, last, length) = (items.get_u64_le(), items.get_u64_le(), items.get_u32_le());
-        Some((kind, first, last, items.split_off(..length as usize)?))
-    });
-    items
+pub(super) fn events(items: &[u8], after: u64) -> impl Iterator<Item = Event<'_>> {
+    each_item(items)
         .filter(move |(_, _, last, _)| *last > after)
         .flat_map(|(kind, first, _, content)| events_of(kind, first, content))
         .filter(move |event| event.revision > after)
+}
+
+/// Copies each change of `items` into the journal that `part_of` names for its key, if it names one.
+pub(super) fn divide(
+    items: &[u8],
+    part_of: impl Fn(&[u8]) -> Option<usize>,
+) -> BTreeMap<usize, Journal> {
+    let mut parts = BTreeMap::<usize, Journal>::new();
+    for (kind, first, last, content) in each_item(items) {
+        let mut push = |part: Option<usize>, revisions, content: &[u8]| {
+            if let Some(part) = part {
+                parts.entry(part).or_default().push(kind, revisions, [content]);
+            }
+        };
+        if kind != BATCH {
+            let part = events_of(kind, first, content).next().and_then(|event| part_of(event.key));
+            push(part, first..=last, content);
+            continue;
+        }
+        // Consecutive writes of one part stay a batch, because a batch may be cut after any write.
+        let mut writes = command::writes(content);
+        let (mut part, mut start, mut start_revision, mut end) = (None, 0, first, 0);
+        for revision in first.. {
+            let Some(Ok(write)) = writes.next() else { break };
+            let next = part_of(&content[write.key]);
+            if next != part {
+                push(part, start_revision..=revision.saturating_sub(1), &content[start..end]);
+                (part, start, start_revision) = (next, end, revision);
+            }
+            end = writes.offset();
+        }
+        push(part, start_revision..=last, &content[start..]);
+    }
+    parts
+}
+
+/// The kind, the first and the last revision, and the content of each item.
+fn each_item(mut items: &[u8]) -> impl Iterator<Item = (u8, u64, u64, &[u8])> {
+    iter::from_fn(move || {
+        let kind = items.try_get_u8().ok()?;
+        let (first, last, length) = (items.get_u64_le(), items.get_u64_le(), items.get_u32_le());
+        Some((kind, first, last, items.split_off(..length as usize)?))
+    })
 }
 
 fn events_of(kind: u8, revision: u64, mut item: &[u8]) -> impl Iterator<Item = Event<'_>> {

@@ -287,6 +287,80 @@ fn many_merges_leave_a_quiet_region_its_history() {
     }
 }
 
+/// A store whose history holds 1 MiB.
+fn with_small_history() -> Store {
+    let store = Store::new(None);
+    let limits = WatchLimits { history_bytes_max: 1 << 20, ..Default::default() };
+    store.machine.watches().set_limits(limits);
+    store
+}
+
+/// The number of changes of all regions since `revision`, or `None` if one is missing.
+fn changes_since(store: &Store, revision: u64) -> Option<usize> {
+    let count = |meta: &RegionMeta| {
+        let stream = store.watch(std::str::from_utf8(&meta.start).unwrap(), revision)?;
+        Some(store.events(stream).len())
+    };
+    store.machine.regions().iter().map(count).sum()
+}
+
+#[test]
+fn splits_and_merges_count_no_change_twice_against_the_history() {
+    let store = with_small_history();
+    let (meta, value) = (store.region(b""), Some(Bytes::from(vec![0; 1_000])));
+    for _ in 0..100 {
+        let write =
+            |key: &'static str| pb::Write { key: key.into(), value: value.clone(), update: None };
+        let writes = ["a", "z", "z", "m", "a"].map(write).into();
+        let batch = pb::WriteBatch { writes }.encode_to_vec().into();
+        let command = Command { region: meta.region, epoch: meta.epoch, batch };
+        store.apply(meta.group, &[command.encode()]).unwrap();
+        store.run(txn(["b", "n", "y"].map(|key| put(key, vec![0; 1_000]))));
+    }
+    let all = store.events(store.watch("", 0).unwrap());
+    assert_eq!(all.len(), 800);
+    for id in [2, 4, 6] {
+        store.split(id, "x");
+        store.split(id + 1, "m");
+        // The limit is checked after a write.
+        store.run(txn([put("c", "")]));
+        assert_eq!(changes_since(&store, 0), Some(800 + id as usize / 2));
+        store.merge();
+        store.merge();
+    }
+    assert_eq!(store.events(store.watch("", 0).unwrap())[..800], all);
+}
+
+#[test]
+fn the_quiet_part_of_a_split_keeps_no_changes_of_the_busy_part() {
+    let store = with_small_history();
+    let write = |count| (0..count).for_each(|_| _ = store.run(txn([put("z", vec![0; 1_000])])));
+    write(1_500);
+    let before = store.machine.revision(FIRST).unwrap();
+    store.split(2, "m");
+    write(850);
+    assert_eq!(changes_since(&store, before), Some(850));
+}
+
+#[test]
+fn changes_of_just_over_half_a_block_fill_the_history() {
+    let store = with_small_history();
+    (0..55).for_each(|_| _ = store.run(txn([put("a", vec![0; 17_000])])));
+    assert_eq!(changes_since(&store, 0), Some(55));
+}
+
+#[test]
+fn a_watcher_resumes_across_the_merges_of_sixty_regions() {
+    let store = with_small_history();
+    for id in (2..=60).rev() {
+        let key = format!("{id:02}");
+        store.split(id, key.clone().leak());
+        store.run(txn([put(key, "")]));
+    }
+    (2..=60).for_each(|_| store.merge());
+    assert_eq!(changes_since(&store, 0), Some(59));
+}
+
 #[test]
 fn a_forced_recovery_uses_no_lost_revision_or_ticket_again() {
     let (lost, survivor) = (Store::new(None), Store::new(None));

@@ -1,8 +1,8 @@
 //! The recent changes of one region's keys, those from before its splits and merges included.
 //!
-//! A *run* has the changes of a key range in the order of their revisions. The parts of a split share
-//! the blocks of their runs. A merge keeps the runs of both halves, whose revisions are unrelated, and
-//! begins a new one.
+//! A *run* has the changes of a key range in the order of their revisions. A split gives each part a
+//! copy of only its own changes, so no change counts twice against the limit. A merge keeps the runs of
+//! both halves, whose revisions are unrelated, and begins a new one.
 
 use super::subscription::{Filter, event_bytes};
 use crate::engine::KeyRange;
@@ -24,13 +24,16 @@ const RUNS_MAX: usize = 64;
 /// A search in the keys of a block counts as reading so much.
 const SEARCH_BYTES: usize = 128;
 
+/// A clone shares the blocks, so that a split can divide them without the lock.
+#[derive(Clone)]
 pub(super) struct History {
     /// Oldest first, and never empty. The last one has all keys of the region, and gets its changes.
     runs: Vec<Run>,
-    /// A shared block counts for each run that has it.
+    /// The memory of all blocks.
     bytes: usize,
 }
 
+#[derive(Clone)]
 struct Run {
     range: KeyRange,
     /// Changes up to this revision may be missing.
@@ -43,6 +46,27 @@ struct Run {
 impl Run {
     fn new(range: KeyRange, compacted: u64) -> Run {
         Run { range, compacted, blocks: VecDeque::new(), age: 0 }
+    }
+
+    /// Adds the journal that has led to `revision`, and updates `bytes`, the memory of its history.
+    fn push(&mut self, journal: &[u8], revision: u64, bytes: &mut usize) {
+        if let Some(block) = self.blocks.back_mut().and_then(Arc::get_mut) {
+            if block.items.capacity() - block.items.len() >= journal.len() {
+                block.items.extend_from_slice(journal);
+                (block.revision, block.keys) = (revision, OnceLock::new());
+                return;
+            }
+            // Up to half of a closed block would stay unused.
+            *bytes -= block.items.capacity();
+            block.items.shrink_to_fit();
+            *bytes += block.items.capacity();
+        }
+        let doubled = self.blocks.back().map_or(0, |block| 2 * block.items.len());
+        let share = BLOCK_BYTES_MAX.min(*bytes / BLOCK_SHARE);
+        let mut items = Vec::with_capacity(doubled.min(share).max(journal.len()));
+        items.extend_from_slice(journal);
+        *bytes += items.capacity();
+        self.blocks.push_back(Arc::new(Block { items, revision, keys: OnceLock::new() }));
     }
 
     /// One without changes that lacks those of both.
@@ -160,24 +184,10 @@ impl History {
         self.bytes
     }
 
-    /// Adds the journal that has led to `revision`. Returns the memory that this took.
-    pub(super) fn push(&mut self, journal: &[u8], revision: u64) -> usize {
-        let blocks = &mut self.runs.last_mut().expect("there is always one").blocks;
-        if let Some(block) = blocks.back_mut().and_then(Arc::get_mut)
-            && block.items.capacity() - block.items.len() >= journal.len()
-        {
-            block.items.extend_from_slice(journal);
-            (block.revision, block.keys) = (revision, OnceLock::new());
-            return 0;
-        }
-        let doubled = blocks.back().map_or(0, |block| 2 * block.items.len());
-        let share = BLOCK_BYTES_MAX.min(self.bytes / BLOCK_SHARE);
-        let mut items = Vec::with_capacity(doubled.min(share).max(journal.len()));
-        items.extend_from_slice(journal);
-        let bytes = items.capacity();
-        blocks.push_back(Arc::new(Block { items, revision, keys: OnceLock::new() }));
-        self.bytes += bytes;
-        bytes
+    /// Adds the journal that has led to `revision`.
+    pub(super) fn push(&mut self, journal: &[u8], revision: u64) {
+        let run = self.runs.last_mut().expect("there is always one");
+        run.push(journal, revision, &mut self.bytes);
     }
 
     /// Forgets an old block. Returns its bytes.
@@ -191,14 +201,33 @@ impl History {
         block.items.capacity()
     }
 
-    /// That of a part of its keys.
-    pub(super) fn part(&self, range: &KeyRange) -> History {
-        let part = |run: &Run| {
-            let blocks = run.blocks.clone();
-            planted!("watch_split_drops_history", let blocks = if range.start > run.range.start { VecDeque::new() } else { blocks });
-            Some(Run { range: intersection(&run.range, range)?, blocks, ..*run })
-        };
-        History::of(self.runs.iter().filter_map(part).collect())
+    /// The histories of `ranges`, which are ascending and disjoint. `None` for a range that has none of
+    /// its keys. Reads and copies all changes.
+    pub(super) fn divide(&self, ranges: &[KeyRange]) -> Vec<Option<History>> {
+        let mut parts = vec![History { runs: Vec::new(), bytes: 0 }; ranges.len()];
+        for run in &self.runs {
+            for (part, range) in parts.iter_mut().zip(ranges) {
+                let own = |range| Run { age: run.age, ..Run::new(range, run.compacted) };
+                part.runs.extend(intersection(&run.range, range).map(own));
+            }
+            // The saved history of an earlier version has keys outside its runs.
+            let part_of = |key: &[u8]| {
+                let at = ranges.partition_point(|range| range.start <= *key).checked_sub(1)?;
+                planted!(
+                    "watch_split_drops_history",
+                    if ranges[at].start > run.range.start {
+                        return None;
+                    }
+                );
+                (contains(&ranges[at], key) && contains(&run.range, key)).then_some(at)
+            };
+            for block in &run.blocks {
+                for (at, journal) in journal::divide(&block.items, part_of) {
+                    parts[at].push(journal.bytes(), block.revision);
+                }
+            }
+        }
+        parts.into_iter().map(|part| (!part.runs.is_empty()).then_some(part)).collect()
     }
 
     /// That of `range`, which a merge has made of its keys and those of `right`.
@@ -214,6 +243,8 @@ impl History {
 
     /// The oldest are forgotten for their own keys only: others may be at far lower revisions.
     fn into_latest_runs(mut self) -> Vec<Run> {
+        // A run without changes that lacks none says nothing.
+        self.runs.retain(|run| run.compacted > 0 || !run.blocks.is_empty());
         let latest = self.runs.split_off(self.runs.len().saturating_sub(RUNS_MAX));
         self.runs.into_iter().reduce(Run::forget_with).into_iter().chain(latest).collect()
     }

@@ -5,6 +5,7 @@ use super::index::{RangeIndex, Subscriber};
 use super::metrics::Metrics;
 use super::shares::{Shares, Usage};
 use super::subscription::{Source, Stream, Subscription, event_bytes};
+use crate::engine::KeyRange;
 use crate::kv::journal::{self, Journal};
 use crate::kv::region::RegionMeta;
 use flotilla_client::pb;
@@ -107,26 +108,21 @@ impl Hub {
         self.take(group);
     }
 
-    /// One entry has changed the shape of `own`, and made or merged the `others`. All are at `revision`.
-    pub(in crate::kv) fn reshape(
-        &mut self,
-        own: &Arc<RegionMeta>,
+    /// The history that the regions made from `own` inherit, with those of the merged `others`, and its
+    /// key range. The result shares its blocks with the current histories.
+    pub(super) fn inherited(
+        &self,
+        own: &RegionMeta,
         others: &[Arc<RegionMeta>],
-        revision: u64,
-    ) {
+    ) -> Option<(History, KeyRange)> {
         // Watchers may have seen changes that a forced recovery has lost.
-        let was_fenced = self.feeds.get(&own.group).is_some_and(|feed| feed.meta.is_fenced());
-        let mut history = self.take(own.group).filter(|_| !was_fenced);
+        let feed = self.feeds.get(&own.group).filter(|feed| !feed.meta.is_fenced())?;
+        let (mut history, mut range) = (feed.history.clone(), feed.meta.range());
         for right in others.iter().filter(|other| other.is_merged()) {
-            let halves = history.zip(self.take(right.group));
-            history = halves.map(|(left, right)| left.join(right, own.range()));
+            range = own.range();
+            history = history.join(self.feeds.get(&right.group)?.history.clone(), own.range());
         }
-        for meta in others.iter().chain([own]).filter(|meta| !meta.has_ended()) {
-            match &history {
-                Some(history) => self.insert(meta, revision, history.part(&meta.range())),
-                None => self.reset(meta, revision),
-            }
-        }
+        Some((history, range))
     }
 
     /// The changes that have brought `group` to `revision` are written.
@@ -136,7 +132,9 @@ impl Hub {
         if journal.bytes().is_empty() {
             return;
         }
-        self.history_bytes += feed.history.push(journal.bytes(), revision);
+        self.history_bytes -= feed.history.bytes();
+        feed.history.push(journal.bytes(), revision);
+        self.history_bytes += feed.history.bytes();
         if !feed.index.is_empty() {
             self.publish(group, journal);
         }
@@ -251,7 +249,7 @@ impl Hub {
         self.feeds.insert(feed.meta.group, feed);
     }
 
-    fn take(&mut self, group: GroupId) -> Option<History> {
+    pub(super) fn take(&mut self, group: GroupId) -> Option<History> {
         self.end(group, Kind::EpochNotMatch, "has changed, or left this store", |_| true);
         let history = self.feeds.remove(&group)?.history;
         self.history_bytes -= history.bytes();

@@ -24,12 +24,14 @@ mod subscription;
 
 pub use hub::WatchLimits;
 
+use super::region::RegionMeta;
 use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;
 use flotilla_raftstore::GroupId;
 use flotilla_server::budget::Account;
 use hub::Hub;
 use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::Waker;
 
 /// The histories and subscriptions of a store.
@@ -107,6 +109,33 @@ impl Watches {
     /// For `/metrics`. The gauges are those of the last tick.
     pub fn metrics(&self) -> prometheus::Registry {
         self.lock().metrics.registry.clone()
+    }
+
+    /// One entry has changed the shape of `own`, and made or merged the `others`. All are at `revision`.
+    /// The caller applies nothing else to them meanwhile. A split copies the history without the lock.
+    pub(super) fn reshape(&self, own: &Arc<RegionMeta>, others: &[Arc<RegionMeta>], revision: u64) {
+        let mut heirs: Vec<_> =
+            others.iter().chain([own]).filter(|meta| !meta.has_ended()).collect();
+        heirs.sort_by(|a, b| a.start.cmp(&b.start));
+        let ranges: Vec<_> = heirs.iter().map(|meta| meta.range()).collect();
+        let inherited = self.lock().inherited(own, others);
+        let histories = match inherited {
+            Some((history, range)) if ranges == std::slice::from_ref(&range) => vec![Some(history)],
+            Some((history, _)) => history.divide(&ranges),
+            None => vec![None; heirs.len()],
+        };
+        let mut hub = self.lock();
+        let ended = others.iter().filter(|other| other.is_merged()).chain([own]);
+        let replaced: Vec<_> = ended.map(|meta| hub.take(meta.group)).collect();
+        for (meta, history) in heirs.into_iter().zip(histories) {
+            match history {
+                Some(history) => hub.insert(meta, revision, history),
+                None => hub.reset(meta, revision),
+            }
+        }
+        // The old blocks are freed without the lock.
+        drop(hub);
+        drop(replaced);
     }
 
     pub(super) fn on_leader_stop(&self, group: GroupId) {
