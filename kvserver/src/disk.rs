@@ -1,6 +1,7 @@
 //! Measures the free space of the store's disks at least once a second and reports it to the store, which
 //! refuses writes while they are nearly full. After each measurement the space of deleted records
-//! is reclaimed, one key range at a time.
+//! is reclaimed, one key range at a time. So is that of overwritten records, while the storage engine's
+//! own compactions are paused.
 //! [`flotilla_raftstore::disk`] has the table of what is refused when.
 //!
 //! Two threads, `disk` and `reclaim`: a measurement must not wait for a compaction. With RocksDB, a
@@ -184,7 +185,8 @@ fn reclaim(machine: &KvStateMachine, woken: &Receiver<Measurement>) {
     while let Ok((shortage, free)) = woken.recv() {
         // The engine does not check whether its own compactions fit. After one has filled the disk, it
         // also refuses those that would free space.
-        let spare = if shortage.is_some_and(Shortage::is_severe) { 0 } else { free / 4 * 3 };
+        let is_severe = shortage.is_some_and(Shortage::is_severe);
+        let spare = if is_severe { 0 } else { free / 4 * 3 };
         if let Err(error) = machine.limit_compactions(spare) {
             tracing::warn!(%error, spare, "the storage engine's options were not saved");
         }
@@ -193,9 +195,20 @@ fn reclaim(machine: &KvStateMachine, woken: &Receiver<Measurement>) {
         if urgency == Urgency::Routine && begun < paused_until {
             continue;
         }
-        if let Err(fatal) = machine.reclaim(urgency, free, begun) {
-            PROGRAM.exit_on_fatal(&fatal);
+        match machine.reclaim(urgency, free, begun) {
+            Err(fatal) => PROGRAM.exit_on_fatal(&fatal),
+            // The measurement is outdated now.
+            Ok(true) => {}
+            Ok(false) => reclaim_overwritten(machine, if is_severe { free / 2 } else { spare }),
         }
         paused_until = Instant::now() + PAUSE_FACTOR * begun.elapsed();
+    }
+}
+
+fn reclaim_overwritten(machine: &KvStateMachine, spare: u64) {
+    match machine.reclaim_overwritten(spare) {
+        Ok(true) => tracing::info!("reclaimed the space of overwritten records"),
+        Ok(false) => {}
+        Err(error) => tracing::warn!(%error, "the space of overwritten records was not reclaimed"),
     }
 }

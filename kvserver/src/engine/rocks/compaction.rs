@@ -39,7 +39,11 @@ impl RocksEngine {
         if self.paused.swap(paused, Ordering::Relaxed) == paused {
             return Ok(());
         }
-        let option = [("disable_auto_compactions", if paused { "true" } else { "false" })];
+        // `overwrites.rs` counts the versions of a key. By default, a scan seeks past them after 8.
+        let option = [
+            ("disable_auto_compactions", if paused { "true" } else { "false" }),
+            ("max_sequential_skip_in_iterations", if paused { "1024" } else { "8" }),
+        ];
         let set = self.db.set_options_cf(self.family(Column::Data), &option);
         set.map_err(|e| Fatal::new("pause or resume the compactions of the KV database", e))
     }
@@ -104,7 +108,7 @@ impl RocksEngine {
     }
 
     /// The level into which RocksDB compacts level 0.
-    fn base_level(&self) -> Result<i32, Fatal> {
+    pub(super) fn base_level(&self) -> Result<i32, Fatal> {
         Ok(i32::try_from(self.data_property("rocksdb.base-level")?).unwrap_or(i32::MAX))
     }
 

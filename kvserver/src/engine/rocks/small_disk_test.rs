@@ -70,3 +70,40 @@ fn a_base_level_above_its_target_counts_for_the_next_compaction() {
     assert!(!base.engine.data_levels().contains(&0));
     assert!(upper_bytes() > 20 << 20, "{} bytes", upper_bytes());
 }
+
+/// The steps of a survey, and then a compaction if it fits. Returns whether one was made.
+fn reclaims(base: &RocksBase, spare: u64) -> bool {
+    (0..3).any(|_| base.compact_overwritten(spare).unwrap())
+}
+
+fn upper_bytes(base: &RocksBase) -> u64 {
+    base.range_stats(&[KeyRange::default()]).unwrap()[0].upper_bytes
+}
+
+#[test]
+fn overwritten_records_are_compacted_during_a_pause_if_the_newest_versions_fit() {
+    // 4 MB of hot records: at the front, at the back, and spread over the cold ones.
+    for (first, step) in [(0, 1), (RECORDS - 200, 1), (0, 15)] {
+        let dir = tempfile::tempdir().unwrap();
+        let base = compacted(dir.path());
+        (0..14).for_each(|_| checkpoint(&base, (first..RECORDS).step_by(step).take(200)));
+        assert!(upper_bytes(&base) > 40 << 20);
+        assert!(!reclaims(&base, 3 << 20), "the newest versions do not fit");
+        let snapshot = base.engine.pinned();
+        assert!(!reclaims(&base, 12 << 20), "a snapshot may keep old versions");
+        drop(snapshot);
+        assert!(reclaims(&base, 12 << 20), "from {first}, every {step}th key");
+        assert!(upper_bytes(&base) < 8 << 20, "{} bytes", upper_bytes(&base));
+    }
+}
+
+#[test]
+fn a_pause_lasts_while_the_upper_levels_have_no_old_versions_of_their_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let base = compacted(dir.path());
+    // Each record hides a version in the last level, which the compaction of level 0 does not drop.
+    (0..2).for_each(|first| checkpoint(&base, (first..RECORDS).step_by(4)));
+    let before = file_sizes(&base);
+    assert!(!reclaims(&base, upper_bytes(&base) * 9 / 10));
+    assert_eq!(file_sizes(&base), before);
+}

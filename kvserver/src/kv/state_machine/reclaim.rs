@@ -1,4 +1,4 @@
-//! Compacts the key ranges that `garbage.rs` chooses.
+//! Keeps compactions within the free space, and compacts the key ranges that `garbage.rs` chooses.
 
 use super::KvStateMachine;
 use crate::engine::KeyRange;
@@ -17,7 +17,7 @@ impl KvStateMachine {
     }
 
     /// Pauses the engine's own compactions while the next one may need more than `spare` bytes.
-    /// [`Self::reclaim`] still works.
+    /// [`Self::reclaim`] and [`Self::reclaim_overwritten`] still work.
     pub fn limit_compactions(&self, spare: u64) -> Result<(), Fatal> {
         let mut needed = 0;
         if spare < AMPLE_BYTES {
@@ -25,6 +25,11 @@ impl KvStateMachine {
             needed = stats.iter().map(|stats| stats.upper_bytes.max(stats.step_bytes)).sum();
         }
         self.engine.pause_compactions(needed >= spare)
+    }
+
+    /// Ends a pause that overwritten records cause: see [`crate::engine::Engine::compact_overwritten`].
+    pub fn reclaim_overwritten(&self, spare: u64) -> Result<bool, Fatal> {
+        self.engine.compact_overwritten(spare)
     }
 
     /// Reclaims the disk space of deleted records, of one key range a call, if that is worthwhile
