@@ -15,7 +15,7 @@ const RANGES_MAX: usize = 1_024;
 const CUTS_MAX: u8 = 8;
 
 /// Disjoint ranges by their start keys.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct EmptyRanges(BTreeMap<Bytes, Entry>);
 
 #[derive(Clone, Default)]
@@ -100,6 +100,17 @@ impl EmptyRanges {
     /// Adds ranges that overlap none of these.
     pub(crate) fn append(&mut self, other: EmptyRanges) {
         other.0.into_iter().for_each(|(start, entry)| self.add(start, entry));
+    }
+
+    /// Adds those ranges of `other` that it does not know yet.
+    pub(crate) fn adopt(&mut self, other: EmptyRanges) {
+        for (start, Entry { end, steps, .. }) in other.0 {
+            let range = KeyRange::new(start, end);
+            let known = self.first_in(&range, Order::Ascending);
+            if known.is_none_or(|known| difference(&range, &known).next().is_some()) {
+                self.insert(range, steps);
+            }
+        }
     }
 
     /// A compaction of `range` begins, which removes all tombstones that exist now.

@@ -11,10 +11,10 @@ use super::state_machine::KvStateMachine;
 use super::{keys, session, txn};
 use crate::engine::memtable::PREFETCH_BATCH;
 use crate::engine::moves::intersection;
-use crate::engine::{ATTEMPTS_MAX, Column, Extent, KeyRange, Misses, Order, Priority, View, Views};
+use crate::engine::{ATTEMPTS_MAX, Column, Extent, KeyRange, Misses, Order, Priority, View};
 use bytes::Bytes;
 use flotilla_client::pb;
-use flotilla_raftstore::{Fatal, planted};
+use flotilla_raftstore::{Fatal, GroupId, planted};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -97,16 +97,36 @@ impl Reader {
         self.open_with(region, None)
     }
 
-    /// With `misses`, the view does not read the disk: see [`crate::engine::Engine::cached_view`].
+    /// With `misses`, the view does not read the disk, and its scans are short: see
+    /// [`crate::engine::Engine::bounded_view`].
     pub fn open_with<'a>(
         &'a self,
         region: u64,
         misses: Option<&'a Misses>,
     ) -> Result<RegionView<'a>, ReadError> {
-        let views = Views { engine: self.state_machine.engine(), misses };
+        let engine = self.state_machine.engine();
+        self.open_view(region, |group| match misses {
+            Some(misses) => Ok(engine.bounded_view(group, misses)),
+            None => Ok(engine.view(group)),
+        })
+    }
+
+    /// The region at this moment, for gets, scans and transactions that may take long. It blocks nobody:
+    /// see [`crate::engine::Engine::detached_view`]. May block on the disk.
+    pub fn open_detached(&self, region: u64) -> Result<RegionView<'_>, ReadError> {
+        let engine = self.state_machine.engine();
+        let view = |group| engine.detached_view(group, &[keys::state(group), keys::meta(group)]);
+        self.open_view(region, view)
+    }
+
+    fn open_view<'a>(
+        &'a self,
+        region: u64,
+        view_of: impl Fn(GroupId) -> Result<Box<dyn View + 'a>, Fatal>,
+    ) -> Result<RegionView<'a>, ReadError> {
         let mut meta = self.state_machine.region(region).ok_or(ReadError::NoRegion)?;
         loop {
-            let view = views.view(meta.group);
+            let view = view_of(meta.group)?;
             // A region that is destroyed, or replaced by a snapshot, is removed from the region map
             // first: if the same one is still there, nothing of it was deleted when the view began.
             let now = self.state_machine.region(region).ok_or(ReadError::NoRegion)?;
@@ -168,13 +188,18 @@ impl Reader {
     ) -> Result<T, ReadError> {
         let misses = Misses::default();
         for attempt in 0..ATTEMPTS_MAX {
-            let result = read(&self.open_with(region, Some(&misses))?);
+            let view = self.open_with(region, Some(&misses))?;
+            let result = read(&view);
             if misses.is_empty() {
                 return result;
             }
+            if view.has_given_up() {
+                break;
+            }
+            drop(view);
             self.state_machine.loader().load(misses.take(), attempt, Priority::Read);
         }
-        read(&self.open(region)?)
+        read(&self.open_detached(region)?)
     }
 }
 
@@ -281,6 +306,12 @@ impl<'a> RegionView<'a> {
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.state.revision
+    }
+
+    /// Whether a scan was too long for this view, and needs [`Reader::open_detached`].
+    #[must_use]
+    pub fn has_given_up(&self) -> bool {
+        self.view.has_given_up()
     }
 
     /// Runs transactions that only read.

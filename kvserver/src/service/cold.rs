@@ -49,6 +49,8 @@ pub(super) struct Cold {
     /// Those of its last attempt, until their load starts.
     pub(super) misses: Vec<(GroupId, Miss)>,
     loads: u32,
+    /// Its last attempt has given up, because a scan was too long to hold the region's lock.
+    pub(super) is_long: bool,
 }
 
 impl InflightRequest {
@@ -57,10 +59,10 @@ impl InflightRequest {
         self.cold.as_ref().is_some_and(|cold| !cold.misses.is_empty())
     }
 
-    /// Whether loads have not helped, so that the next attempt reads the disk itself.
+    /// Whether loads do not help, so that the next attempt reads the disk itself, without the lock.
     #[inline]
     pub(super) fn reads_disk(&self) -> bool {
-        self.cold.as_ref().is_some_and(|cold| cold.loads >= ATTEMPTS_MAX)
+        self.cold.as_ref().is_some_and(|cold| cold.is_long || cold.loads >= ATTEMPTS_MAX)
     }
 
     /// The misses to load, and the number of earlier loads.

@@ -401,17 +401,27 @@ impl Core {
         let (misses, mut next, mut served, mut cold_long) = (Misses::default(), 0, 0, 0);
         while let Some(first) = reads.get(next) {
             let (region, reads_disk) = (first.region, first.reads_disk());
-            let view = self.reader.open_with(region, (!reads_disk).then_some(&misses));
-            while let Some(inflight) = reads.get_mut(next)
+            let view = match reads_disk {
+                true => self.reader.open_detached(region),
+                false => self.reader.open_with(region, Some(&misses)),
+            };
+            // After a range, writes get the region's lock before the next read does.
+            let mut has_read_range = false;
+            while !has_read_range
+                && let Some(inflight) = reads.get_mut(next)
                 && (inflight.region, inflight.reads_disk()) == (region, reads_disk)
             {
                 next += 1;
+                has_read_range = !reads_disk
+                    && (matches!(inflight.operation, Operation::Scan(_)) || inflight.may_block());
                 let response = match &view {
                     Ok(view) => read_one(view, inflight),
                     Err(error) => Err(error.clone()),
                 };
                 if !misses.is_empty() {
-                    inflight.cold.get_or_insert_default().misses = misses.take();
+                    let cold = inflight.cold.get_or_insert_default();
+                    cold.misses = misses.take();
+                    cold.is_long = view.as_ref().is_ok_and(RegionView::has_given_up);
                     cold_long += usize::from(inflight.may_block());
                     if cold_long == COLD_LONG_READS_MAX {
                         return;

@@ -16,8 +16,8 @@
 mod content;
 mod dump;
 
-use crate::engine::memtable::{Base, GroupCheckpoint, Throttle};
-use crate::engine::moves::{RangeMove, is_before, origin, origins};
+use crate::engine::memtable::{Base, BaseSnapshot, GroupCheckpoint, Throttle};
+use crate::engine::moves::{RangeMove, contains, intersection, is_before, origin, origins};
 use crate::engine::{
     Column, Frozen, Histogram, KeyRange, OpenError, Order, PageBuilder, Pair, View, Visitor,
 };
@@ -197,10 +197,34 @@ impl Base for MemoryBase {
         Ok(Box::new(FrozenImages(images.parts(&images.moves, group, range.clone()))))
     }
 
+    fn snapshot(&self, group: GroupId) -> Option<Box<dyn BaseSnapshot + '_>> {
+        let images = self.images.read();
+        Some(Box::new(ImagesSnapshot(images.parts(&images.moves, group, KeyRange::default()))))
+    }
+
     fn groups(&self) -> Result<Vec<GroupId>, Fatal> {
         let images = self.images.read();
         let with_system = images.groups.values().filter(|image| image.has_system());
         Ok(with_system.map(|image| image.group()).collect())
+    }
+}
+
+/// The images that have a group's data, ascending, each with the range of it that counts.
+struct ImagesSnapshot(Vec<(Arc<GroupImage>, KeyRange)>);
+
+impl BaseSnapshot for ImagesSnapshot {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
+        let part = self.0.iter().find(|(_, range)| contains(range, key));
+        Ok(part.and_then(|(image, _)| image.get(Column::Data, key)).map(Bytes::copy_from_slice))
+    }
+
+    fn visit(&self, range: (&[u8], &[u8]), order: Order, take: Visitor<'_>) -> Result<(), Fatal> {
+        let range = KeyRange::new(Bytes::copy_from_slice(range.0), Bytes::copy_from_slice(range.1));
+        let parts = self.0.iter();
+        let parts: Vec<_> =
+            parts.filter_map(|(image, own)| Some((image, intersection(own, &range)?))).collect();
+        order.visit(parts.iter().flat_map(|(image, range)| image.range(range)), take);
+        Ok(())
     }
 }
 

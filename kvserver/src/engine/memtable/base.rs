@@ -97,6 +97,25 @@ pub trait Base: Send + Sync {
         self.visit(group, range, order, take).map(|()| true)
     }
 
+    /// [`Base::visit_cached`] that also returns `false` where it would skip more than `skips_max`
+    /// tombstones and old versions in a row. Default: `visit_cached`, for a base that has none.
+    fn visit_bounded(
+        &self,
+        group: GroupId,
+        range: (&[u8], &[u8]),
+        order: Order,
+        _skips_max: u64,
+        take: Visitor<'_>,
+    ) -> Result<bool, Fatal> {
+        self.visit_cached(group, range, order, take)
+    }
+
+    /// What `get` and `visit` show of `Column::Data` at this moment. It may be called while a checkpoint
+    /// is made, and must not wait for it. Default: `None`, and long reads hold the group's lock.
+    fn snapshot(&self, _group: GroupId) -> Option<Box<dyn BaseSnapshot + '_>> {
+        None
+    }
+
     /// The group as the last checkpoint left it, for as long as it is held. Not called while a
     /// checkpoint is made.
     fn pin(&self, group: GroupId) -> Result<Box<dyn View + '_>, Fatal>;
@@ -162,8 +181,22 @@ pub trait Base: Send + Sync {
         Ok(())
     }
 
+    /// See [`crate::engine::Engine::compact_overwritten`].
+    fn compact_overwritten(&self, _spare: u64) -> Result<bool, Fatal> {
+        Ok(false)
+    }
+
     /// Every group that has a `System` record, ascending.
     fn groups(&self) -> Result<Vec<GroupId>, Fatal>;
+}
+
+/// The `Data` records that a group had in a [`Base`] at one moment. Its reads block on the disk.
+pub trait BaseSnapshot {
+    /// The value of `key`, if any.
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fatal>;
+
+    /// Passes the records of `[start, end)` to `take`.
+    fn visit(&self, range: (&[u8], &[u8]), order: Order, take: Visitor<'_>) -> Result<(), Fatal>;
 }
 
 /// What changed in a group between two moments, the last change of each key only.

@@ -6,6 +6,9 @@ use crate::engine::{Change, Column, KeyRange};
 use bytes::Bytes;
 use std::mem;
 
+/// See [`GroupMemtable::is_cheap_to_copy`].
+const COPY_BYTES_MAX: usize = 512 << 10;
+
 static ALL_KEYS: KeyRange = KeyRange { start: Bytes::new(), end: Bytes::new() };
 
 /// Something for each column.
@@ -83,6 +86,20 @@ impl GroupMemtable {
         let mut layers = self.moved.clone().unwrap_or_default();
         layers.append(self.sealed.data.clone());
         layers
+    }
+
+    /// Whether [`Self::copy_data`] is cheap. Otherwise the caller should [`Self::freeze`] first. The limit
+    /// grows with the number of frozen tables, because each slows all gets down.
+    pub(super) fn is_cheap_to_copy(&self) -> bool {
+        let tables = self.moved.iter().flat_map(Layers::iter).count();
+        self.active.data.bytes() <= COPY_BYTES_MAX * (1 + tables)
+    }
+
+    /// A memtable with its current data. It shares the frozen tables, and copies the active one.
+    pub(super) fn copy_data(&self) -> GroupMemtable {
+        let mut copy = GroupMemtable { moved: self.moved.clone(), ..GroupMemtable::default() };
+        (copy.active.data, copy.sealed.data) = (self.active.data.copy(), self.sealed.data.clone());
+        copy
     }
 
     pub(super) fn split_off(&mut self, range: &KeyRange) -> Part {

@@ -9,7 +9,7 @@ pub(super) type Offset = u32;
 const SLOTS_MIN: usize = 4;
 
 /// Nothing is ever removed from it but everything.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Index {
     /// None, or a power of two, of which at most three quarters are taken.
     slots: Vec<Slot>,

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use rustc_hash::FxBuildHasher;
 use std::hash::BuildHasher;
 use std::sync::Arc;
+use std::time::Duration;
 
 const HEAD_BYTES: usize = 8;
 const DELETED: u32 = 1 << 31;
@@ -30,6 +31,8 @@ const DELETED: u32 = 1 << 31;
 const SLOT_BYTES: usize = 16;
 /// Records that are sorted or read between two calls of the throttle: a third of a millisecond.
 const STEP: usize = 2 << 10;
+/// A thread that holds the runs for longer sorts many keys.
+const SORT_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// Records that are prefetched together: enough to overlap their cache misses, and few enough to be
 /// still in the cache when they are used.
@@ -65,6 +68,11 @@ impl Records {
             arena: Vec::with_capacity(other.arena.len()),
             runs: Mutex::default(),
         }
+    }
+
+    /// A copy of the records. Its first scan sorts them.
+    pub(super) fn copy(&self) -> Records {
+        Records { index: self.index.clone(), arena: self.arena.clone(), runs: Mutex::default() }
     }
 
     /// Removes everything and keeps the memory.
@@ -164,6 +172,13 @@ impl Records {
         let mut offsets = Vec::with_capacity(self.len());
         offsets.extend(self.index.offsets());
         self.sort(offsets, throttle)
+    }
+
+    /// About how many keys [`Self::runs`] would sort, or wait for another thread to sort.
+    pub(super) fn unsorted(&self) -> usize {
+        let sorted = |runs: &Runs| runs.runs.iter().map(|run| run.len()).sum::<usize>();
+        let runs = self.runs.try_lock_for(SORT_WAIT_MAX);
+        self.len().saturating_sub(runs.map_or(0, |runs| sorted(&runs)))
     }
 
     /// Runs that together have every key, each ascending, for a scan.

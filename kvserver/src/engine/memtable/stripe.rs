@@ -5,6 +5,7 @@
 //! under the read lock (`skip.rs`).
 
 use super::group::GroupMemtable;
+use super::put_logs::PutLogs;
 use crate::engine::empty_ranges::EmptyRanges;
 use crate::engine::{Change, Column, KeyRange};
 use flotilla_raftstore::{GroupId, planted};
@@ -16,6 +17,7 @@ pub(super) struct Stripe {
     pub(super) groups: BTreeMap<GroupId, GroupMemtable>,
     /// Apart from `groups`, because the tombstones of an idle group stay in the base.
     pub(super) empty: Mutex<BTreeMap<GroupId, EmptyRanges>>,
+    pub(super) put_logs: Mutex<PutLogs>,
 }
 
 impl Stripe {
@@ -25,6 +27,7 @@ impl Stripe {
         if let Some(empty) = self.empty.get_mut().get_mut(&group) {
             note_puts(empty, changes);
         }
+        self.put_logs.get_mut().note(group, changes);
         self.group(group).write(changes)
     }
 
@@ -50,6 +53,7 @@ impl Stripe {
 
     /// `group` gets `range` from another group, which knew the `moved` parts of it to be empty.
     pub(super) fn receive_empty(&mut self, group: GroupId, range: &KeyRange, moved: EmptyRanges) {
+        self.put_logs.get_mut().cancel(group);
         self.edit_empty(group, |own| {
             // A reader with an outdated region may have scanned keys that the group did not own.
             own.split_off(range);

@@ -4,20 +4,42 @@
 //! get the checkpoint of the sealed records meanwhile, but that changes only what they hide. So all
 //! three together are a consistent state, without a snapshot of the base.
 
-use super::base::Base;
+use super::base::{Base, BaseSnapshot};
 use super::cache::RecordCache;
 use super::index::Offset;
 use super::records::Records;
 use super::stripe::Stripe;
 use crate::engine::moves::{contains, is_before};
+use crate::engine::tombstones::Steps;
 use crate::engine::{
     Column, Extent, KeyRange, Miss, Misses, Order, PageBuilder, Pair, View, Visitor, tombstones,
 };
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId, planted};
 use parking_lot::RwLockReadGuard;
+use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
+
+/// The scans of a bounded view step over so many tombstones: about the work of the largest page.
+pub(super) const STEPS_MAX: u64 = 16 << 10;
+/// The base skips so many entries in a row for them. Most tombstones hide an older version.
+const BASE_SKIPS_MAX: u64 = 3 * STEPS_MAX;
+/// They sort so many new keys of the memtable.
+pub(super) const UNSORTED_MAX: usize = 32 << 10;
+
+/// The limit of the work that the scans of a client's view do besides their records.
+pub(super) struct Bound {
+    /// The last value of this thread's [`Steps::total`] that is within the limit.
+    last_step: u64,
+    is_reached: Cell<bool>,
+}
+
+impl Bound {
+    pub(super) fn from_now() -> Bound {
+        Bound { last_step: Steps::now().total() + STEPS_MAX, is_reached: Cell::new(false) }
+    }
+}
 
 /// A consistent view of one group.
 pub struct MemtableView<'a> {
@@ -25,8 +47,12 @@ pub struct MemtableView<'a> {
     pub(super) group: GroupId,
     pub(super) base: &'a dyn Base,
     pub(super) cache: Option<&'a RecordCache>,
+    /// If it is set, `Data` is read from it instead of `base`.
+    pub(super) snapshot: Option<&'a dyn BaseSnapshot>,
     /// Set if the view must not read the disk.
     pub(super) misses: Option<&'a Misses>,
+    /// Set only together with `misses`.
+    pub(super) bound: Option<Bound>,
     /// See [`super::MemtableEngine::with_run_steps_min`].
     pub(super) run_steps_min: u64,
 }
@@ -47,43 +73,83 @@ impl MemtableView<'_> {
         take: Visitor<'_>,
     ) -> Result<bool, Fatal> {
         let bounds = (&range.start[..], &range.end[..]);
-        let merge = Merge::new(self.layers(Column::Data).collect(), bounds.0, bounds.1, order);
+        let merge = || Merge::new(self.layers(Column::Data).collect(), bounds.0, bounds.1, order);
         let Some(misses) = self.misses else {
-            let base = |below: Visitor<'_>| self.base.visit(self.group, bounds, order, below);
-            return merge.over(base, take).map(|_| true);
+            let base = |below: Visitor<'_>| match self.snapshot {
+                Some(snapshot) => snapshot.visit(bounds, order, below),
+                None => self.base.visit(self.group, bounds, order, below),
+            };
+            return merge().over(base, take).map(|_| true);
         };
+        let miss = |extent| {
+            misses.note(self.group, Miss::Scan(Box::new((range.clone(), order, extent))));
+            Ok(false)
+        };
+        if !self.may_scan() {
+            return miss(extent);
+        }
+        let last_step = self.bound.as_ref().map_or(u64::MAX, |bound| bound.last_step);
+        let merge = Merge { last_step, ..merge() };
         // A miss ends the merge like an error: no later record of the memtable may be passed on.
         let (mut seen, mut taken) = (0_usize, 0);
         let base = |below: Visitor<'_>| {
             let counting: Visitor<'_> = &mut |key, value| {
                 seen += 1;
-                below(key, value)
+                !self.reaches_bound() && below(key, value)
             };
-            let is_complete = self.base.visit_cached(self.group, bounds, order, counting)?;
-            if is_complete { Ok(()) } else { Err(None) }
+            let is_complete = match self.bound {
+                Some(_) => {
+                    self.base.visit_bounded(self.group, bounds, order, BASE_SKIPS_MAX, counting)?
+                }
+                None => self.base.visit_cached(self.group, bounds, order, counting)?,
+            };
+            if is_complete && !self.reaches_bound() { Ok(()) } else { Err(None) }
         };
         let merged: Result<bool, Option<Fatal>> = merge.over(base, &mut |key, value| {
             taken += 1;
             take(key, value)
         });
+        let reaches_bound = self.reaches_bound();
         match merged {
-            Ok(_) => Ok(true),
+            Ok(_) if !reaches_bound => Ok(true),
             Err(Some(fatal)) => Err(fatal),
-            Err(None) => {
+            Ok(_) | Err(None) => {
                 // Records that the memtable has deleted do not fill the page, and more may follow.
                 if seen > taken {
                     let records = extent.records.saturating_add(seen - taken);
                     extent = Extent { records, is_paged: true, ..extent };
                 }
-                misses.note(self.group, Miss::Scan(Box::new((range.clone(), order, extent))));
-                Ok(false)
+                miss(extent)
             }
         }
     }
 
+    /// Whether the bound, if there is one, allows another scan.
+    fn may_scan(&self) -> bool {
+        let Some(bound) = &self.bound else { return true };
+        let tables = || self.layers(Column::Data).map(|(records, _)| records);
+        let is_large = tables().map(Records::len).sum::<usize>() > UNSORTED_MAX;
+        if is_large && tables().map(Records::unsorted).sum::<usize>() > UNSORTED_MAX {
+            bound.is_reached.set(true);
+        }
+        !self.reaches_bound()
+    }
+
+    /// Whether the view must give up. It then has given up.
+    fn reaches_bound(&self) -> bool {
+        let Some(bound) = &self.bound else { return false };
+        if Steps::now().total() > bound.last_step {
+            bound.is_reached.set(true);
+        }
+        bound.is_reached.get()
+    }
+
     fn get_from_base(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
         let Some(misses) = self.misses.filter(|_| column == Column::Data) else {
-            return self.base.get(self.group, column, key);
+            return match self.snapshot.filter(|_| column == Column::Data) {
+                Some(snapshot) => snapshot.get(key),
+                None => self.base.get(self.group, column, key),
+            };
         };
         Ok(self.base.get_cached(self.group, key)?.unwrap_or_else(|| {
             misses.note(self.group, Miss::Key(Bytes::copy_from_slice(key)));
@@ -113,6 +179,10 @@ impl View for MemtableView<'_> {
             (None, Some(cache)) if column == Column::Data => cache.get(self.group, key, read),
             (None, _) => read(),
         }
+    }
+
+    fn has_given_up(&self) -> bool {
+        self.bound.as_ref().is_some_and(|bound| bound.is_reached.get())
     }
 
     fn prefetch(&self, keys: &[Bytes]) {
@@ -175,6 +245,8 @@ pub(super) struct Merge<'a> {
     order: Order,
     /// The next key.
     head: Option<&'a [u8]>,
+    /// It stops at a tombstone after this step of the thread, as if its next record were refused.
+    last_step: u64,
 }
 
 struct Cursor<'a> {
@@ -206,7 +278,8 @@ impl<'a> Merge<'a> {
                 Cursor { records, run, left: from..to, key: None }
             })
         });
-        let mut merge = Merge { cursors: cursors.collect(), layers, order, head: None };
+        let cursors = cursors.collect();
+        let mut merge = Merge { cursors, layers, order, head: None, last_step: u64::MAX };
         merge.advance();
         merge
     }
@@ -246,6 +319,7 @@ impl<'a> Merge<'a> {
             match value.expect("what is in a run is in its table") {
                 Some(value) if !take(head, value) => return false,
                 Some(_) => {}
+                None if Steps::now().total() > self.last_step => return false,
                 None => tombstones::count_in_memtable(1),
             }
             self.advance();

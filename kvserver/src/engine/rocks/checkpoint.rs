@@ -24,9 +24,9 @@
 use super::LOWEST_KEY;
 use super::options::{COMPRESSION, LEVEL_0_FILES_MAX, compaction_bytes_max, file_options};
 use super::packed::{PackedMap, Packer};
-use super::read::{FrozenRocks, RocksView};
+use super::read::{FrozenRocks, RocksSnapshot, RocksView};
 use super::system_changes::{SystemChanges, packed_bytes};
-use crate::engine::memtable::{Base, GroupCheckpoint, Merged, Throttle};
+use crate::engine::memtable::{Base, BaseSnapshot, GroupCheckpoint, Merged, Throttle};
 use crate::engine::{
     CACHE_BYTES, Column, Frozen, Histogram, KeyRange, OpenError, Order, PageBuilder, Pair,
     RangeMove, RangeStats, RecordIter, RocksEngine, RocksLimits, View, Visitor, group_of,
@@ -297,7 +297,22 @@ impl Base for RocksBase {
         order: Order,
         take: Visitor<'_>,
     ) -> Result<bool, Fatal> {
-        self.engine.visit_cached(range, order, take)
+        self.engine.visit_cached(range, order, None, take)
+    }
+
+    fn visit_bounded(
+        &self,
+        _group: GroupId,
+        range: (&[u8], &[u8]),
+        order: Order,
+        skips_max: u64,
+        take: Visitor<'_>,
+    ) -> Result<bool, Fatal> {
+        self.engine.visit_cached(range, order, Some(skips_max), take)
+    }
+
+    fn snapshot(&self, _group: GroupId) -> Option<Box<dyn BaseSnapshot + '_>> {
+        Some(Box::new(RocksSnapshot(self.engine.pinned())))
     }
 
     fn pin(&self, group: GroupId) -> Result<Box<dyn View + '_>, Fatal> {
@@ -347,6 +362,10 @@ impl Base for RocksBase {
 
     fn pause_compactions(&self, paused: bool) -> Result<(), Fatal> {
         self.engine.set_paused(paused)
+    }
+
+    fn compact_overwritten(&self, spare: u64) -> Result<bool, Fatal> {
+        self.engine.reclaim_overwritten(spare)
     }
 
     fn close(&self) {

@@ -2,6 +2,7 @@
 
 use super::packed::{PackedMap, Packer};
 use super::{KEY_AFTER_ALL, LOWEST_KEY, RocksEngine};
+use crate::engine::memtable::BaseSnapshot;
 use crate::engine::{
     Column, Frozen, KeyRange, Order, PageBuilder, Pair, View, Visitor, tombstones,
 };
@@ -37,14 +38,20 @@ impl RocksEngine {
         }
     }
 
-    /// Scans `data` from memory; `false` if it has stopped where it needs the disk.
+    /// Scans `data` from memory; `false` if it has stopped where it needs the disk, or after
+    /// `skips_max` tombstones and old versions in a row.
     pub(super) fn visit_cached(
         &self,
         (start, end): (&[u8], &[u8]),
         order: Order,
+        skips_max: Option<u64>,
         take: Visitor<'_>,
     ) -> Result<bool, Fatal> {
-        match self.iterate(Column::Data, from_memory(up_to(end)), start, order, take) {
+        let mut options = from_memory(up_to(end));
+        if let Some(skips_max) = skips_max {
+            options.set_max_skippable_internal_keys(skips_max);
+        }
+        match self.iterate(Column::Data, options, start, order, take) {
             Ok(()) => Ok(true),
             Err(e) if e.kind() == ErrorKind::Incomplete => Ok(false),
             Err(e) => Err(self.read_error("scan the KV database", &e)),
@@ -201,6 +208,19 @@ impl Frozen for FrozenRocks<'_> {
         // A whole region would push the blocks that clients read out of the cache.
         options.fill_cache(false);
         view.engine.scan(Column::Data, options, start, take)
+    }
+}
+
+/// The `data` of a snapshot of the database.
+pub(super) struct RocksSnapshot<'a>(pub(super) RocksView<'a>);
+
+impl BaseSnapshot for RocksSnapshot<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
+        self.0.get(Column::Data, key)
+    }
+
+    fn visit(&self, range: (&[u8], &[u8]), order: Order, take: Visitor<'_>) -> Result<(), Fatal> {
+        self.0.visit(range.0, range.1, order, take)
     }
 }
 

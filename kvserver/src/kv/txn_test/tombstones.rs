@@ -109,6 +109,30 @@ fn only_the_first_scan_walks_tombstones_that_no_scan_has_seen() {
 }
 
 #[test]
+fn a_scan_that_gives_up_under_the_lock_is_answered_without_it() {
+    const MANY: u32 = 20_000;
+    let store = Store::new(ROCKS);
+    store.write_items(0..MANY, None);
+    store.write_items(MANY..MANY + 1, Some("item"));
+    let (reader, misses) = (Reader::new(Arc::clone(&store.machine)), Default::default());
+    let gives_up = || {
+        let view = reader.open_with(1, Some(&misses)).unwrap();
+        view.scan(store.region(b"").epoch, &ScanRange::default()).unwrap();
+        view.has_given_up()
+    };
+    assert!(gives_up());
+    let read = txn([Op { end: Some("q0".into()), ..op(Kind::Get, "q/") }]);
+    let results = reader.open_detached(1).unwrap().txns(store.region(b"").epoch, &[read]).unwrap();
+    assert_eq!(results[0].results[0].records.len(), 1);
+    assert!(!gives_up());
+
+    store.write_items(MANY + 1..2 * MANY, None);
+    assert!(gives_up());
+    assert!(store.records().into_iter().map(|record| record.key).eq([item(MANY)]));
+    assert!(!gives_up());
+}
+
+#[test]
 fn pops_of_one_apply_do_not_read_the_items_of_earlier_pops_again() {
     use crate::engine::{Column, Pair, View};
     use crate::kv::overlay::{Current, Overlay};
