@@ -1,5 +1,6 @@
 //! Partitions without root: every peer is reached through proxies on loopback, which look up in `/proc`
 //! which peer has dialled. A connection that is cut stays open and silent, as when packets are dropped.
+//! The proxies can also delay the connections between peers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -9,12 +10,14 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Mutex, OnceCell, watch};
+use tokio::sync::{Mutex, OnceCell, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::sleep;
+use tokio::time::{sleep, sleep_until};
 
 /// Lets new connections gather for the next reading of the table.
 const READ_PAUSE: Duration = Duration::from_millis(50);
+/// The reads that one direction of a delayed connection holds. More would wait longer than the delay.
+const DELAYED_READS_MAX: usize = 4_096;
 /// The inode of a socket that no process holds.
 const CLOSED: &str = "0";
 
@@ -29,6 +32,8 @@ pub struct Links {
     pub cuts: BTreeSet<(usize, usize)>,
     /// If it is set, the cuts spare the connections that are opened later.
     pub opened_before: Option<Instant>,
+    /// The delay of each direction between two peers. A connection keeps the first one that it sees.
+    pub delay: Option<Duration>,
     callers: Arc<Mutex<Callers>>,
 }
 
@@ -61,7 +66,7 @@ pub async fn proxy(listener: TcpListener, behind: u16, peer: usize, links: watch
 struct Connection {
     ports: Ports,
     accepted: Instant,
-    /// `None` is a client. Looked up at the first cut, since that takes milliseconds.
+    /// `None` is a client. Looked up at the first cut or delay, since that takes milliseconds.
     from: OnceCell<Option<usize>>,
     to: usize,
     links: watch::Receiver<Links>,
@@ -77,7 +82,42 @@ impl Connection {
                 0 => return to.shutdown().await,
                 _ => to.write_all(&buffer[..length]).await?,
             }
+            let delay = self.links.borrow().delay;
+            if let Some(delay) = delay
+                && self.from.get_or_init(|| self.caller()).await.is_some()
+            {
+                return self.pass_late(from, to, delay).await;
+            }
         }
+    }
+
+    /// Continues to read while earlier bytes wait, so the delay does not limit the throughput.
+    async fn pass_late(
+        &self,
+        mut from: ReadHalf<'_>,
+        mut to: WriteHalf<'_>,
+        delay: Duration,
+    ) -> std::io::Result<()> {
+        let (sender, mut waiting) = mpsc::channel(DELAYED_READS_MAX);
+        let read = async move {
+            let mut buffer = vec![0; 64 << 10];
+            loop {
+                let length = from.read(&mut buffer).await?;
+                self.wait_while_cut().await;
+                let due = tokio::time::Instant::now() + delay;
+                if length == 0 || sender.send((due, buffer[..length].to_vec())).await.is_err() {
+                    return std::io::Result::Ok(());
+                }
+            }
+        };
+        let write = async move {
+            while let Some((due, bytes)) = waiting.recv().await {
+                sleep_until(due).await;
+                to.write_all(&bytes).await?;
+            }
+            to.shutdown().await
+        };
+        tokio::try_join!(read, write).map(drop)
     }
 
     async fn wait_while_cut(&self) {

@@ -1,7 +1,8 @@
-//! Cuts the links between stores, and between their placement members. Clients are cut off only by
+//! Cuts or delays the links between stores, and between their placement members. Clients are cut off only by
 //! [`Cluster::cut_this_process`]. The cluster needs [`super::Options::proxies`].
 
 use super::Cluster;
+use std::time::Duration;
 
 /// The index of the test itself among the callers.
 const THIS_PROCESS: usize = usize::MAX;
@@ -41,6 +42,12 @@ impl Cluster {
     pub fn cut_open_connections(&self, to: u16) {
         self.links.send_modify(|links| links.opened_before = Some(std::time::Instant::now()));
         self.cut_this_process(to);
+    }
+
+    /// Delays each direction between two stores by `one_way`, for good. Clients have no delay.
+    pub fn delay_links(&self, one_way: Duration) {
+        assert!(self.options.proxies, "a delay needs Options::proxies");
+        self.links.send_modify(|links| links.delay = Some(one_way));
     }
 
     /// Restores all links.

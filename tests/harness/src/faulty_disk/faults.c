@@ -4,6 +4,7 @@
  * slow        milliseconds by which each sync is delayed.
  * end         milliseconds by which the end of the process is delayed, if it runs destructors of libraries: RocksDB
  *             waits for its compactions there.
+ * reads       milliseconds by which each read of an SST file is delayed, as without a page cache.
  * held        while it exists, reads of SST files do not return.
  * unreadable  a part of a path, a line feed, a mark: of such files, the first sector with the mark that is read
  *             becomes unreadable.
@@ -235,8 +236,15 @@ static void wait_while_held(int file) {
         usleep(20000);
 }
 
+static void delay_table_read(int file) {
+    char text[32], path[4096];
+    if (read_fault("reads", text, sizeof text) > 0 && path_of(file, path, sizeof path) && strstr(path, ".sst"))
+        usleep(atol(text) * 1000);
+}
+
 ssize_t pread(int file, void *to, size_t size, off_t at) {
     wait_while_held(file);
+    delay_table_read(file);
     ssize_t got = system_pread(file, to, size, at);
     if (got > 0 && is_unreadable(file, to, got, at)) {
         errno = EIO;

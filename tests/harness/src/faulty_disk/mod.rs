@@ -2,6 +2,7 @@
 //! preloaded in front of the system calls. It is compiled with the machine's C compiler, which the
 //! build of RocksDB needs, too.
 
+use crate::process::Process;
 use rustix::fs::{Advice, fadvise};
 use std::ffi::OsStr;
 use std::fs;
@@ -13,13 +14,14 @@ use std::time::Duration;
 const SOURCE: &str = include_str!("faults.c");
 const SLOW: &str = "slow";
 const END: &str = "end";
+const READS: &str = "reads";
 const HELD: &str = "held";
 const UNREADABLE: &str = "unreadable";
 const SECTOR: &str = "sector";
 const UNSYNCED: &str = "unsynced";
 const LOST: &str = "lost";
 
-/// A disk with faults, for processes that are started with [`crate::process::Process::start_on`].
+/// A disk with faults, for processes that are started with [`Process::start_on`], or [attached](Self::attach).
 #[derive(Debug)]
 pub struct FaultyDisk {
     library: PathBuf,
@@ -47,6 +49,18 @@ impl FaultyDisk {
         let words = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{compiler:?}: {words}");
         FaultyDisk { library, faults_dir }
+    }
+
+    /// From its next start on, `process` runs on this disk.
+    pub fn attach(&self, process: &mut Process) {
+        for (name, value) in self.variables() {
+            process.set_variable(name, &value.to_string_lossy());
+        }
+    }
+
+    /// Delays every read of an SST file from now on. The reads of several threads overlap.
+    pub fn set_table_read_delay(&self, delay: Duration) {
+        self.set_fault(READS, delay.as_millis().to_string().as_bytes());
     }
 
     /// Delays every sync from now on.
