@@ -28,13 +28,15 @@ PROFILE_FLAGS ?=
 BUDGET_FLAGS ?=
 ## FAILOVER_FLAGS: for bench, bench-peers, bench-failover, bench-failover-peers: FAILOVER_FLAGS="--kills 20 --cases killed --programs DIR"
 FAILOVER_FLAGS ?=
+## ISOLATION_FLAGS: for bench-isolation: ISOLATION_FLAGS="--rows conditions,syncs --programs DIR"
+ISOLATION_FLAGS ?=
 ## JAVA_BENCH_FLAGS: for bench-java, bench-peers: JAVA_BENCH_FLAGS="--systems flotilla,rheakv --rows batched --seconds 5 --warmup-max 10"
 JAVA_BENCH_FLAGS ?=
 ## SOAK_FLAGS: for soak: SOAK_FLAGS="--minutes 240 --json samples.jsonl"
 SOAK_FLAGS ?=
 
 .PHONY: bench bench-full build-peers bench-api bench-mq bench-rocketmq bench-credentials bench-peers bench-compare bench-report
-.PHONY: bench-failover bench-failover-peers bench-sick bench-java
+.PHONY: bench-failover bench-failover-peers bench-isolation bench-sick bench-java
 .PHONY: bench-oxia idle move restart active plan-sim grow inside microbench counts counts-update profile budget timeline soak
 
 # `--cases` adds to earlier cases, so the default is left out if the user names some.
@@ -94,6 +96,9 @@ bench-failover: build ## the write gap after 100 kills and 100 stops of a leader
 bench-failover-peers: build ## the same beside etcd, which it builds with Go (45 minutes)
 	@scripts/deps-peers '$(BIN)/peers'
 	$(BIN)/bench failover --etcd '$(BIN)/peers/etcd' $(FAILOVER_FLAGS)
+
+bench-isolation: build ## how much one client's work delays other regions, with a slow disk (3 minutes)
+	$(BIN)/bench isolation $(ISOLATION_FLAGS)
 
 bench-sick: build faults-python java ## errors and waits of clients while one machine is sick, beside etcd; needs root (20 minutes)
 	@scripts/tool nft nftables && scripts/tool strace strace

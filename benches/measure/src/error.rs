@@ -29,6 +29,12 @@ impl From<flotilla_client::Error> for Error {
     }
 }
 
+impl From<flotilla_client::KvError> for Error {
+    fn from(error: flotilla_client::KvError) -> Self {
+        Error::Cluster(error.to_string())
+    }
+}
+
 impl From<flotilla_client::mq::MqError> for Error {
     fn from(error: flotilla_client::mq::MqError) -> Self {
         Error::Cluster(error.to_string())

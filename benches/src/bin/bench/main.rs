@@ -1,6 +1,6 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
-//! linked. Each but `api`, `backup`, `compare`, `demo-pulsar`, `demo-rocketmq`, `failover`, `grow`, `mq`, `oxia`,
-//! `oxia-gates`, `soak`, `timeline` and `ttls` can also be run by its own name (`../alias.rs`; `demo` is a program of its own).
+//! linked. Each but `api`, `backup`, `compare`, `demo-pulsar`, `demo-rocketmq`, `failover`, `grow`, `isolation`, `mq`,
+//! `oxia`, `oxia-gates`, `soak`, `timeline` and `ttls` can also be run by its own name (`../alias.rs`; `demo` is a program of its own).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
 
@@ -16,6 +16,7 @@ mod failover;
 mod grow;
 mod idle;
 mod inside;
+mod isolation;
 mod moved;
 mod mq;
 mod oxia;
@@ -61,6 +62,7 @@ enum Cli {
     Grow(grow::Cli),
     Idle(idle::Cli),
     Inside(inside::Cli),
+    Isolation(isolation::Cli),
     Moved(moved::Cli),
     Mq(mq::Cli),
     Oxia(oxia::Cli),
@@ -99,6 +101,7 @@ fn main() -> ExitCode {
         Cli::Grow(cli) => block_on(or_interrupted(grow::run(&cli))),
         Cli::Idle(cli) => block_on(or_interrupted(idle::run(&cli))),
         Cli::Inside(cli) => inside::run(cli),
+        Cli::Isolation(cli) => block_on(or_interrupted(isolation::run(&cli))),
         Cli::Moved(cli) => block_on(or_interrupted(moved::run(&cli))),
         Cli::Mq(cli) => block_on(or_interrupted(mq::run(&cli))),
         Cli::Oxia(cli) => block_on(or_interrupted(oxia::run(&cli))),

@@ -66,6 +66,41 @@ fn metadata_and_ttls_are_measured() {
 }
 
 #[test]
+fn a_row_of_isolation_is_measured() {
+    let line = "isolation --rows neighbours --seconds 1";
+    let output = command("bench").args(line.split(' ')).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    let table = text(&output.stdout);
+    assert!(table.contains("| neighbours | median get of 32 cold keys |"), "{table}");
+    assert!(!table.contains("| conditions |"), "{table}");
+}
+
+#[test]
+fn every_row_of_isolation_is_measured_long() {
+    let output = command("bench").args(["isolation", "--seconds", "1"]).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    let table = text(&output.stdout);
+    for row in ["conditions", "delete", "steps", "syncs", "lock", "neighbours", "distance", "gets"]
+    {
+        assert!(table.contains(&format!("\n| {row} |")), "{table}");
+    }
+}
+
+#[test]
+fn isolation_names_a_wrong_argument() {
+    for (line, words) in [
+        ("--rows lock,other", "possible values: conditions, delete"),
+        ("--seconds 0", "--seconds"),
+        ("--programs /no/such/directory", "--programs: /no/such/directory has no kvserver"),
+        ("--config /no/such/file", "--config: /no/such/file"),
+    ] {
+        let output = command("bench").arg("isolation").args(line.split(' ')).output().unwrap();
+        assert_eq!(output.status.code(), Some(2), "{line}");
+        assert!(text(&output.stderr).contains(words), "{}", text(&output.stderr));
+    }
+}
+
+#[test]
 fn two_builds_are_compared_in_pairs() {
     let bench = &program("bench");
     let compare = |old: &Path| {
