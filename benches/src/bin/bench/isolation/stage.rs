@@ -11,7 +11,7 @@ use flotilla_client::Client;
 use flotilla_client::pb::Region;
 use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::faulty_disk::FaultyDisk;
-use flotilla_harness::wait;
+use flotilla_harness::{cores, wait};
 use std::path::Path;
 use std::time::Duration;
 
@@ -22,7 +22,6 @@ pub(super) const WORKING_KEY: &str = "a";
 /// The first keys of the other regions, by the index of the store that leads them.
 pub(super) static BYSTANDERS: [Bytes; 3] =
     [Bytes::from_static(b"z1"), Bytes::from_static(b"z2"), Bytes::from_static(b"z3")];
-const CORES: &str = "16";
 const READ_DELAY: Duration = Duration::from_millis(1);
 const BYSTANDER_PUTS_PER_SECOND: u32 = 50;
 /// The different values of a fill: more than a block holds.
@@ -62,7 +61,7 @@ impl Stage {
         let mut cluster = Cluster::new(Options { settings, release: setup.programs, ..options });
         let disk = FaultyDisk::new(cluster.dir());
         for index in cluster.store_indexes() {
-            cluster.store(index).set_variable("FLOTILLA_CORES", CORES);
+            cluster.store(index).set_cores(cores::MANY);
             disk.attach(cluster.store(index));
         }
         cluster.placement().start();
