@@ -9,10 +9,14 @@ const VERSION: u8 = 1;
 /// Bytes that packing adds to a command.
 pub const COMMAND_OVERHEAD: usize = 4;
 
+/// The size of the data that [`pack`] makes.
+pub(crate) fn packed_bytes<'a>(commands: impl Iterator<Item = &'a Bytes>) -> usize {
+    1 + commands.map(|command| command.len() + COMMAND_OVERHEAD).sum::<usize>()
+}
+
 /// Packs `commands` into one entry's data.
 pub fn pack<'a>(commands: impl Iterator<Item = &'a Bytes> + Clone) -> Bytes {
-    let size: usize = commands.clone().map(|c| c.len() + COMMAND_OVERHEAD).sum();
-    let mut data = BytesMut::with_capacity(size + 1);
+    let mut data = BytesMut::with_capacity(packed_bytes(commands.clone()));
     data.put_u8(VERSION);
     for command in commands {
         let len = u32::try_from(command.len()).expect("a command is limited to far below 4 GiB");

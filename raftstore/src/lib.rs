@@ -196,7 +196,8 @@ mod runtime;
 // Former names.
 mod compat;
 
-pub use apply::worker::{ApplyDone, ApplyWorker};
+pub use apply::turn::ApplyDone;
+pub use apply::worker::ApplyWorker;
 pub use apply::{
     AppliedState, ApplyEntry, ApplyError, GroupApply, LeaderStop, StateFiles, StateMachine,
 };

@@ -48,3 +48,26 @@ pub fn active(name: &str) -> bool {
 pub fn plant(name: Option<&'static str>) {
     PLANTED.set(name);
 }
+
+#[cfg(feature = "mutants")]
+thread_local! {
+    static MEANWHILE: std::cell::Cell<Option<Box<dyn FnOnce()>>> = const { std::cell::Cell::new(None) };
+}
+
+/// Marks a place at which another thread could run. The simulator has only one thread, so it runs that
+/// thread's work here. In a normal build it does nothing.
+#[doc(hidden)]
+#[inline(always)]
+pub fn interleave() {
+    #[cfg(feature = "mutants")]
+    if let Some(work) = MEANWHILE.take() {
+        work();
+    }
+}
+
+/// Sets the work that the next [`interleave`] of this thread runs. Returns the work that has not run.
+#[cfg(feature = "mutants")]
+#[doc(hidden)]
+pub fn run_meanwhile(work: Option<Box<dyn FnOnce()>>) -> Option<Box<dyn FnOnce()>> {
+    MEANWHILE.replace(work)
+}

@@ -2,20 +2,37 @@
 //!
 //! 1. A shard's round emits [`crate::message::ApplyTask`]s: entries with the callers that wait, and
 //!    changes of the replica's role in their place between the entries.
-//! 2. The apply worker (`worker.rs`) merges everything queued into one `&mut [GroupApply]`.
-//! 3. [`StateMachine::apply`] writes data, applied index and commit in one batch, and answers.
-//! 4. The worker calls the callbacks in order, answers the callers and sends `Applied` to the
-//!    shards.
+//! 2. The tasks of each group are merged (`mail.rs`), and wait in its mailbox (`mailboxes.rs`).
+//! 3. A worker takes the ready groups for one *turn* (`turn.rs`). [`StateMachine::apply`] writes their
+//!    data, applied index and commit in one batch, and answers. With [`ByGroup`], turns run in
+//!    parallel, and may leave entries for later ones.
+//! 4. The turn calls the callbacks in order (`callbacks.rs`). The worker answers the callers, sends
+//!    `Applied` to the shards, and releases the mailboxes.
 //!
 //! [`StateFiles`] (`files.rs`) makes an in-memory state durable.
 
 mod batch;
+mod by_group;
+mod callbacks;
 mod files;
+mod held;
+mod mail;
+mod mailboxes;
 pub(crate) mod task;
+pub(crate) mod turn;
 pub(crate) mod worker;
 
 pub use batch::{ApplyEntry, ApplyError, GroupApply};
+pub use by_group::{ByGroup, Lane, Resume, Unfinished, Wait, Wake};
 pub use files::StateFiles;
+pub use held::HeldGroups;
+// The simulator runs these itself.
+#[doc(hidden)]
+pub use {
+    callbacks::Callbacks,
+    mailboxes::Mailboxes,
+    turn::{Turn, TurnEnd},
+};
 
 use crate::error::{Error, Fatal};
 use crate::members::GroupDesc;
@@ -72,9 +89,10 @@ pub enum LeaderStop {
 /// # Order
 ///
 /// `apply`, `destroy` and the `on_…` callbacks of a group are called one at a time and in log
-/// order. They run on the apply thread or, if there is little work, on the shard's thread;
+/// order. They run on an apply thread or, if there is little work, on the shard's thread;
 /// `destroy` runs on its own thread, in parallel with other groups. A callback must not block,
-/// because other groups wait for it. The other methods document when they are called.
+/// because other groups wait for it. Without [`by_group`](StateMachine::by_group), one `apply` or
+/// callback runs at a time in the whole store. The other methods document when they are called.
 ///
 /// Roles do not overlap: each `…_stop` is called before the next `…_start`. `on_leader_start` is
 /// never called for a leadership whose loss was already notified, so the last callback never makes
@@ -147,7 +165,7 @@ pub trait StateMachine: Send + Sync {
     }
 
     /// Whether an `apply` may block on the disk for long at the moment. Shards then leave even
-    /// small ones to the apply thread, because they must continue with their heartbeats. Default:
+    /// small ones to an apply thread, because they must continue with their heartbeats. Default:
     /// false.
     fn may_wait(&self) -> bool {
         false
@@ -174,6 +192,13 @@ pub trait StateMachine: Send + Sync {
     /// become `false` after a bounded time. Called at each tick; it must not block. Default: `false`.
     fn is_computing(&self) -> bool {
         false
+    }
+
+    /// With this interface, a store applies groups in parallel, and a slow group delays no other. It
+    /// then calls neither `try_apply` nor, after its start, `apply`. The answer must never change.
+    /// Default: `None`.
+    fn by_group(&self) -> Option<&dyn ByGroup> {
+        None
     }
 
     /// What shards must know if groups split and merge. `recovered` then has to count entries that

@@ -7,6 +7,9 @@ use crate::members::GroupDesc;
 use crate::types::{GroupId, LogPosition, Nanos, ReplicaId};
 use std::sync::Arc;
 
+/// What an entry counts for in the apply queue, besides its data.
+pub(crate) const QUEUE_BYTES_PER_ENTRY: usize = 64;
+
 /// One committed entry with the callers that wait for its commands.
 #[derive(Debug)]
 pub struct Committed {

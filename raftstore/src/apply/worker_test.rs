@@ -1,7 +1,10 @@
 use super::*;
-use crate::completion::OnceCompletion;
+use crate::apply::task::{Applied, Committed, Notice, NotifiedRole};
+use crate::apply::{ApplyEntry, ApplyError, GroupApply, LeaderStop};
+use crate::completion::{Answer, OnceCompletion, Outcome, Reply};
+use crate::error::Error;
 use crate::members::GroupDesc;
-use crate::types::LogPosition;
+use crate::types::{GroupId, LogPosition, ReplicaId};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::io::{Read, Write};

@@ -8,6 +8,8 @@
 //!    (`shard/leader_eviction.rs`). A transfer needs neither the log nor the state machine here.
 //! 4. A replica that does not lead answers its callers at its next tick (`replica/mod.rs`).
 //!
+//! A long turn of apply is no stall. If it hangs, only its group gives way (`apply/mailboxes.rs`).
+//!
 //! A shard that hangs in a small write of its own does none of this. It is silent, and is voted out.
 
 use crate::config::Config;
@@ -17,8 +19,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// No shorter wait is a stall, whatever the settings are.
 const STALL_MS_MIN: u64 = 500;
-/// After a log write that has taken a whole tick, the next ones may be long for so many ticks.
-const WARY_TICKS: u64 = 100;
 
 /// Totals since the start of a store, by which its speed can be compared with that of others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,7 +62,6 @@ pub struct StallDetector {
     stall_ticks: u64,
     write: Job,
     apply: Job,
-    wary_ticks_left: u64,
     last_tick: Option<Nanos>,
     vitals: Vitals,
     /// The shards read it at their ticks.
@@ -80,7 +79,6 @@ impl StallDetector {
             stall_ticks: if config.slow_sync_ms == 0 { u64::MAX } else { ticks },
             write: Job::default(),
             apply: Job::default(),
-            wary_ticks_left: 0,
             last_tick: None,
             vitals: Vitals::default(),
             stalled: Arc::default(),
@@ -93,10 +91,6 @@ impl StallDetector {
         crate::planted!("hung_apply_unnoticed", let apply = None);
         self.write.tick(write);
         self.apply.tick(apply);
-        self.wary_ticks_left = match self.write.ticks {
-            0 => self.wary_ticks_left.saturating_sub(1),
-            _ => WARY_TICKS,
-        };
         let stalled = self.write.ticks.max(self.apply.ticks) >= self.stall_ticks;
         let passed = now.0.saturating_sub(self.last_tick.replace(now).unwrap_or(now).0);
         self.vitals.ticks += 1;
@@ -105,17 +99,18 @@ impl StallDetector {
         (self.stalled.swap(stalled, Ordering::Relaxed) != stalled).then_some(stalled)
     }
 
+    /// The number of ticks after which a job that does not end is a stall.
+    #[must_use]
+    pub fn stall_ticks(&self) -> u64 {
+        self.stall_ticks
+    }
+
     pub(crate) fn count_lossy_tick(&mut self) {
         self.vitals.lossy_time.0 += self.tick_interval;
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
         self.stalled.load(Ordering::Relaxed)
-    }
-
-    /// Whether a recent log write has taken longer than a tick.
-    pub(crate) fn has_seen_long_write(&self) -> bool {
-        self.wary_ticks_left > 0
     }
 
     /// Without the syncs, which the detector does not see.
@@ -157,15 +152,5 @@ mod tests {
         let mut detector = StallDetector::new(&Config::default());
         assert_eq!([1, 2, 43].map(|n| detector.tick(Nanos(n * TICK), Some(1), None)), [None; 3]);
         assert_eq!(detector.vitals().tick_delay, Nanos(40 * TICK));
-    }
-
-    #[test]
-    fn a_long_write_is_remembered_for_a_while() {
-        let mut detector = StallDetector::new(&Config::default());
-        let wary = (0..200).filter(|&tick| {
-            detector.tick(Nanos(tick * TICK), Some(tick.max(1)), None);
-            detector.has_seen_long_write()
-        });
-        assert!(wary.eq(1..=WARY_TICKS));
     }
 }

@@ -8,6 +8,7 @@ use super::core::Core;
 use super::propose::ResolvedProposal;
 use super::storage::from_raft;
 use crate::apply::ApplyEntry;
+use crate::apply::task::QUEUE_BYTES_PER_ENTRY;
 use crate::commands::unpack;
 use crate::effects::Round;
 use crate::error::LogError;
@@ -124,7 +125,7 @@ impl Replica {
                 break;
             }
             self.apply.scheduled_index = entry.index;
-            bytes += entry.data.len() + 64;
+            bytes += entry.data.len() + QUEUE_BYTES_PER_ENTRY;
             if self.core.is_leader() && entry.term == self.core.raw.raft.term {
                 notice = self.role.announce_leader(entry.term).or(notice);
             }

@@ -295,6 +295,13 @@ impl LeaderTransfers {
         self.start(core, to, Vec::new());
     }
 
+    /// The apply of this leader hangs: transfers leadership, if the others can serve without it.
+    pub(crate) fn give_way(&mut self, core: &mut Core) {
+        if !self.busy() && has_healthy_quorum_of_others(core) {
+            self.hand_over(core);
+        }
+    }
+
     /// The store is about to stop: transfers leadership, now and whenever this replica should lead
     /// again.
     pub(crate) fn stop_leading(&mut self, core: &mut Core) {

@@ -6,15 +6,19 @@
 //!    shard.
 //! 2. The loop of the shard (`threads.rs`) takes the whole inbox, runs a round, and passes on its
 //!    effects: messages to the transport, everything else to the queues of the other threads.
-//! 3. Log writer, apply worker, reader and the thread that destroys states (`threads.rs`,
-//!    `task_queue.rs`), the sync thread (`sync.rs`) and the snapshot threads (`snapshots.rs`)
+//! 3. Log writer, reader and the thread that destroys states (`threads.rs`, `task_queue.rs`), the apply
+//!    workers (`applier.rs`), the sync thread (`sync.rs`) and the snapshot threads (`snapshots.rs`)
 //!    answer into the inbox.
 //!
-//! `start.rs` starts all of them, and ends them in their order.
+//! `inline_syncs.rs` decides whether a shard may sync the log itself, and `idle_time.rs` whether it has
+//! idle time. `start.rs` starts all of them, and ends them in their order.
 
+mod applier;
 #[cfg(feature = "mutants")]
 pub(crate) mod detached;
+mod idle_time;
 mod inbox;
+mod inline_syncs;
 mod metrics;
 mod router;
 mod snapshots;

@@ -1,7 +1,9 @@
 //! Routes requests and messages to shards, admits proposals, and publishes the groups of the store.
 
 use super::inbox::Inbox;
+use super::inline_syncs::InlineSyncs;
 use super::metrics::Metrics;
+use crate::apply::HeldGroups;
 use crate::completion::Permit;
 use crate::config::Config;
 use crate::disk::slow::SlowDiskDetector;
@@ -38,8 +40,8 @@ pub(crate) struct Router {
     pub(crate) disk: Mutex<SlowDiskDetector>,
     disk_slow: AtomicBool,
     pub(crate) stalls: Mutex<StallDetector>,
-    /// The disk is slow, or a recent log write was long.
-    log_may_wait: AtomicBool,
+    pub(crate) held: Arc<HeldGroups>,
+    pub(crate) inline_syncs: Mutex<InlineSyncs>,
     /// See [`crate::Store::set_connections_full`].
     connections_full: AtomicBool,
     /// See [`crate::Store::set_losing_packets`].
@@ -60,7 +62,8 @@ impl Router {
         let (disk_slow, connections_full) = (AtomicBool::new(false), AtomicBool::new(false));
         Router {
             stalls: Mutex::new(StallDetector::new(&config)),
-            log_may_wait: AtomicBool::new(false),
+            held: Arc::default(),
+            inline_syncs: Mutex::default(),
             config,
             inboxes,
             views,
@@ -171,17 +174,12 @@ impl Router {
     }
 
     /// Checks that the log and apply make progress. Called by the ticker.
-    /// `read` identifies reads of the state machine that have not advanced since the last tick.
-    pub(crate) fn watch_progress(&self, now: Nanos, read: Option<u64>, is_computing: bool) {
+    /// `read` identifies reads of the state machine that have not advanced since the last tick, and
+    /// `apply` a running turn that must be short.
+    pub(crate) fn watch_progress(&self, now: Nanos, read: Option<u64>, apply: Option<u64>) {
         let write = self.disk.lock().writing_since().map(|began| began.0);
-        // An apply is counted at its beginning and at its end anyway, so this costs it nothing.
-        let begun = self.metrics.apply_tasks.get_sample_count();
-        let is_applying = begun > self.metrics.apply_seconds.get_sample_count();
-        let apply = (is_applying && !is_computing).then_some(begun);
         let mut stalls = self.stalls.lock();
         let change = stalls.tick(now, write, read.or(apply));
-        self.log_may_wait
-            .store(stalls.has_seen_long_write() || self.disk_is_slow(), Ordering::Relaxed);
         if self.losing_packets.load(Ordering::Relaxed) {
             stalls.count_lossy_tick();
         }
@@ -196,10 +194,6 @@ impl Router {
             Some(false) => tracing::info!("the store makes progress again"),
             None => {}
         }
-    }
-
-    pub(crate) fn log_may_wait(&self) -> bool {
-        self.log_may_wait.load(Ordering::Relaxed)
     }
 
     pub(crate) fn vitals(&self) -> Vitals {

@@ -1,5 +1,6 @@
 //! Start and stop of a store: recovery, threads, and the order in which they end.
 
+use super::applier::{Applier, ApplyQueue, worker_count};
 use super::inbox::{InboxReceiver, inbox};
 use super::metrics::{Gauges, Metrics};
 use super::router::Router;
@@ -7,9 +8,8 @@ use super::snapshots::{SnapshotQueues, SnapshotThread};
 use super::store::Store;
 use super::sync::{Unsynced, run_sync};
 use super::task_queue::task_queue;
-use super::threads::{Applier, Queues, Shell, run_destroyer, run_reader, run_shard, run_ticker};
-use crate::apply::StateMachine;
-use crate::apply::worker::ApplyWorker;
+use super::threads::{Queues, Shell, run_destroyer, run_reader, run_shard, run_ticker};
+use crate::apply::{Callbacks, StateMachine};
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::error::{Fatal, StartError};
@@ -25,6 +25,7 @@ use crossbeam::channel::{Receiver, Sender, bounded, unbounded};
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -100,6 +101,7 @@ impl StoreBuilder {
         let mut shards = self.shards(&config, groups)?;
         for shard in &mut shards {
             shard.follow_stalls(&router.stalls.lock());
+            shard.follow_held_groups(Arc::clone(&router.held));
             router.publish(shard.views());
             router.retract(&shard.tombstones());
         }
@@ -184,22 +186,34 @@ impl StoreBuilder {
     ) -> Result<Threads, StartError> {
         let writer = LogWriter::new(Arc::clone(&self.log));
         let (log, log_end) = task_queue(writer, self.config.inline_bytes_max);
-        let worker = ApplyWorker::new(Arc::clone(&self.state_machine));
         let (destroys, destroy_queue) = unbounded();
         let (reshaped, reshapes) = bounded(1);
-        let applier =
-            Applier { worker, unsynced: Arc::clone(unsynced), destroys, reshaped, suspended: None };
-        let (apply, apply_end) = task_queue(applier, self.config.inline_apply_bytes_max);
-        let queued = [log.waiting(), apply.waiting()];
-        Gauges::register(&shell.router, queued);
+        let apply_workers = worker_count(&*self.state_machine, flotilla_base::cores::count());
+        let applies = ApplyQueue::new(apply_workers, Arc::clone(&shell.router.held));
+        let apply = Applier {
+            queue: Arc::clone(&applies),
+            machine: Arc::clone(&self.state_machine),
+            callbacks: Arc::new(Callbacks::new(Arc::clone(&self.state_machine))),
+            inline_bytes_max: self.config.inline_apply_bytes_max,
+            unsynced: Arc::clone(unsynced),
+            destroys,
+            reshaped,
+        };
+        let (log_rounds, groups) = (log.waiting(), Arc::clone(&applies));
+        Gauges::register(&shell.router, move || {
+            [log_rounds.load(Ordering::Acquire), groups.busy_groups()]
+        });
         let (fetch, fetch_queue) = unbounded();
         let (stop, stopped) = unbounded::<()>();
         let mut threads = Threads { stop, ..Threads::default() };
 
         let own = shell.clone();
         threads.workers.push(thread("log", move || log_end.run(&own))?);
-        let own = shell.clone();
-        threads.workers.push(thread("apply", move || apply_end.run(&own))?);
+        let applies_open = Arc::new(CloseOnDrop(Arc::clone(&applies)));
+        for _ in 0..apply_workers {
+            let (own, worker) = (shell.clone(), apply.clone());
+            threads.workers.push(thread("apply", move || worker.run_worker(&own))?);
+        }
         let (own, own_unsynced) = (shell.clone(), Arc::clone(unsynced));
         let state_machine = Arc::clone(&self.state_machine);
         let (stop_background, background_stopped) = unbounded();
@@ -218,10 +232,10 @@ impl StoreBuilder {
         let queues = Queues { log, apply, fetch, snapshots };
         for (shard, inbox) in shards.into_iter().zip(inboxes) {
             let run = run_shard(shard, inbox, queues.clone(), shell.clone());
-            let (running, ended) = unbounded::<()>();
+            let ((running, ended), applies_open) = (unbounded::<()>(), Arc::clone(&applies_open));
             spawn(Box::pin(async move {
                 // Dropped at the end, or when the executor drops the task.
-                let _running = running;
+                let _running = (running, applies_open);
                 run.await;
             }))?;
             threads.shards.push(ended);
@@ -231,15 +245,23 @@ impl StoreBuilder {
         let interval = Duration::from_millis(self.config.tick_interval_ms);
         let (own, own_stopped) = (shell.clone(), stopped.clone());
         let machine = Arc::clone(&self.state_machine);
-        threads
-            .timers
-            .push(thread("ticker", move || run_ticker(&*machine, interval, &own_stopped, &own))?);
+        let run = move || run_ticker(&*machine, &applies, interval, &own_stopped, &own);
+        threads.timers.push(thread("ticker", run)?);
         let interval = Duration::from_millis(self.config.sync_interval_ms);
         let (own, unsynced) = (shell.clone(), Arc::clone(unsynced));
         let state_machine = Arc::clone(&self.state_machine);
         let run = move || run_sync(&*state_machine, interval, &stopped, reshapes, &unsynced, &own);
         threads.sync.push(thread("sync", run)?);
         Ok(threads)
+    }
+}
+
+/// The shards share it, so the apply workers end after the last shard.
+struct CloseOnDrop(Arc<ApplyQueue>);
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        self.0.close();
     }
 }
 

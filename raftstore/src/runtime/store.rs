@@ -4,6 +4,7 @@ use super::router::Router;
 use super::start::Threads;
 use super::sync::Unsynced;
 use crate::apply::ApplyEntry;
+use crate::apply::HeldGroups;
 use crate::completion::Reply;
 use crate::disk::Shortage;
 use crate::disk::stall::Vitals;
@@ -248,6 +249,12 @@ impl Store {
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.router.stalls.lock().is_stalled()
+    }
+
+    /// The groups whose apply waits for the disk or for a long step ([`crate::apply::ByGroup`]).
+    #[must_use]
+    pub fn held_groups(&self) -> &HeldGroups {
+        &self.router.held
     }
 
     /// How fast the store has been since its start.

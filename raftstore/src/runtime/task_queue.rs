@@ -2,9 +2,8 @@
 //! itself.
 //!
 //! Handing a task to another thread costs more than a small write. When there is little to do, the
-//! shard writes its log and applies entries itself. With more than a few callers the log thread
-//! writes, so that the shard serves the others meanwhile, and batches grow. On few cores, applies are
-//! worth the hand-over only when they are large. The order is kept: a shard runs tasks itself only
+//! shard writes its log itself. With more than a few callers the log thread writes, so that the shard
+//! serves the others meanwhile, and batches grow. The order is kept: a shard runs tasks itself only
 //! when none are queued and nobody else uses the worker.
 
 use super::threads::Shell;
@@ -35,11 +34,6 @@ pub(crate) trait TaskRunner: Send {
 
     /// Carries out `tasks` in order. Blocks on the disk.
     fn run_tasks(&mut self, tasks: Vec<Self::Task>, shell: &Shell) -> Result<(), Fatal>;
-
-    /// The same on a shard's thread. After `false`, the next [`Self::run_tasks`] finishes them first.
-    fn try_tasks(&mut self, tasks: Vec<Self::Task>, shell: &Shell) -> Result<bool, Fatal> {
-        self.run_tasks(tasks, shell).map(|()| true)
-    }
 }
 
 /// The shards' end of a task queue.
@@ -103,19 +97,12 @@ impl<W: TaskRunner> TaskSender<W> {
             && let Some(mut worker) = self.worker.try_lock()
             && !worker.may_wait(shell)
         {
-            if !worker.try_tasks(tasks, shell)? {
-                self.enqueue(Vec::new());
-            }
-            return Ok(());
+            return worker.run_tasks(tasks, shell);
         }
-        self.enqueue(tasks);
-        Ok(())
-    }
-
-    fn enqueue(&self, tasks: Vec<W::Task>) {
         self.waiting.fetch_add(1, Ordering::AcqRel);
         // The worker threads end after the shards, so the queue is open.
         let _ = self.queue.send(tasks);
+        Ok(())
     }
 }
 

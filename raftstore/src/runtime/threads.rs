@@ -1,22 +1,22 @@
 //! The loops of a store's threads, each around a `round` or a `run_once`. Only these, `sync.rs`
 //! and `snapshots.rs` block.
 
+use super::applier::{Applier, ApplyQueue};
+use super::idle_time::IdleTime;
 use super::inbox::InboxReceiver;
 use super::router::Router;
 use super::snapshots::SnapshotQueues;
-use super::sync::{Unsynced, replay_time};
+use super::sync::Unsynced;
 use super::task_queue::{TaskRunner, TaskSender};
 use crate::apply::StateMachine;
-use crate::apply::worker::{ApplyDone, ApplyWorker, Begun};
 use crate::clock::Clock;
 use crate::commands;
-use crate::completion::{Answer, Reply};
+use crate::completion::Answer;
 use crate::effects::Round;
 use crate::error::Fatal;
 use crate::log::writer::LogWriter;
 use crate::log::{LogStore, reader};
-use crate::message::{Applied, ApplyTask, FetchTask, LogTask, ShardMessage};
-use crate::reshape::Reshape;
+use crate::message::{Applied, FetchTask, LogTask, ShardMessage};
 use crate::shard::Shard;
 use crate::transport::Transport;
 use crate::types::Nanos;
@@ -48,7 +48,7 @@ pub(crate) struct Shell {
 #[derive(Clone)]
 pub(crate) struct Queues {
     pub(crate) log: TaskSender<LogWriter>,
-    pub(crate) apply: TaskSender<Applier>,
+    pub(crate) apply: Applier,
     pub(crate) fetch: Sender<Vec<FetchTask>>,
     pub(crate) snapshots: SnapshotQueues,
 }
@@ -61,14 +61,18 @@ pub(crate) async fn run_shard(
     queues: Queues,
     shell: Shell,
 ) {
+    let mut idle_time = IdleTime::new(shell.clock.now());
     while !shard.stopped() {
+        let wait_start = shell.clock.now();
         let messages = inbox.take().await;
         inbox.take_refusals().into_iter().for_each(|store| shard.connection_refused(store));
         shard.raise_feature_level(shell.transport.feature_level());
         let metrics = &shell.router.metrics;
         metrics.rounds.inc();
         metrics.inbox_messages.inc_by(messages.len() as u64);
-        let done = match shard.round(messages, shell.clock.moment()) {
+        let moment = shell.clock.moment();
+        shard.set_has_idle_time(idle_time.record_wait(wait_start, moment.now));
+        let done = match shard.round(messages, moment) {
             Ok(round) => carry_out(round, &queues, &shell).await,
             Err(fatal) => Err(fatal),
         };
@@ -133,10 +137,8 @@ impl TaskRunner for LogWriter {
         entries.map(|entry| commands::count(&entry.data)).sum::<usize>() > INLINE_COMMANDS_MAX
     }
 
-    /// A normal sync may block the shard, but not a slow one: the shard must be able to transfer
-    /// leadership away from the slow disk.
     fn may_wait(&self, shell: &Shell) -> bool {
-        shell.router.log_may_wait()
+        !shell.router.inline_syncs.lock().are_allowed()
     }
 
     fn run_tasks(&mut self, tasks: Vec<LogTask>, shell: &Shell) -> Result<(), Fatal> {
@@ -149,6 +151,7 @@ impl TaskRunner for LogWriter {
         let end = shell.clock.now();
         shell.router.disk.lock().end(end, done.synced);
         if done.synced {
+            shell.router.inline_syncs.lock().record(start, end);
             metrics.log_write_seconds.observe(seconds(Nanos(end.0 - start.0)));
             metrics.log_bytes.inc_by(bytes as u64);
         }
@@ -161,105 +164,6 @@ impl TaskRunner for LogWriter {
         }
         for reply in done.created {
             reply.send(Ok(Answer::Accepted));
-        }
-        Ok(())
-    }
-}
-
-/// The apply worker, with what it reports to the sync thread.
-pub(crate) struct Applier {
-    pub(crate) worker: ApplyWorker,
-    pub(crate) unsynced: Arc<Mutex<Unsynced>>,
-    /// To the thread that destroys states; each with its shard.
-    pub(crate) destroys: Sender<(usize, Applied)>,
-    /// Wakes the sync thread.
-    pub(crate) reshaped: Sender<()>,
-    /// An apply that a shard has begun, and that needs the disk or much time.
-    pub(crate) suspended: Option<RunningApply>,
-}
-
-/// An apply from its start to its replies.
-pub(crate) struct RunningApply {
-    begun: Begun,
-    start: Nanos,
-    replay: Duration,
-    proposed: Vec<Nanos>,
-    shapes: Option<u64>,
-}
-
-impl TaskRunner for Applier {
-    type Task = ApplyTask;
-
-    fn bytes(task: &ApplyTask) -> usize {
-        task.bytes
-    }
-
-    fn may_wait(&self, _shell: &Shell) -> bool {
-        self.suspended.is_some() || self.worker.may_wait()
-    }
-
-    fn run_tasks(&mut self, tasks: Vec<ApplyTask>, shell: &Shell) -> Result<(), Fatal> {
-        if let Some(mut running) = self.suspended.take() {
-            self.worker.apply(&mut running.begun)?;
-            self.finish(running, shell)?;
-        }
-        if tasks.is_empty() {
-            return Ok(());
-        }
-        let mut running = self.begin(tasks, shell);
-        self.worker.apply(&mut running.begun)?;
-        self.finish(running, shell)
-    }
-
-    fn try_tasks(&mut self, tasks: Vec<ApplyTask>, shell: &Shell) -> Result<bool, Fatal> {
-        let mut running = self.begin(tasks, shell);
-        if self.worker.try_apply(&mut running.begun)? {
-            return self.finish(running, shell).map(|()| true);
-        }
-        self.suspended = Some(running);
-        Ok(false)
-    }
-}
-
-impl Applier {
-    fn begin(&self, tasks: Vec<ApplyTask>, shell: &Shell) -> RunningApply {
-        let metrics = &shell.router.metrics;
-        metrics.apply_tasks.observe(tasks.len() as f64);
-        let start = shell.clock.now();
-        let replay = tasks.iter().map(replay_time).sum();
-        let proposed: Vec<Nanos> = tasks.iter().filter_map(|task| task.proposed).collect();
-        let shapes = self.worker.reshape().map(Reshape::changes);
-        RunningApply { begun: self.worker.begin(tasks), start, replay, proposed, shapes }
-    }
-
-    fn finish(&mut self, running: RunningApply, shell: &Shell) -> Result<(), Fatal> {
-        let RunningApply { begun, start, replay, proposed, shapes } = running;
-        let metrics = &shell.router.metrics;
-        let ApplyDone { replies, applied, destroys } = self.worker.finish(begun)?;
-        let end = shell.clock.now();
-        metrics.apply_seconds.observe(seconds(Nanos(end.0 - start.0)));
-        for at in proposed {
-            metrics.answer_seconds.observe(seconds(Nanos(end.0.saturating_sub(at.0))));
-        }
-        {
-            // Before the replies: a caller that has its answer may read the entry from the log.
-            let mut unsynced = self.unsynced.lock();
-            unsynced.replay += replay;
-            applied.iter().for_each(|(_, applied)| unsynced.note(applied));
-        }
-        Reply::send_all(replies);
-        for (shard, applied) in applied {
-            shell.router.inboxes[shard].push(ShardMessage::Applied(applied));
-        }
-        if self.worker.reshape().map(Reshape::changes) != shapes {
-            // Any shard may own a child, and looks for news in its next round.
-            shell.router.broadcast(|| ShardMessage::Applied(Vec::new()));
-            // If the queue is full, the sync thread is about to wake.
-            let _ = self.reshaped.try_send(());
-        }
-        for destroy in destroys {
-            // That thread ends when this queue closes, or with the process.
-            let _ = self.destroys.send(destroy);
         }
         Ok(())
     }
@@ -309,6 +213,7 @@ pub(crate) fn run_reader(log: &dyn LogStore, queue: &Receiver<Vec<FetchTask>>, s
 /// The ticker thread's loop. Ends when `stop` closes.
 pub(crate) fn run_ticker(
     state_machine: &dyn StateMachine,
+    applies: &ApplyQueue,
     interval: Duration,
     stop: &Receiver<()>,
     shell: &Shell,
@@ -319,7 +224,9 @@ pub(crate) fn run_ticker(
         shell.router.watch_disk(now);
         let read = state_machine.read_progress();
         let is_stuck = std::mem::replace(&mut last_read, read) == read;
-        shell.router.watch_progress(now, read.filter(|_| is_stuck), state_machine.is_computing());
+        let stall_ticks = shell.router.stalls.lock().stall_ticks();
+        let apply = applies.tick(stall_ticks).filter(|_| !state_machine.is_computing());
+        shell.router.watch_progress(now, read.filter(|_| is_stuck), apply);
         shell.router.broadcast(|| ShardMessage::Tick);
     }
 }

@@ -1,14 +1,22 @@
 //! Limits of the apply queue: the bytes of entries that are scheduled for apply and not yet
 //! reported as applied, for the whole shard and for each group. Committed entries beyond the limits
 //! are parked (`replica/apply.rs`), and scheduled from here when there is room.
+//!
+//! The [held groups](HeldGroups) together get no further entries once they have half of the queue. A
+//! group with very few bytes is exempt, so that a short miss does not make it wait for a group that hangs.
 
 use super::Shard;
 use super::slot::Slot;
+use crate::apply::HeldGroups;
 use crate::effects::Round;
 use crate::error::Fatal;
 use crate::message::ApplyTask;
 use crate::replica::Replica;
 use crate::types::GroupId;
+use std::sync::Arc;
+
+/// A held group is exempt while its bytes, times this, are less than an equal part of the share.
+const EXEMPT_DIVISOR: usize = 8;
 
 /// The bytes that these tasks count for.
 pub(super) fn apply_bytes(tasks: &[ApplyTask]) -> usize {
@@ -20,9 +28,34 @@ impl Shard {
         self.apply_bytes >= self.parts.config.shard_apply_bytes_max()
     }
 
+    /// Lets the shard limit the groups whose apply is held up, and move their leaders if they hang.
+    #[doc(hidden)]
+    pub fn follow_held_groups(&mut self, held: Arc<HeldGroups>) {
+        self.held = held;
+    }
+
+    fn bytes_in_apply(&self, group: GroupId) -> usize {
+        match self.slots.get(&group) {
+            Some(Slot::Live(live)) => live.apply_bytes,
+            _ => 0,
+        }
+    }
+
+    /// Whether the held groups have their whole share of the queue, and `group` has a part of it.
+    #[inline]
+    pub(super) fn exceeds_held_share(&self, group: GroupId) -> bool {
+        crate::planted!("held_groups_fill_apply_queue", return false);
+        let share = self.parts.config.shard_apply_bytes_max() / 2;
+        self.apply_bytes >= share && self.held.contains(group) && {
+            let held = self.held.list();
+            self.bytes_in_apply(group) * held.len() * EXEMPT_DIVISOR >= share
+                && held.into_iter().map(|group| self.bytes_in_apply(group)).sum::<usize>() >= share
+        }
+    }
+
     fn group_apply_full(&self, group: GroupId) -> bool {
-        let max = self.parts.config.group_apply_bytes_max;
-        matches!(self.slots.get(&group), Some(Slot::Live(live)) if live.apply_bytes >= max)
+        self.bytes_in_apply(group) >= self.parts.config.group_apply_bytes_max
+            || self.exceeds_held_share(group)
     }
 
     /// Schedules one portion of each group's parked entries, again and again while the apply queue

@@ -115,7 +115,7 @@ impl Shard {
             Request::Propose { command, takes_away, reply, .. } => {
                 let refusal = if self.apply_full() {
                     Some(Error::Busy { group, what: "the apply queue is full" })
-                } else if group_full {
+                } else if group_full || self.exceeds_held_share(group) {
                     Some(Error::Busy { group, what: "the group's part of the apply queue is full" })
                 } else if takes_away {
                     None

@@ -2,6 +2,7 @@
 //! ([`crate::disk`]) transfers all of its leaderships to other stores, including those of
 //! hibernating groups. It starts a few transfers in each tick, so that the other stores are not
 //! overloaded. A stalled store ([`crate::disk::stall`]) serves nobody, so it starts many.
+//! A single group whose apply hangs gives up only its own leadership.
 
 use super::Shard;
 use super::slot::Slot;
@@ -74,6 +75,19 @@ impl Shard {
         self.leader_eviction.groups = VecDeque::new();
         self.leader_eviction.ticks_to_next =
             if waits { self.parts.config.heartbeat_ticks } else { 0 };
+    }
+
+    /// Once a tick.
+    pub(super) fn evict_hung_leaders(&mut self) {
+        crate::planted!("hung_group_keeps_leading", return);
+        for group in self.held.take_hung(|group| self.slots.contains_key(&group)) {
+            if matches!(self.slots.get(&group), Some(Slot::Live(live)) if live.replica.is_leader())
+            {
+                tracing::warn!(group = group.0, "apply hangs: another store is to lead this group");
+                self.wake(group);
+                self.touch(group, |r| r.transfers.give_way(&mut r.core));
+            }
+        }
     }
 
     /// Once a tick. Every group that is led here is examined again and again, because a

@@ -39,6 +39,7 @@ use proposal_scheduler::ProposalScheduler;
 use reshape::ReshapeState;
 use slot::{LiveReplica, QuarantinedReplica, Slot};
 
+use crate::apply::HeldGroups;
 use crate::clock::{Elapsed, Time};
 use crate::completion::Reply;
 use crate::config::Config;
@@ -92,6 +93,7 @@ pub struct Shard {
     parked: BTreeSet<GroupId>,
     /// Bytes of entries that are scheduled for apply and not yet reported as applied.
     apply_bytes: usize,
+    held: Arc<HeldGroups>,
     proposal_scheduler: ProposalScheduler,
     hibernation: Hibernation,
     /// Which stores have slow disks; shared with the replicas.
@@ -128,6 +130,7 @@ impl Shard {
             ready_reads: Vec::new(),
             parked: BTreeSet::new(),
             apply_bytes: 0,
+            held: Arc::default(),
             proposal_scheduler: ProposalScheduler::new(small_entries_max),
             hibernation: Hibernation::new(incarnation),
             disks: Arc::default(),

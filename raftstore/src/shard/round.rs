@@ -24,6 +24,13 @@ impl Shard {
         self.decide(inbox)
     }
 
+    /// Sets whether the thread of this shard has idle time. While it has,
+    /// [`Config::small_entries_max`](crate::Config::small_entries_max) does not apply. A new shard
+    /// has none.
+    pub fn set_has_idle_time(&mut self, has_idle_time: bool) {
+        self.proposal_scheduler.set_has_idle_time(has_idle_time);
+    }
+
     /// The round itself: not generic, so that it is compiled once, together with what it calls.
     fn decide(&mut self, inbox: Vec<ShardMessage>) -> Result<Round, Fatal> {
         let mut round = Round::like(&self.round_size, self.time.now);
@@ -53,6 +60,7 @@ impl Shard {
             let tick = |shard: &mut Shard, group| shard.tick(group, &mut round);
             self.for_each_prefetched(self.hibernation.awake(), Use::Step, |group| *group, tick);
             self.evict_leaders();
+            self.evict_hung_leaders();
             self.truncate_largest_logs();
             self.tick_reshape(&mut round);
             self.tick_invitations(&mut round);
@@ -89,7 +97,7 @@ impl Shard {
     /// raft-rs takes no input between a `Ready` and its advance. The other steps rest on step 5.
     fn process(&mut self, group: GroupId, scheduled: bool, round: &mut Round) {
         let time = self.time;
-        let shard_full = self.apply_full();
+        let no_share_left = self.apply_full() || self.exceeds_held_share(group);
         let cache_max = self.parts.config.group_cache_bytes(self.slots.len());
         let batch = self.proposal_scheduler.must_queue() && !scheduled;
         let tasks_before = round.apply.len();
@@ -98,7 +106,8 @@ impl Shard {
             return; // It left the queue: it lost leadership, or its entry became large.
         }
         live.dirty = false;
-        let apply_full = shard_full || live.apply_bytes >= self.parts.config.group_apply_bytes_max;
+        let apply_full =
+            no_share_left || live.apply_bytes >= self.parts.config.group_apply_bytes_max;
         let replica = live.replica();
 
         // 1. Once a tick: leader transfer, membership change, hibernation. A leader that begins to

@@ -8,7 +8,6 @@ use crate::status::{QueueStatus, ShardGauges};
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{IntGauge, Registry};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
@@ -19,8 +18,9 @@ const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 struct Sample {
     shards: ShardGauges,
     queues: QueueStatus,
-    /// Rounds that wait for the log thread, and for the apply thread.
-    queued_rounds: [u64; 2],
+    /// Rounds that wait for the log thread, and groups that wait for an apply worker.
+    queued: [u64; 2],
+    held_groups: u64,
 }
 
 /// A gauge's name, its help, and how to compute it.
@@ -65,10 +65,13 @@ const GAUGES: &[GaugeDef] = &[
         m.queues.inbox_messages as u64
     }),
     ("flotilla_raft_log_queue_rounds", "Rounds whose log writes wait or are written", |m| {
-        m.queued_rounds[0]
+        m.queued[0]
     }),
-    ("flotilla_raft_apply_queue_rounds", "Rounds whose entries wait or are applied", |m| {
-        m.queued_rounds[1]
+    ("flotilla_raft_apply_queue_rounds", "Groups whose entries wait or are applied", |m| {
+        m.queued[1]
+    }),
+    ("flotilla_raft_apply_held_groups", "Groups that lag behind a disk read or a long step", |m| {
+        m.held_groups
     }),
     ("flotilla_raft_log_bytes", "Bytes of live log", |m| m.queues.log_bytes),
     ("flotilla_raft_log_disk_slow", "1 while the disk of the log is slow", |m| {
@@ -79,17 +82,20 @@ const GAUGES: &[GaugeDef] = &[
 /// The collector of all gauges.
 pub(crate) struct Gauges {
     router: Weak<Router>,
-    queued_rounds: [Arc<AtomicUsize>; 2],
+    queued: Box<dyn Fn() -> [usize; 2] + Send + Sync>,
     gauges: Vec<IntGauge>,
 }
 
 impl Gauges {
-    /// Adds the gauges to the registry of the router's metrics. `queued_rounds` counts the rounds
-    /// that wait for the log thread, and for the apply thread.
-    pub(crate) fn register(router: &Arc<Router>, queued_rounds: [Arc<AtomicUsize>; 2]) {
+    /// Adds the gauges to the registry of the router's metrics. `queued` counts the rounds
+    /// that wait for the log thread, and the groups that wait for an apply worker.
+    pub(crate) fn register(
+        router: &Arc<Router>,
+        queued: impl Fn() -> [usize; 2] + Send + Sync + 'static,
+    ) {
         let gauge = |(name, help, _): &GaugeDef| IntGauge::new(*name, *help).expect("a valid name");
         let gauges = GAUGES.iter().map(gauge).collect();
-        let all = Gauges { router: Arc::downgrade(router), queued_rounds, gauges };
+        let all = Gauges { router: Arc::downgrade(router), queued: Box::new(queued), gauges };
         let registry: &Registry = &router.metrics.registry;
         registry.register(Box::new(all)).expect("every metric has a name of its own");
     }
@@ -97,8 +103,7 @@ impl Gauges {
     fn read(&self, router: &Router) -> Sample {
         // The queues come first: a shard with a long inbox answers late.
         let queues = router.queues();
-        let queued_rounds =
-            self.queued_rounds.each_ref().map(|rounds| rounds.load(Ordering::Acquire) as u64);
+        let queued = (self.queued)().map(|count| count as u64);
         let (sender, receiver) = mpsc::channel();
         router.broadcast(|| ShardMessage::Measure(sender.clone()));
         drop(sender);
@@ -106,7 +111,7 @@ impl Gauges {
         while let Ok(part) = receiver.recv_timeout(SHARD_TIMEOUT) {
             shards.add(&part);
         }
-        Sample { shards, queues, queued_rounds }
+        Sample { shards, queues, queued, held_groups: router.held.count() as u64 }
     }
 }
 
