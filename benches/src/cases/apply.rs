@@ -7,7 +7,8 @@ use flotilla_client::pb;
 use flotilla_kvserver::engine::{Engine, open_memory, open_rocks};
 use flotilla_kvserver::kv::command::Command;
 use flotilla_kvserver::kv::{Epoch, KvStateMachine, RegionMeta, stamp};
-use flotilla_raftstore::{ApplyEntry, GroupApply, GroupId, LogPosition, StateMachine};
+use flotilla_raftstore::apply::{ByGroup, Lane};
+use flotilla_raftstore::{ApplyEntry, GroupApply, GroupId, LogPosition};
 use prost::Message;
 use std::sync::Arc;
 
@@ -107,7 +108,9 @@ fn case(
         move |mut batch| {
             // Moved into the closure, so that the folder is removed after the engine is closed.
             let _ = &dir;
-            state_machine.apply(&mut batch).expect("the engine writes");
+            let left =
+                state_machine.apply_turn(&mut batch, Lane::Short).expect("the engine writes");
+            assert!(left.is_empty(), "one turn applies all of them");
             assert_receipt(&state_machine);
         },
     )

@@ -10,27 +10,22 @@
 use super::Engine;
 use super::misses::{Extent, Miss};
 use flotilla_raftstore::GroupId;
+use flotilla_raftstore::apply::{Wait, Wake};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use prometheus::{IntCounter, IntGauge};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Weak};
 use std::thread::{Builder, JoinHandle};
-use std::time::{Duration, Instant};
 
-/// The disk reads that a pool has in flight.
-const THREADS_MAX: usize = 32;
-/// With this niceness, all threads for gets together have half the CPU share of one other thread.
-const GETS_NICENESS: i32 = 19;
-/// Up to so many pending misses, gets keep the normal priority. On a busy machine, a single thread with a
-/// low priority can wait so long for the CPU that the store counts as stalled.
-const FEW_MISSES: i64 = 4;
-/// Other threads can starve those with a low priority for seconds. So such a load ends after this time,
-/// and its read tries again with the normal priority. That must happen before the store counts as stalled.
-const LOW_PRIORITY_WAIT_MAX: Duration = Duration::from_millis(250);
+/// The disk reads that apply has in flight.
+const APPLY_THREADS_MAX: usize = 32;
+/// The same for clients' reads. A cold get costs far more CPU than a put. This number limits their rate,
+/// so that they leave CPU time to writes and Raft messages.
+const READ_THREADS_MAX: usize = 14;
 /// The memory of the queued misses. Beyond it, the load of a client's read ends without reading.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The memory of a miss besides its keys.
@@ -40,47 +35,24 @@ const LOAD_BYTES_FIRST: usize = 8 << 20;
 /// Each attempt of a paged scan loads this many times more than the one before.
 const PAGE_GROWTH: usize = 8;
 
-/// Who waits for a load.
+/// Who waits for a load. Each has its own pool.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
-    /// All writes of the store.
+    /// The writes of a region.
     Apply,
     /// One request.
     Read,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Pool {
-    Apply,
-    /// Scans, and gets while few misses wait. A low priority could starve them.
-    Reads,
-    /// Its threads leave the CPU to writes and Raft messages.
-    ManyGets,
-}
-
-impl Pool {
-    fn of(misses: &[(GroupId, Miss)], attempt: u32, priority: Priority, pending: i64) -> Pool {
-        let are_many = pending + misses.len() as i64 > FEW_MISSES;
-        let are_gets = || misses.iter().all(|(_, miss)| matches!(miss, Miss::Key(_)));
-        match priority {
-            Priority::Apply => Pool::Apply,
-            Priority::Read if attempt == 0 && are_many && are_gets() => Pool::ManyGets,
-            Priority::Read => Pool::Reads,
-        }
-    }
-}
-
 /// Dropping it waits for the running disk reads.
 pub(crate) struct Loader {
-    /// One of each [`Pool`].
-    pools: [Arc<Shared>; 3],
-    /// The loads of [`Pool::ManyGets`], each with its start, oldest first. No thread of a pool locks it.
-    low_priority: Mutex<VecDeque<(Instant, Weak<Load>)>>,
+    /// One for each [`Priority`].
+    pools: [Arc<Shared>; 2],
 }
 
 struct Shared {
     engine: Arc<dyn Engine>,
-    pool: Pool,
+    threads_max: usize,
     state: Mutex<State>,
     wake: Condvar,
     /// Grows with each miss that is done, and with each record of a scan.
@@ -111,24 +83,13 @@ struct Load {
     /// The number of earlier loads of the same read.
     attempt: u32,
     read_bytes: AtomicUsize,
-    /// Called at the latest when neither the queue nor a thread has the load any more.
-    done: Mutex<Option<Box<dyn FnOnce() + Send + Sync>>>,
-}
-
-impl Load {
-    /// Its remaining misses are skipped.
-    fn end(&self) {
-        self.read_bytes.store(usize::MAX / 2, Relaxed);
-        let done = self.done.lock().take();
-        if let Some(done) = done {
-            done();
-        }
-    }
+    /// Called when neither the queue nor a thread has the load any more.
+    done: Option<Wake>,
 }
 
 impl Drop for Load {
     fn drop(&mut self) {
-        self.end();
+        self.done.take().into_iter().for_each(|done| done());
     }
 }
 
@@ -141,12 +102,12 @@ impl Loader {
         // Only the first loader of an engine is shown.
         let _ = engine.metrics().register(Box::new(loaded.clone()));
         let _ = engine.metrics().register(Box::new(pending.clone()));
-        let pools = [Pool::Apply, Pool::Reads, Pool::ManyGets].map(|pool| {
+        let pools = [APPLY_THREADS_MAX, READ_THREADS_MAX].map(|threads_max| {
             let (engine, loaded, pending) = (Arc::clone(&engine), loaded.clone(), pending.clone());
             let (state, wake, progress) = Default::default();
-            Arc::new(Shared { engine, pool, state, wake, progress, loaded, pending })
+            Arc::new(Shared { engine, threads_max, state, wake, progress, loaded, pending })
         });
-        Loader { pools, low_priority: Mutex::default() }
+        Loader { pools }
     }
 
     /// Loads `misses`, and then calls `done` on any thread, also after an error.
@@ -157,25 +118,18 @@ impl Loader {
         priority: Priority,
         done: impl FnOnce() + Send + Sync + 'static,
     ) {
-        let count = misses.len();
-        let pool = Pool::of(&misses, attempt, priority, self.pools[0].pending.get());
-        let (pool, read_bytes) = (&self.pools[pool as usize], AtomicUsize::new(0));
-        let load =
-            Arc::new(Load { misses, attempt, read_bytes, done: Mutex::new(Some(Box::new(done))) });
-        if pool.pool == Pool::ManyGets {
-            let mut loads = self.low_priority.lock();
-            while loads.pop_front_if(|(_, load)| load.strong_count() == 0).is_some() {}
-            loads.push_back((Instant::now(), Arc::downgrade(&load)));
-        }
-        let mut state = pool.state.lock();
-        if count == 0 || priority == Priority::Read && state.queued_bytes > QUEUE_BYTES_MAX {
-            return;
-        }
-        pool.wake_one(&mut state);
-        if !state.threads.is_empty() {
-            state.push(load);
-            pool.pending.add(count as i64);
-        }
+        self.pools[priority as usize].start(misses, attempt, priority, Box::new(done));
+    }
+
+    /// The same for a parked group. The load starts when the result is called.
+    pub(crate) fn wait_for(
+        &self,
+        misses: Vec<(GroupId, Miss)>,
+        attempt: u32,
+        priority: Priority,
+    ) -> Wait {
+        let pool = Arc::clone(&self.pools[priority as usize]);
+        Box::new(move |wake| pool.start(misses, attempt, priority, wake))
     }
 
     /// Loads `misses`. Blocks on the disk.
@@ -183,15 +137,6 @@ impl Loader {
         let (done, ended) = sync_channel::<()>(0);
         self.start(misses, attempt, priority, || drop(done));
         let _closed = ended.recv();
-    }
-
-    /// Ends the loads that have waited too long with a low priority. Call it regularly.
-    pub(crate) fn end_overdue(&self, now: Instant) {
-        let mut loads = self.low_priority.lock();
-        let count = loads.partition_point(|(began, _)| *began + LOW_PRIORITY_WAIT_MAX <= now);
-        let overdue: Vec<_> = loads.drain(..count).filter_map(|(_, load)| load.upgrade()).collect();
-        drop(loads);
-        overdue.iter().for_each(|load| load.end());
     }
 
     /// While loads are pending: a number that changes unless the disk hangs.
@@ -244,9 +189,30 @@ impl State {
 }
 
 impl Shared {
+    fn start(
+        self: &Arc<Self>,
+        misses: Vec<(GroupId, Miss)>,
+        attempt: u32,
+        priority: Priority,
+        done: Wake,
+    ) {
+        let count = misses.len();
+        // Declared before the lock, so that `done` is never called under it.
+        let load = Arc::new(Load { misses, attempt, read_bytes: 0.into(), done: Some(done) });
+        let mut state = self.state.lock();
+        if count == 0 || priority == Priority::Read && state.queued_bytes > QUEUE_BYTES_MAX {
+            return;
+        }
+        self.wake_one(&mut state);
+        if !state.threads.is_empty() {
+            state.push(load);
+            self.pending.add(count as i64);
+        }
+    }
+
     fn wake_one(self: &Arc<Self>, state: &mut State) {
         state.is_waking = state.is_waking || self.wake.notify_one();
-        if !state.is_waking && state.threads.len() < THREADS_MAX {
+        if !state.is_waking && state.threads.len() < self.threads_max {
             let shared = Arc::clone(self);
             // If the system refuses the thread, the others do its work.
             let thread = Builder::new().name("load".to_owned()).spawn(move || shared.run());
@@ -256,12 +222,6 @@ impl Shared {
     }
 
     fn run(self: &Arc<Self>) {
-        // On Linux, `None` means the calling thread.
-        if self.pool == Pool::ManyGets
-            && let Err(error) = rustix::process::setpriority_process(None, GETS_NICENESS)
-        {
-            tracing::debug!(%error, "cold gets compete with writes for the CPU");
-        }
         let mut state = self.state.lock();
         state.is_waking = false;
         while !state.is_closed {
@@ -318,19 +278,9 @@ fn memory_of((_, miss): &(GroupId, Miss)) -> usize {
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_many_gets_have_a_low_priority() {
-        let is_low = |count, priority, pending| {
-            let misses = Vec::from_iter((0..count).map(|_| (GroupId(1), Miss::Key("k".into()))));
-            Pool::of(&misses, 0, priority, pending) == Pool::ManyGets
-        };
-        assert!(!is_low(1, Priority::Read, 3) && !is_low(100, Priority::Apply, 100));
-        assert!(is_low(1, Priority::Read, 4) && is_low(5, Priority::Read, 0));
-    }
-
     fn load_of(count: usize) -> Arc<Load> {
         let misses = vec![(GroupId(1), Miss::Key("k".into())); count];
-        Arc::new(Load { misses, attempt: 0, read_bytes: 0.into(), done: Mutex::new(None) })
+        Arc::new(Load { misses, attempt: 0, read_bytes: 0.into(), done: None })
     }
 
     /// The misses that a pool takes until a load of `size` ends. Meanwhile `others` callers each keep a
@@ -356,24 +306,5 @@ mod tests {
         let (single, batch) = (wait_of(1, 64, 1_000), wait_of(100, 4_000, 1));
         assert!(single <= 4 * 65, "a single get waits for {single} misses");
         assert!(batch <= 2 * 4_100, "a batch waits for {batch} misses");
-    }
-
-    #[test]
-    fn a_starved_load_ends_and_its_next_attempt_has_the_normal_priority() {
-        let dir = tempfile::tempdir().unwrap();
-        let loader = Loader::new(crate::engine::open_memory(dir.path(), 1 << 20).unwrap());
-        // The pool waits for a thread that was woken and never runs.
-        let mut state = loader.pools[Pool::ManyGets as usize].state.lock();
-        state.is_waking = true;
-        state.threads.push(std::thread::spawn(|| {}));
-        drop(state);
-        let misses = || Vec::from_iter((0..9).map(|_| (GroupId(1), Miss::Key("k".into()))));
-        let (began, (done, ended)) = (Instant::now(), sync_channel(1));
-        loader.start(misses(), 0, Priority::Read, move || done.send(()).unwrap());
-        loader.end_overdue(began);
-        assert!(ended.try_recv().is_err());
-        loader.end_overdue(Instant::now() + LOW_PRIORITY_WAIT_MAX);
-        assert!(ended.try_recv().is_ok());
-        assert!(Pool::of(&misses(), 1, Priority::Read, 9) == Pool::Reads);
     }
 }

@@ -6,11 +6,12 @@
 //! 3. The loader (`loader.rs`) brings the blocks into the block cache. It passes on no value.
 //! 4. The next attempt has a new view. After [`ATTEMPTS_MAX`] attempts, an ordinary view reads the
 //!    disk. So a read ends even if the cache is too small for it, and it reports a damaged block.
+//!    A client's read uses [`Engine::detached_view`] for that, and so holds no lock.
 
 use super::{Engine, KeyRange, Order, View};
 use bytes::Bytes;
 use flotilla_raftstore::GroupId;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 /// The attempts that read only from memory.
 pub(crate) const ATTEMPTS_MAX: u32 = 5;
@@ -44,27 +45,46 @@ impl Extent {
 
 /// The misses of one attempt.
 #[derive(Default)]
-pub struct Misses(RefCell<Vec<(GroupId, Miss)>>);
+pub struct Misses {
+    all: RefCell<Vec<(GroupId, Miss)>>,
+    /// A bounded view has given up. No load helps against that.
+    has_long_scan: Cell<bool>,
+}
 
 impl Misses {
     #[cold]
     pub(super) fn note(&self, group: GroupId, miss: Miss) {
-        let mut all = self.0.borrow_mut();
+        let mut all = self.all.borrow_mut();
         if all.len() < MISSES_MAX {
             all.push((group, miss));
         }
+    }
+
+    pub(super) fn note_long_scan(&self) {
+        self.has_long_scan.set(true);
+    }
+
+    /// Whether one of them is a scan that was too long for a [bounded view](Engine::bounded_view).
+    pub(crate) fn has_long_scan(&self) -> bool {
+        self.has_long_scan.get()
     }
 
     /// Whether all results so far are valid.
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.borrow().is_empty()
+        self.all.borrow().is_empty()
     }
 
     /// Removes and returns them.
     pub fn take(&self) -> Vec<(GroupId, Miss)> {
-        self.0.take()
+        self.has_long_scan.set(false);
+        self.all.take()
+    }
+
+    /// Puts back what was taken.
+    pub(crate) fn restore(&self, misses: Vec<(GroupId, Miss)>) {
+        self.all.replace(misses);
     }
 }
 
@@ -75,6 +95,8 @@ pub struct Views<'a> {
     pub engine: &'a dyn Engine,
     /// `None` if the views may read the disk.
     pub misses: Option<&'a Misses>,
+    /// With `misses`: whether the views are [bounded](Engine::bounded_view).
+    pub is_bounded: bool,
 }
 
 impl<'a> Views<'a> {
@@ -83,6 +105,7 @@ impl<'a> Views<'a> {
     #[must_use]
     pub fn view(self, group: GroupId) -> Box<dyn View + 'a> {
         match self.misses {
+            Some(misses) if self.is_bounded => self.engine.bounded_view(group, misses),
             Some(misses) => self.engine.cached_view(group, misses),
             None => self.engine.view(group),
         }

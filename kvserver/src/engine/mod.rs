@@ -288,7 +288,7 @@ pub trait Engine: Send + Sync {
         self.view(group)
     }
 
-    /// A [`cached_view`](Self::cached_view) for a client's read. Its scans do a bounded amount of work
+    /// A [`cached_view`](Self::cached_view) for a read that must be short. Its scans do a bounded amount of work
     /// besides their records. Beyond it they note a miss, and the view [gives up](View::has_given_up).
     /// Default: `cached_view`, for an engine whose views block nobody.
     fn bounded_view<'a>(&'a self, group: GroupId, misses: &'a Misses) -> Box<dyn View + 'a> {

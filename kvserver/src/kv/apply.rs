@@ -8,17 +8,23 @@ use super::keys;
 use super::overlay::{Current, Overlay, Savepoint};
 use super::record::{GroupState, RECORD_OVERHEAD};
 use super::region::RegionMeta;
+use super::region_map::Group;
 use super::reshape::{self, NotApplied, Region, ReshapeCommand, Reshaped, Step};
-use super::session::{self, SessionTable, Uses};
+use super::session::{self, OwnedKeys, SessionTable, Uses};
 use super::stamp::{self, Receipt};
 use super::txn::{self, Applier, TxnCommand};
 use super::update::{self, Effect};
-use crate::engine::{GroupChanges, KeyRange, Views};
+use crate::engine::{GroupChanges, KeyRange, Misses, Views};
 use bytes::{Bytes, BytesMut};
 use flotilla_client::pb;
-use flotilla_raftstore::{FEATURE_LEVEL, Fatal, GroupApply, GroupId, LogPosition, planted};
+use flotilla_raftstore::{
+    ApplyEntry, FEATURE_LEVEL, Fatal, GroupApply, GroupId, LogPosition, planted,
+};
+use parking_lot::Mutex;
 use prost::Message;
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// What applying entries to a group gives.
 pub struct ApplyOutput {
@@ -48,42 +54,79 @@ pub struct ApplyOutput {
     pub(super) receipts: Vec<Receipt>,
 }
 
-/// Applies `task`, without its first `skip` entries, on top of `state`, and fills in the results for
-/// the callers. Only transactions and updates read `engine`, which has everything that was applied before; only splits
-/// and merges look for another `local` region. Plain writes read too, but only if `may_have_owned` is set.
-pub fn apply(
-    engine: Views<'_>,
-    local: &dyn Fn(GroupId) -> Option<Region>,
-    meta: Arc<RegionMeta>,
-    (state, may_have_owned): (GroupState, bool),
+/// A group, and what its apply may use.
+pub(super) struct ApplyInput<'a> {
+    /// It has everything that was applied before. Plain writes read it only for keys that a session may own.
+    pub(super) engine: Views<'a>,
+    /// Finds another region of the store, for splits and merges.
+    pub(super) local: &'a dyn Fn(GroupId) -> Option<Region>,
+    pub(super) group: &'a Group,
+    pub(super) state: GroupState,
+    pub(super) work: WorkLimit,
+}
+
+/// Limits of the [work in ranges](super::overlay::Work). They decide where an apply ends, and no result.
+#[derive(Clone, Copy)]
+pub(super) struct WorkLimit {
+    /// An entry that exceeds it is halted.
+    pub(super) max: usize,
+    /// After an entry that reaches it, the later ones are left for the next call.
+    pub(super) share: usize,
+}
+
+impl WorkLimit {
+    pub(super) const NONE: WorkLimit = WorkLimit { max: usize::MAX, share: usize::MAX };
+}
+
+/// Why an entry cannot be applied in this call.
+#[derive(Clone, Copy)]
+pub(super) enum Halt {
+    /// It needs the disk.
+    Miss,
+    /// It exceeds the [`WorkLimit`], or a scan steps over too many tombstones.
+    Work,
+}
+
+/// Why an apply has no output.
+pub(super) enum Abort {
+    /// At this position in the task.
+    Halted(usize, Halt),
+    Fatal(Fatal),
+}
+
+/// Applies some `entries` of `task`, and fills in the results for the callers.
+pub(super) fn apply(
+    ApplyInput { engine, local, group: known, state, work }: ApplyInput<'_>,
     task: &mut GroupApply,
-    skip: usize,
-) -> Result<ApplyOutput, Fatal> {
-    let before = Arc::clone(&meta);
-    let commands: usize = task.entries.iter().map(|entry| entry.commands.len()).sum();
+    entries: Range<usize>,
+) -> Result<ApplyOutput, Abort> {
+    let (first, entries) = (entries.start, &task.entries[entries]);
+    let commands: usize = entries.iter().map(|entry| entry.commands.len()).sum();
     let mut context = ApplyContext {
         engine,
         local,
         reshaped: None,
         check: None,
         meta_before_fence: None,
-        meta,
+        meta: Arc::clone(&known.meta),
         state,
-        overlay: Overlay::with_capacity(commands, records_capacity(task)),
+        overlay: Overlay::with_capacity(commands, records_capacity(entries)),
         sessions: None,
-        may_have_owned,
+        may_have_owned: known.may_have_owned.load(Relaxed),
+        owned: &known.owned,
         has_transactions: false,
         uses: Vec::new(),
         children: Vec::new(),
         receipts: Vec::new(),
         found: BytesMut::new(),
     };
+    context.overlay.work.max = Some(work.max);
     let mut answers =
         BytesMut::with_capacity(if task.answer { commands * RESULT_BYTES } else { 0 });
 
     let group = task.group;
     let mut damage = None;
-    for entry in &task.entries[skip..] {
+    for (at, entry) in (first..).zip(entries) {
         let index = entry.position.index;
         let begun = context.position();
         let applied = entry.commands.iter().try_for_each(|command| {
@@ -95,7 +138,11 @@ pub fn apply(
             }
             Ok(())
         });
-        match applied.and_then(|()| context.close_sessions()) {
+        let applied = applied.and_then(|()| context.close_sessions());
+        if let Some(halt) = context.halt() {
+            return Err(Abort::Halted(at, halt));
+        }
+        match applied {
             Ok(()) => {}
             Err(Fatal { damage: true, what, reason }) => {
                 context.roll_back(begun);
@@ -109,14 +156,15 @@ pub fn apply(
                 damage = Some((index, format!("{what}: {reason}")));
                 break;
             }
-            Err(fatal) => return Err(fatal),
+            Err(fatal) => return Err(Abort::Fatal(fatal)),
         }
         if let Some(members) = &entry.members {
             context.meta = Arc::new(context.meta.with_members(members));
             context.state.epoch = context.meta.epoch;
         }
         context.state.applied = index;
-        if context.reshaped.is_some() || context.check.is_some() {
+        let has_share = context.overlay.work.done >= work.share;
+        if has_share || context.reshaped.is_some() || context.check.is_some() {
             break;
         }
     }
@@ -124,7 +172,7 @@ pub fn apply(
         task.fail(index, format!("its state is damaged: {reason}; have the replica rebuilt"));
     }
     context.state.commit = task.commit;
-    let meta = (!Arc::ptr_eq(&before, &context.meta)).then(|| Arc::clone(&context.meta));
+    let meta = (!Arc::ptr_eq(&known.meta, &context.meta)).then(|| Arc::clone(&context.meta));
     if let Some(meta) = &meta {
         context.overlay.set_system(keys::meta(group), Some(meta.encode()));
     }
@@ -157,8 +205,8 @@ pub fn split_state(changes: &mut GroupChanges) -> GroupChanges {
 /// Capacity for the records of all commands, so that they share one allocation: a write with a key
 /// of three bytes is as long in its command as in its record. (With shorter keys there may be a
 /// second allocation.)
-fn records_capacity(task: &GroupApply) -> usize {
-    let commands = task.entries.iter().flat_map(|entry| &entry.commands);
+fn records_capacity(entries: &[ApplyEntry]) -> usize {
+    let commands = entries.iter().flat_map(|entry| &entry.commands);
     commands.map(Bytes::len).sum::<usize>() + RECORD_OVERHEAD
 }
 
@@ -175,6 +223,8 @@ struct ApplyContext<'a> {
     sessions: Option<SessionTable>,
     /// See [`ApplyOutput::may_have_owned`]. It only saves reads, so replicas may differ in it.
     may_have_owned: bool,
+    /// The filter of the keys that were owned before this apply.
+    owned: &'a Mutex<Option<OwnedKeys>>,
     has_transactions: bool,
     uses: Uses,
     children: Vec<GroupChanges>,
@@ -204,6 +254,18 @@ impl From<Fatal> for Failure {
 }
 
 impl ApplyContext<'_> {
+    /// Why the result of the last entry is not valid, if it is not.
+    #[inline]
+    fn halt(&self) -> Option<Halt> {
+        let has_missed = self.engine.misses.is_some_and(|misses| !misses.is_empty());
+        planted!("entry_with_miss_is_written", let has_missed = false);
+        match has_missed {
+            true if self.engine.misses.is_some_and(Misses::has_long_scan) => Some(Halt::Work),
+            true => Some(Halt::Miss),
+            false => self.overlay.work.is_exceeded().then_some(Halt::Work),
+        }
+    }
+
     /// All of the command's changes, or none of them and a refusal. After an error the caller rolls
     /// back the entry.
     fn command(&mut self, bytes: &Bytes, entry: LogPosition) -> Result<ApplyResult, Fatal> {
@@ -287,7 +349,17 @@ impl ApplyContext<'_> {
                 // Only plain puts and deletes have a key here. An update never replaces a record.
                 let keys = command::writes(&command.batch).flatten();
                 let keys = keys.map(|write| command.batch.slice(write.key));
+                let mut filter = self.owned.lock();
+                let filter = match &mut *filter {
+                    Some(filter) => filter,
+                    none => none.insert(OwnedKeys::load(current, group)?),
+                };
                 for key in keys.filter(|key| !key.is_empty() && self.meta.contains(key)) {
+                    // Only a transaction gives a key an owner.
+                    let is_new = self.has_transactions && current.is_changed(&key);
+                    if !is_new && !filter.may_contain(&key) {
+                        continue;
+                    }
                     let owner = current.record(&key)?.map_or(0, |record| record.session);
                     owned.extend((owner != 0).then_some((owner, key)));
                 }

@@ -35,6 +35,30 @@ pub(crate) struct Overlay {
     ranges: Index<BTreeMap<Bytes, usize>>,
     /// `None` until a scan or a range delete needs it.
     emptied: Option<Box<Emptied>>,
+    pub(super) work: Work,
+}
+
+/// What has been read in ranges: one for each record, and one more for each KiB of it.
+#[derive(Default)]
+pub(super) struct Work {
+    pub(super) done: usize,
+    /// Beyond it a range ends with an error. The whole result of the apply is then discarded.
+    pub(super) max: Option<usize>,
+}
+
+impl Work {
+    #[inline]
+    pub(super) fn is_exceeded(&self) -> bool {
+        self.max.is_some_and(|max| self.done > max)
+    }
+
+    fn count(&mut self, record: Result<Pair, Fatal>) -> Result<Pair, Fatal> {
+        self.done += record.as_ref().map_or(0, |(_, value)| 1 + (value.len() >> 10));
+        match self.is_exceeded() {
+            true => Err(Fatal::new("read a range", "it is too long for this turn")),
+            false => record,
+        }
+    }
 }
 
 /// What scans and range deletes have found out about `Data`.
@@ -100,6 +124,7 @@ impl Overlay {
             points: Index::default(),
             ranges: Index::default(),
             emptied: None,
+            work: Work::default(),
         }
     }
 
@@ -213,7 +238,7 @@ impl Current<'_> {
         start: &Bytes,
         end: &'r [u8],
     ) -> impl Iterator<Item = Result<Pair, Fatal>> + use<'r> {
-        let Overlay { changes, ranges, emptied, .. } = &mut *self.overlay;
+        let Overlay { changes, ranges, emptied, work, .. } = &mut *self.overlay;
         let is_changed = column == Column::Data && !changes.is_empty() && is_before(start, end);
         let whole = KeyRange::new(start.clone(), Bytes::copy_from_slice(end));
         let mut empty = is_changed.then(|| emptied.get_or_insert_default().after(changes));
@@ -237,8 +262,25 @@ impl Current<'_> {
                     None => empty.insert(whole.clone(), 1),
                 }
             }
-            next
+            next.map(|record| work.count(record))
         })
+    }
+
+    /// The same without the changes of the running apply.
+    pub(super) fn stored_range<'r>(
+        &'r mut self,
+        column: Column,
+        start: &[u8],
+        end: &'r [u8],
+    ) -> impl Iterator<Item = Result<Pair, Fatal>> + use<'r> {
+        let work = &mut self.overlay.work;
+        range(self.view, column, start, end).map(move |record| work.count(record))
+    }
+
+    /// Whether the running apply has written the record of `key`.
+    pub(super) fn is_changed(&mut self, key: &[u8]) -> bool {
+        let Overlay { changes, points, .. } = &mut *self.overlay;
+        points.of(Column::Data, changes).contains_key(key)
     }
 }
 

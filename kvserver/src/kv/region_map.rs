@@ -2,6 +2,7 @@
 
 use super::record::GroupState;
 use super::region::RegionMeta;
+use super::session::OwnedKeys;
 use bytes::Bytes;
 use flotilla_raftstore::{Fatal, GroupId};
 use parking_lot::Mutex;
@@ -9,7 +10,7 @@ use rustc_hash::FxHashMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 
 /// A group with a state here. It is replaced when its region changes.
 pub(super) struct Group {
@@ -17,6 +18,10 @@ pub(super) struct Group {
     pub(super) state: Mutex<GroupState>,
     /// Cleared when an apply has seen that the region has no TTL or ephemeral records.
     pub(super) may_have_owned: AtomicBool,
+    /// The keys of those records. `None` until a plain write needs them.
+    pub(super) owned: Mutex<Option<OwnedKeys>>,
+    /// How often the loader has worked for its next entry.
+    pub(super) loads: AtomicU32,
 }
 
 #[derive(Default)]
@@ -109,6 +114,16 @@ impl RegionMap {
             self.readable.insert(meta.region, Arc::clone(&meta));
         }
         let (may_have_owned, state) = (AtomicBool::new(state.applied > 0), Mutex::new(state));
-        self.groups.insert(meta.group, Arc::new(Group { meta, state, may_have_owned }));
+        let (owned, loads) = Default::default();
+        self.groups
+            .insert(meta.group, Arc::new(Group { meta, state, may_have_owned, owned, loads }));
+    }
+
+    /// Replaces a group whose records and sessions have stayed its own.
+    pub(super) fn update(&mut self, meta: Arc<RegionMeta>, state: GroupState) {
+        let group = meta.group;
+        let owned = self.group(group).and_then(|old| old.owned.lock().take());
+        self.insert(meta, state);
+        *self.groups[&group].owned.lock() = owned;
     }
 }

@@ -1,61 +1,55 @@
 //! The replicated state machine: regions with their groups' states over one engine.
 //!
-//! Owned by the apply threads (one at a time per group); readers and the service share it. The
-//! applied state of every group is kept in memory and written with the data, never read back
-//! while running. A region changes by applied entries, by creation, and by snapshots and destruction
-//! (`install.rs`).
+//! Several apply workers change it, each its own groups (`turn.rs`, `claims.rs`); readers and the service
+//! share it. The applied state of every group is kept in memory and written with the data, never read back
+//! while running. A region changes by applied entries (`write.rs`), by creation, and by snapshots and
+//! destruction (`install.rs`).
 
-mod attempts;
+mod claims;
 mod install;
 mod invariants;
 mod leading;
-mod long_steps;
+mod named;
 mod reclaim;
 mod restore;
 mod settle;
+mod turn;
+mod write;
 
-use super::apply::{self, ApplyOutput};
 use super::catalog::{SharedCatalog, SyncPoint};
 use super::check::Checks;
-use super::garbage::{self, GarbageTracker};
-use super::journal::Journal;
+use super::garbage::GarbageTracker;
 use super::load::LoadSampler;
 use super::record::GroupState;
 use super::region::{Epoch, MergeState, RegionMeta};
 use super::region_map::{Group, RegionMap};
-use super::reshape::{Region, Reshaped};
-use super::session::{Leases, Uses};
+use super::reshape::Region;
+use super::session::Leases;
 use super::stamp::Receipts;
 use super::watch::Watches;
 use super::{hash, keys, snapshot};
-use crate::engine::{
-    Change, Column, Engine, GroupChanges, KeyRange, Loader, Misses, RangeMove, Views,
-};
-use attempts::Unfinished;
+use crate::engine::{Change, Column, Engine, GroupChanges, Loader};
+use claims::Claims;
+use flotilla_raftstore::apply::ByGroup;
 use flotilla_raftstore::reshape::Reshape;
 use flotilla_raftstore::{
-    AppliedState, Fatal, GroupApply, GroupId, LeaderStop, LogPosition, StateMachine, planted,
+    AppliedState, Fatal, GroupApply, GroupId, LeaderStop, LogPosition, StateMachine,
 };
 use parking_lot::Mutex;
 use std::io::{Read, Write};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 /// The KV state machine of a store. See [`StateMachine`] for what it promises.
 pub struct KvStateMachine {
     engine: Arc<dyn Engine>,
     loader: Loader,
-    long_steps: long_steps::LongSteps,
-    /// The number of requests whose keys are still read ahead.
-    read_ahead_left: AtomicUsize,
     catalog: SharedCatalog,
     /// Creations, one at a time: they write and sync between check and publication.
     create_lock: Mutex<()>,
-    /// Held during an apply, which may split or merge. Others take it briefly, after `create_lock`, to
-    /// see or change regions that are not theirs alone.
-    apply_lock: Mutex<Unfinished>,
+    /// Taken after `create_lock`.
+    claims: Arc<Claims>,
     /// Deletes whose disk space was not reclaimed yet.
     garbage: Mutex<GarbageTracker>,
     load: LoadSampler,
@@ -65,17 +59,6 @@ pub struct KvStateMachine {
     receipts: Receipts,
     /// See `restore.rs`; 0 if the cluster was never restored.
     restore_floor: AtomicU64,
-}
-
-/// A group with its new region, if that has changed, its new state, and what watchers see.
-type Applied = (Arc<Group>, Option<Arc<RegionMeta>>, GroupState, Journal);
-
-/// What has been applied and is not written yet.
-struct ApplyBatch {
-    changes: Vec<GroupChanges>,
-    states: Vec<Applied>,
-    uses: Vec<(GroupId, Uses)>,
-    range_deletes: Vec<(GroupId, Vec<KeyRange>)>,
 }
 
 impl KvStateMachine {
@@ -96,16 +79,14 @@ impl KvStateMachine {
             watches.lock().reset(&meta, state.revision);
             catalog.change(|catalog| catalog.insert_durable(meta, state));
         }
-        let (create_lock, apply_lock, load, leases) = Default::default();
+        let (create_lock, claims, load, leases) = Default::default();
         let garbage = Mutex::new(GarbageTracker::new(Instant::now()));
         Ok(Arc::new(KvStateMachine {
             loader: Loader::new(Arc::clone(&engine)),
-            long_steps: long_steps::LongSteps::default(),
-            read_ahead_left: AtomicUsize::new(0),
             engine,
             catalog,
             create_lock,
-            apply_lock,
+            claims,
             garbage,
             load,
             leases,
@@ -305,7 +286,7 @@ impl KvStateMachine {
     }
 
     /// The engine below: for reads at one moment.
-    pub(super) fn engine(&self) -> &dyn Engine {
+    pub(crate) fn engine(&self) -> &dyn Engine {
         &*self.engine
     }
 
@@ -315,197 +296,6 @@ impl KvStateMachine {
 
     fn region_with_state(&self, group: GroupId) -> Option<Region> {
         self.group(group).map(|group| (RegionMeta::clone(&group.meta), *group.state.lock()))
-    }
-
-    /// Applies the entries of one group into `batch`. A split or a step of a merge is written at once,
-    /// behind all that came before it.
-    ///
-    /// The first `skip` entries are applied already. After a miss it returns that number for the next
-    /// attempt.
-    fn apply_group(
-        &self,
-        task: &mut GroupApply,
-        mut skip: usize,
-        misses: Option<&Misses>,
-        batch: &mut ApplyBatch,
-    ) -> Result<Option<usize>, Fatal> {
-        while let Some(first) = task.entries.get(skip).map(|entry| entry.position.index) {
-            let Some(group) = self.group(task.group) else {
-                task.fail(first, "this store has no region for it: have the replica rebuilt");
-                return Ok(None);
-            };
-            let before = *group.state.lock();
-            if before.applied == 0 && group.meta.is_reshaped() {
-                task.fail(
-                    first,
-                    "its state is lost, and its log was written for another key range",
-                );
-                break;
-            }
-            if let Err(violation) = invariants::check_input(task, skip, before.applied) {
-                invariants::stop(task, first, &violation);
-                break;
-            }
-            let (local, meta) = (|group| self.region_with_state(group), Arc::clone(&group.meta));
-            let state = (before, group.may_have_owned.load(Relaxed));
-            let (views, answers) = (Views { engine: &*self.engine, misses }, task.answers.len());
-            let done = apply::apply(views, &local, meta, state, task, skip);
-            if misses.is_some_and(|misses| !misses.is_empty()) {
-                task.answers.truncate(answers);
-                task.failure = None;
-                return Ok(Some(skip));
-            }
-            let mut done = done?;
-            if let Err(violation) = invariants::check_output(&group.meta, &before, &done, &local) {
-                task.answers.truncate(answers);
-                invariants::stop(task, first, &violation);
-                break;
-            }
-            group.may_have_owned.store(done.may_have_owned, Relaxed);
-            let version = group.meta.epoch.version;
-            self.receipts.record(
-                (group.meta.region, version),
-                (before.revision, done.state.revision),
-                done.meta.as_ref().is_some_and(|meta| meta.epoch.version != version),
-                &done.receipts,
-            );
-            let Some(reshaped) = done.reshaped.take() else {
-                if !done.uses.is_empty() {
-                    batch.uses.push((task.group, done.uses));
-                }
-                if !done.range_deletes.is_empty() {
-                    batch.range_deletes.push((task.group, done.range_deletes));
-                }
-                batch.changes.push(done.changes);
-                batch.states.push((group, done.meta, done.state, done.journal));
-                let Some(id) = done.check else { break };
-                skip += (done.state.applied - before.applied) as usize;
-                self.freeze_for_check(task.group, id, batch)?;
-                continue;
-            };
-            skip += (done.state.applied - before.applied) as usize;
-            self.write(batch)?;
-            self.write_reshaped(done, reshaped, task.answer)?;
-            if let Some(term) = self.leases.term(task.group) {
-                planted!("sessions_keep_old_version", continue);
-                self.grant_leases(task.group, term);
-            }
-        }
-        if let Some(failure) = &task.failure {
-            self.catalog.change(|catalog| catalog.report_damage(task.group, failure.to_string()));
-        }
-        Ok(None)
-    }
-
-    /// Writes `batch`, which ends with the entry of the comparison `id`, and freezes the region there.
-    #[cold]
-    fn freeze_for_check(
-        &self,
-        group: GroupId,
-        id: u64,
-        batch: &mut ApplyBatch,
-    ) -> Result<(), Fatal> {
-        self.write(batch)?;
-        if let Some(group) = self.group(group) {
-            let state = *group.state.lock();
-            self.checks.on_applied(id, &self.engine, &group.meta, state);
-        }
-        Ok(())
-    }
-
-    /// Writes `batch`, and empties it.
-    fn write(&self, batch: &mut ApplyBatch) -> Result<(), Fatal> {
-        let mut changes = std::mem::take(&mut batch.changes);
-        if changes.is_empty() {
-            return Ok(());
-        }
-        planted!("applied_apart_from_data", {
-            let states = changes.iter_mut().map(apply::split_state).collect::<Vec<_>>();
-            self.engine.write(&changes)?;
-            changes = states;
-        });
-        self.engine.write(&changes)?;
-        let mut watches = self.watches.lock();
-        for (group, _, state, journal) in &batch.states {
-            watches.applied(group.meta.group, journal, state.revision);
-        }
-        drop(watches);
-        for (group, meta, state, _) in batch.states.drain(..) {
-            match meta {
-                Some(meta) => self.catalog.change(|catalog| catalog.regions.insert(meta, state)),
-                None => *group.state.lock() = state,
-            }
-        }
-        for (group, uses) in batch.uses.drain(..) {
-            self.leases.applied(group, &uses);
-        }
-        let mut deletes = changes.iter().filter(|changes| garbage::has_deletes(changes)).peekable();
-        if deletes.peek().is_some() {
-            self.garbage.lock().count_deletes(deletes);
-            for (group, ranges) in batch.range_deletes.drain(..) {
-                ranges.iter().for_each(|range| self.engine.skip_tombstones(group, range));
-            }
-        }
-        Ok(())
-    }
-
-    /// Writes and publishes all regions that one entry has changed, as one step.
-    fn write_reshaped(
-        &self,
-        done: ApplyOutput,
-        reshaped: Reshaped,
-        proposed_here: bool,
-    ) -> Result<(), Fatal> {
-        let own = done.meta.expect("a change of shape changes the region");
-        let group = own.group;
-        let is_raised = matches!(reshaped, Reshaped::Raised(_));
-        let is_merge = matches!(reshaped, Reshaped::Absorbed(_));
-        let others = match reshaped {
-            Reshaped::Alone | Reshaped::Raised(_) => Vec::new(),
-            Reshaped::Split(children) => children,
-            Reshaped::Absorbed(right) => {
-                let (meta, state) = self.region_with_state(right).expect("it was just taken over");
-                vec![merged(&meta, state)]
-            }
-        };
-        let (mut batch, mut moves) = (vec![done.changes], Vec::new());
-        for (meta, state) in &others {
-            let (from, to) =
-                if meta.is_merged() { (meta.group, group) } else { (group, meta.group) };
-            batch.push(region_changes(meta, state));
-            moves.push(RangeMove { from, to, range: meta.range() });
-        }
-        for (child, sessions) in batch[1..].iter_mut().zip(done.children) {
-            child.changes.extend(sessions.changes);
-        }
-        self.engine.write_and_move(&batch, &moves)?;
-        {
-            let mut garbage = self.garbage.lock();
-            garbage.count_deletes(batch.iter().filter(|changes| garbage::has_deletes(changes)));
-            garbage.note_moves(&moves, is_merge);
-        }
-        let (epoch, merge) = (own.epoch, own.lineage.merge);
-        if matches!(merge, Some(MergeState::Frozen(_))) {
-            self.engine.hurry();
-        }
-        let with: Vec<u64> = others.iter().map(|(meta, _)| meta.region).collect();
-        tracing::info!(region = own.region, %epoch, ?with, ?merge, "region reshaped");
-        let (others, states): (Vec<_>, Vec<_>) =
-            others.into_iter().map(|(meta, state)| (Arc::new(meta), state)).unzip();
-        let mut watches = self.watches.lock();
-        if is_raised {
-            watches.remove(group);
-        }
-        watches.applied(group, &done.journal, done.state.revision);
-        watches.reshape(&own, &others, done.state.revision);
-        drop(watches);
-        self.catalog.change(|catalog| {
-            catalog.insert_reshaped(own, done.state, group, proposed_here);
-            for (meta, state) in others.into_iter().zip(states) {
-                catalog.insert_reshaped(meta, state, group, proposed_here);
-            }
-        });
-        Ok(())
     }
 }
 
@@ -533,20 +323,15 @@ impl StateMachine for KvStateMachine {
     }
 
     fn apply(&self, tasks: &mut [GroupApply]) -> Result<(), Fatal> {
-        self.apply_with_loads(tasks)
+        self.apply_all(tasks)
     }
 
-    fn try_apply(&self, tasks: &mut [GroupApply]) -> Result<bool, Fatal> {
-        self.apply_from_memory(tasks)
+    fn by_group(&self) -> Option<&dyn ByGroup> {
+        Some(self)
     }
 
     fn read_progress(&self) -> Option<u64> {
-        self.loader.end_overdue(Instant::now());
         self.loader.progress()
-    }
-
-    fn is_computing(&self) -> bool {
-        self.long_steps.is_running(Instant::now())
     }
 
     fn sync(&self) -> Result<(), Fatal> {
@@ -576,7 +361,7 @@ impl StateMachine for KvStateMachine {
     }
 
     fn on_leader_start(&self, group: GroupId, term: u64) {
-        self.long_steps.run(|| self.grant_leases(group, term));
+        self.grant_leases(group, term);
     }
 
     fn before_handover(&self, group: GroupId) -> Option<bytes::Bytes> {

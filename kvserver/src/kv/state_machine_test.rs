@@ -5,6 +5,7 @@ use crate::engine::{self, RocksEngine, View, open_rocks};
 use crate::kv::Epoch;
 use crate::kv::answer::{self, ApplyResult, Refusal};
 use crate::kv::command::Command;
+use crate::kv::garbage;
 use crate::kv::reader::{ReadError, Reader, ScanRange};
 use bytes::Bytes;
 use flotilla_client::pb;
@@ -15,6 +16,7 @@ use prost::Message;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
 
 const EPOCH: Epoch = Epoch { version: 4, members: 2 };
 

@@ -58,7 +58,6 @@ impl Core {
                 || flotilla_mq::may_use_disk_reserve(&op.key)
         };
         let frees_space = txns.iter().flat_map(pb::Txn::ops).all(takes_no_space);
-        self.machine.read_ahead(meta, &txns);
         let command = self.machine.txn_command(meta.group, meta.epoch.version, txns);
         let mut command = command.sent_by(self.actor(caller, meter)?);
         if command.txns.iter().any(sequential::generates_key)

@@ -163,7 +163,7 @@ impl RegionView<'_> {
         self.stats.bytes.max(WEIGHT_MIN)
     }
 
-    /// A split of it occupies the apply thread of its stores for tens of milliseconds or more.
+    /// A split of it occupies an apply worker of its stores for tens of milliseconds or more.
     pub fn has_many_sessions(&self) -> bool {
         self.stats.session_bytes > (1 << 20)
     }

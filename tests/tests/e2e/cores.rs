@@ -17,7 +17,7 @@ fn threads_named(pid: i32, name: &str) -> usize {
 #[tokio::test]
 async fn the_threads_of_a_store_follow_its_core_count() {
     // Tokio's threads for blocking calls are also named `net`, so that number is a minimum.
-    for (cores, net_min, shard_apply_compaction) in [(FEW, 0, [0, 2, 1]), (MANY, 8, [1, 4, 3])] {
+    for (cores, net_min, shard_apply_compaction) in [(FEW, 0, [0, 2, 1]), (MANY, 8, [1, 4, 1])] {
         let options = Options { stores: 1, regions: 1, cores: Some(cores), ..Options::separate() };
         let mut cluster = Cluster::start(options).await;
         cluster.client().await.put("key", "value").await.unwrap();

@@ -83,6 +83,9 @@ impl MemtableView<'_> {
         };
         let miss = |extent| {
             misses.note(self.group, Miss::Scan(Box::new((range.clone(), order, extent))));
+            if self.has_given_up() {
+                misses.note_long_scan();
+            }
             Ok(false)
         };
         if !self.may_scan() {

@@ -37,7 +37,9 @@ pub(super) fn db_options() -> Result<Options, rocksdb::Error> {
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // Flushed files of both column families then show the same moment, even if the WAL is lost.
     options.set_atomic_flush(true);
-    options.set_max_background_jobs(background_jobs(flotilla_base::cores::count()));
+    // One flush and one compaction: the disk's reserve has space for only one compaction.
+    options.set_max_background_jobs(2);
+    options.set_max_subcompactions(compaction_threads(flotilla_base::cores::count()));
     options.set_max_total_wal_size(16 * WRITE_BUFFER_BYTES as u64);
     // Write back steadily, so that a sync finds little left.
     options.set_bytes_per_sync(BYTES_PER_SYNC);
@@ -48,9 +50,9 @@ pub(super) fn db_options() -> Result<Options, rocksdb::Error> {
     Ok(options)
 }
 
-/// Flushes and compactions that may run at the same time. RocksDB needs one job for each kind.
-fn background_jobs(cores: usize) -> i32 {
-    i32::try_from(cores / 4).unwrap_or(i32::MAX).max(2)
+/// The threads that share a compaction of level 0, or a manual one.
+fn compaction_threads(cores: usize) -> u32 {
+    u32::try_from(cores / 4).unwrap_or(u32::MAX).max(1)
 }
 
 /// SST files that are kept open: a quarter of the files that the process may open. Connections and
@@ -186,8 +188,8 @@ mod tests {
     }
 
     #[test]
-    fn background_jobs_take_a_quarter_of_the_cores_and_at_least_two() {
-        assert_eq!([1, 8, 12, 64].map(background_jobs), [2, 2, 3, 16]);
+    fn a_compaction_takes_a_quarter_of_the_cores() {
+        assert_eq!([1, 8, 12, 64].map(compaction_threads), [1, 2, 3, 16]);
     }
 
     #[test]

@@ -67,6 +67,10 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// The bytes of all sessions without their remembered results.
     pub(crate) fn key_bytes(&self) -> u64 {
         self.bytes - self.result_bytes

@@ -18,7 +18,7 @@ impl KvStateMachine {
     pub(super) fn destroy_region(&self, group: GroupId) -> Result<(), Fatal> {
         let _one_at_a_time = self.create_lock.lock();
         let stored = {
-            let _no_apply = self.apply_lock.lock();
+            let _no_merge = self.claims.shapes();
             // A region that a snapshot was to replace may be stored with another range.
             let stored = self.stored(group)?.map(Arc::new);
             self.watches.lock().remove(group);
@@ -94,7 +94,7 @@ impl KvStateMachine {
     /// Installs the snapshot of a region whose records must stay as they are. Returns whether it is
     /// such a one.
     fn install_without_records(&self, new: &RegionMeta, state: GroupState) -> Result<bool, Fatal> {
-        let _no_apply = self.apply_lock.lock();
+        let _no_merge = self.claims.shapes();
         if !self.catalog.read().has_records_of(new) {
             return Ok(false);
         }
@@ -111,9 +111,12 @@ impl KvStateMachine {
     /// Hides the group of `new` from readers, and gives it the records of the merged regions that are
     /// in its way. Returns a range that holds all records which the group has then.
     fn make_room(&self, new: &Arc<RegionMeta>) -> Result<Option<RegionMeta>, Fatal> {
-        let (_one_at_a_time, _no_apply) = (self.create_lock.lock(), self.apply_lock.lock());
-        let group = new.group;
-        let mut others = self.regions_in(&new.start, &new.end, usize::MAX);
+        let (_one_at_a_time, mut claim) = (self.create_lock.lock(), self.claims.shapes());
+        let (group, overlapping) =
+            (new.group, || self.regions_in(&new.start, &new.end, usize::MAX));
+        overlapping().iter().for_each(|other| claim.add(other.group));
+        // A turn that has just ended may have changed the members of one.
+        let mut others = overlapping();
         others.retain(|other| other.group != group);
         let stored = self.stored(group)?;
         let mut whole = RegionMeta::clone(new);

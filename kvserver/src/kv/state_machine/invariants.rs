@@ -9,11 +9,16 @@ use crate::kv::record::GroupState;
 use crate::kv::region::RegionMeta;
 use crate::kv::reshape::{Region, Reshaped};
 use flotilla_raftstore::{GroupApply, GroupId};
+use std::ops::Range;
 
-/// Checks that the entries after the first `skip` follow the index `applied`, and are committed.
+/// Checks that the `entries` of `task` follow the index `applied`, and are committed.
 #[inline]
-pub(super) fn check_input(task: &GroupApply, skip: usize, mut applied: u64) -> Result<(), String> {
-    for entry in &task.entries[skip..] {
+pub(super) fn check_input(
+    task: &GroupApply,
+    entries: Range<usize>,
+    mut applied: u64,
+) -> Result<(), String> {
+    for entry in &task.entries[entries] {
         let index = entry.position.index;
         if index != applied + 1 {
             return Err(format!("I1: entry {index} follows entry {applied}"));

@@ -15,7 +15,7 @@ const RECORDS: usize = 2_000;
 
 impl Store {
     /// Restarts with all records in files, and none in the caches.
-    fn cold(self, cache_bytes: usize) -> Store {
+    pub(super) fn cold(self, cache_bytes: usize) -> Store {
         self.machine.sync().unwrap();
         let Store { machine, storage, dir } = self;
         drop(machine);
@@ -84,7 +84,7 @@ fn only_the_loader_reads_the_disk_unless_the_cache_is_too_small() {
 }
 
 #[test]
-fn an_apply_that_is_suspended_by_a_miss_gives_the_same_answers_and_state() {
+fn an_apply_that_is_parked_by_a_miss_gives_the_same_answers_and_state() {
     let mut rng = SmallRng::seed_from_u64(53);
     let (memory, mut store, mut suspended) = (Store::new(None), Store::new(Some(TABLE_BYTES)), 0);
     memory.split(2, "m");
@@ -99,42 +99,63 @@ fn an_apply_that_is_suspended_by_a_miss_gives_the_same_answers_and_state() {
             commands.insert(rng.random_range(0..2), crate::kv::check::command(round));
             memory.task(memory.region(&[side as u8]).group, &commands)
         });
-        let mut batch = expected.clone();
+        let batch = expected.clone();
         memory.machine.apply(&mut expected).unwrap();
-        let (is_done, reads) = with_disk_reads(|| store.machine.try_apply(&mut batch).unwrap());
-        if !is_done {
-            suspended += 1;
-            store.machine.apply(&mut batch).unwrap();
-        }
-        assert_eq!((&batch, reads), (&expected, 0), "round {round}");
-        for GroupApply { group, .. } in batch {
+        for (task, GroupApply { group, answers: expected, .. }) in batch.into_iter().zip(expected) {
+            let ((answers, lanes), reads) = with_disk_reads(|| store.apply_in_turns(task).unwrap());
+            suspended += usize::from(lanes.len() > 2);
+            assert_eq!((answers, reads), (expected, 0), "round {round}");
             assert_eq!(store.machine.content_hash(group), memory.machine.content_hash(group));
         }
     }
     assert!(suspended > 20, "{suspended}");
 }
 
+fn loads(store: &Store) -> u64 {
+    let all = store.machine.metrics().gather();
+    let loads = all.iter().find(|family| family.name() == "flotilla_kv_loads_total").unwrap();
+    loads.get_metric()[0].get_counter().get_value() as u64
+}
+
+/// No replica has seen these keys before, as on a follower.
 #[test]
-fn after_a_miss_the_keys_of_later_transactions_are_read_ahead() {
+fn one_load_serves_all_conditions_and_both_branches_of_all_waiting_entries() {
     let store = filled(Some(TABLE_BYTES)).cold(CACHE_BYTES);
-    let meta = store.region(b"");
-    let finds_it_cached = |number| {
-        let txns = vec![txn([put(key(number), "new")])];
-        store.machine.read_ahead(&meta, &txns);
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while store.machine.read_progress().is_some() {
-            assert!(Instant::now() < deadline, "the load does not end");
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        let mut batch =
-            [store.task(FIRST, &[TxnCommand::new(meta.epoch.version, txns).to_bytes()])];
-        let is_done = store.machine.try_apply(&mut batch).unwrap();
-        if !is_done {
-            store.machine.apply(&mut batch).unwrap();
-        }
-        is_done
+    let exists = |number| pb::Condition {
+        key: key(number),
+        target: pb::condition::Target::Exists.into(),
+        ..Default::default()
     };
-    assert_eq!([500, 1_000, 1_500].map(finds_it_cached), [false, true, true]);
+    let conditions = (0..400).map(|n| exists(4 * n)).collect();
+    let first = Txn { conditions, ..txn([put(key(1_700), "then")]) };
+    let otherwise = vec![Op { end: Some(key(1_990)), ..op(Kind::Get, key(1_900)) }];
+    let second = Txn { conditions: vec![exists(RECORDS)], otherwise, ..Txn::default() };
+    let version = store.region(b"").epoch.version;
+    let commands = [first, second].map(|txn| TxnCommand::new(version, vec![txn]).to_bytes());
+    let ((answers, lanes), reads) =
+        with_disk_reads(|| store.apply_in_turns(store.task(FIRST, &commands)).unwrap());
+    assert_eq!((lanes, reads), (vec![Lane::Inline, Lane::Short, Lane::Short], 0));
+    let results = answers.into_iter().map(|it| answer::response(it).unwrap().results.remove(0));
+    let results: Vec<_> = results.map(|it| (it.succeeded, it.results[0].records.len())).collect();
+    assert_eq!(results, [(true, 0), (false, 90)]);
+}
+
+#[test]
+fn plain_puts_beside_a_lock_load_nothing_but_the_owned_record() {
+    let store = filled(Some(TABLE_BYTES));
+    store.machine.leases().set_level(crate::kv::session::LEVEL);
+    store.machine.on_leader_start(FIRST, 1);
+    store.join(7, b"");
+    assert!(store.run(under(7, [ephemeral(key(1_000))])).succeeded);
+    let store = store.cold(CACHE_BYTES);
+    let put_all = |numbers: &mut dyn Iterator<Item = usize>| {
+        let meta = store.region(b"");
+        let puts: Vec<_> = numbers.map(|n| blind(&meta, key(n), Some("new".into()))).collect();
+        store.apply(FIRST, &puts).unwrap();
+        loads(&store)
+    };
+    assert_eq!(put_all(&mut (0..RECORDS).filter(|number| *number != 1_000)), 0);
+    assert_eq!(put_all(&mut (1_000..=1_000)), 1);
 }
 
 /// The tombstones are in no file, so only the count of the deletes tells of them.

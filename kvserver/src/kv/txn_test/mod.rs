@@ -4,6 +4,7 @@ mod check;
 mod cold;
 mod decoders;
 mod invariants;
+mod isolation;
 mod lifetimes;
 mod limits;
 mod model;
@@ -13,6 +14,7 @@ mod sessions;
 mod shares;
 mod stamps;
 mod tombstones;
+mod turns;
 mod watch;
 mod watch_shares;
 
@@ -28,6 +30,7 @@ use bytes::Bytes;
 use flotilla_client::pb::error::Reason;
 use flotilla_client::pb::op::Kind;
 use flotilla_client::pb::{self, Op, Txn, TxnResult};
+use flotilla_raftstore::apply::{ByGroup, Lane, Resume};
 use flotilla_raftstore::{ApplyEntry, Fatal, GroupApply, GroupId, LogPosition, StateMachine};
 use prost::Message;
 use std::sync::Arc;
@@ -96,8 +99,25 @@ impl Store {
 
     /// Applies an entry for each command, in one batch.
     fn apply(&self, group: GroupId, commands: &[Bytes]) -> Result<Vec<Bytes>, Fatal> {
-        let mut batch = [self.task(group, commands)];
-        self.machine.apply(&mut batch).map(|()| std::mem::take(&mut batch[0].answers))
+        self.apply_in_turns(self.task(group, commands)).map(|(answers, _)| answers)
+    }
+
+    /// Applies `task` as the workers of a store do. Returns its answers, and the lane of each turn.
+    fn apply_in_turns(&self, task: GroupApply) -> Result<(Vec<Bytes>, Vec<Lane>), Fatal> {
+        let (mut batch, mut lanes, mut lane) = ([task], Vec::new(), Lane::Inline);
+        loop {
+            lanes.push(lane);
+            let Some(left) = self.machine.apply_turn(&mut batch, lane)?.pop() else {
+                return Ok((std::mem::take(&mut batch[0].answers), lanes));
+            };
+            batch[0].entries.drain(..left.applied);
+            lane = if matches!(left.resume, Resume::Long) { Lane::Long } else { Lane::Short };
+            if let Resume::Parked(wait) = left.resume {
+                let (wake, woken) = std::sync::mpsc::channel();
+                wait(Box::new(move || wake.send(()).unwrap()));
+                woken.recv().unwrap();
+            }
+        }
     }
 
     fn run_all(&self, txns: Vec<Txn>) -> Vec<TxnResult> {
@@ -154,9 +174,8 @@ impl Store {
     fn step(&self, key: &[u8], step: Step) {
         let meta = self.region(key);
         let commands = [ReshapeCommand { epoch: meta.epoch, step }.encode()];
-        let on_raft_thread = self.machine.try_apply(&mut [self.task(meta.group, &commands)]);
-        assert_eq!(on_raft_thread, Ok(false));
-        let answers = self.apply(meta.group, &commands).unwrap();
+        let (answers, lanes) = self.apply_in_turns(self.task(meta.group, &commands)).unwrap();
+        assert_eq!(lanes[..3], [Lane::Inline, Lane::Short, Lane::Long]);
         assert!(matches!(ApplyResult::decode(&answers[0]), Some(ApplyResult::Written(_))));
     }
 

@@ -42,6 +42,7 @@ pub(super) struct Admission {
 /// The part that outcomes reach.
 struct Shared {
     queue: Mutex<Queue<Proposal>>,
+    /// A write has left the window.
     answered: Notify,
 }
 
@@ -56,6 +57,10 @@ struct Proposal {
 impl Admission {
     pub(super) fn new(store: Store, pause: Arc<WritePause>) -> Arc<Admission> {
         let shared = Arc::new(Shared { queue: Mutex::new(Queue::new()), answered: Notify::new() });
+        let listener = Arc::downgrade(&shared);
+        store.held_groups().listen(move || {
+            listener.upgrade().inspect(|shared| shared.answered.notify_one());
+        });
         Arc::new(Admission { store, pause, order: Mutex::new(()), has_task: false.into(), shared })
     }
 
@@ -100,6 +105,7 @@ impl Admission {
     /// Submits `requests`, and the writes that fit into the window. Returns whether others still wait.
     fn submit_admitted(&self, mut requests: Vec<Request>) -> bool {
         let mut queue = self.shared.queue.lock();
+        queue.set_held(self.store.held_groups().list());
         queue.admit(Instant::now(), |ticket, proposal| {
             requests.push(Request::Propose {
                 group: proposal.group,

@@ -92,3 +92,33 @@ fn a_small_write_passes_the_large_ones_of_many_senders() {
     queue.admit(since, |ticket, sender| started.push((ticket, *sender)));
     assert_eq!(started[0].1, 100);
 }
+
+#[test]
+fn a_held_group_leaves_the_window_at_once_and_gets_one_of_its_own() {
+    let (mut queue, since, mut started) = (Queue::new(), Instant::now(), Vec::new());
+    for group in [1, 1, 2, 3] {
+        queue.push(Write { sender: 1, group: GroupId(group), bytes: BYTES_MIN, since }, group);
+    }
+    let mut admit = |queue: &mut Queue<u64>, held: &[u64]| {
+        let before = started.len();
+        queue.set_held(held.iter().copied().map(GroupId).collect());
+        queue.admit(since, |ticket, group| started.push((ticket, *group)));
+        started[before..].to_vec()
+    };
+    let [(first, 1)] = admit(&mut queue, &[])[..] else { panic!("one write fills the window") };
+    assert!(matches!(admit(&mut queue, &[1])[..], [(_, 2)]));
+    queue.finish(first, false, since);
+    assert!(matches!(admit(&mut queue, &[1])[..], [(_, 1)]), "group 3 waits for group 2");
+    assert_eq!((queue.in_flight_bytes, queue.own_bytes[&GroupId(1)]), (BYTES_MIN, BYTES_MIN));
+}
+
+#[test]
+fn the_writes_of_a_held_group_keep_their_order_whatever_their_size() {
+    let (mut queue, since, mut started) = (Queue::new(), Instant::now(), Vec::new());
+    queue.set_held(vec![GroupId(1)]);
+    for (number, bytes) in [100, BYTES_MIN, 100].into_iter().enumerate() {
+        queue.push(Write { sender: 1, group: GroupId(1), bytes, since }, number);
+    }
+    queue.admit(since, |_, number| started.push(*number));
+    assert_eq!(started, [0, 1]);
+}
