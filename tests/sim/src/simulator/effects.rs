@@ -26,8 +26,19 @@ impl World {
             }
             Work::LogStart => self.log_start(node),
             Work::LogDone => self.log_done(node),
-            Work::ApplyStart => self.apply_start(node),
-            Work::ApplyDone => self.apply_done(node),
+            Work::ApplyTake(worker) => {
+                self.apply_take(node, worker);
+                Ok(())
+            }
+            Work::ApplyRun(worker, number) => self.apply_run(node, worker, number),
+            Work::ApplyDone(worker) => {
+                self.apply_done(node, worker);
+                Ok(())
+            }
+            Work::ApplyWake(group) => {
+                self.apply_wake(node, group);
+                Ok(())
+            }
             Work::SyncStart(begun) => self.sync_start(node, begun),
             Work::SyncDone => self.sync_done(node),
             Work::SnapshotMake(asker, id, sync) => self.snapshot_make(node, asker, id, sync),
@@ -123,7 +134,6 @@ impl World {
         let round = planted::in_round(slot.shard.round(inbox, moment)?, slot);
         let (log, apply) = (round.log.len() as u64, round.apply.len() as u64);
         process.log.queue.extend(round.log);
-        process.apply.queue.extend(round.apply);
         let views = round.views.len() as u64;
         let statuses = process.shards[shard].shard.statuses();
         let sleeps = statuses.iter().any(|status| status.asleep);
@@ -159,7 +169,8 @@ impl World {
             self.work_after(delay, node, Work::Fetch(round.fetch));
         }
         self.snapshot_tasks(node, round.snapshots);
-        self.start_workers(node);
+        self.submit_applies(node, round.apply);
+        self.wake_log_writer(node);
         Ok(())
     }
 
@@ -209,24 +220,13 @@ impl World {
         }
     }
 
-    /// Wakes idle workers whose queues are not empty.
-    fn start_workers(&mut self, node: usize) {
-        let (log_delay, apply_delay) = (self.jitter(), self.jitter());
+    /// Wakes the log writer if it is idle, and its queue is not empty.
+    fn wake_log_writer(&mut self, node: usize) {
+        let delay = self.jitter();
         let Some(process) = &mut self.nodes[node].process else { return };
-        let (mut log, mut apply) = (false, false);
         if !process.log.busy && !process.log.queue.is_empty() {
             process.log.busy = true;
-            log = true;
-        }
-        if !process.apply.busy && !process.apply.queue.is_empty() {
-            process.apply.busy = true;
-            apply = true;
-        }
-        if log {
-            self.work_after(log_delay, node, Work::LogStart);
-        }
-        if apply {
-            self.work_after(apply_delay, node, Work::ApplyStart);
+            self.work_after(delay, node, Work::LogStart);
         }
     }
 
@@ -234,7 +234,8 @@ impl World {
         let now = Nanos(self.now);
         if let Some(process) = &mut self.nodes[node].process {
             let write = process.disk.writing_since().map(|began| began.0);
-            process.stalls.tick(now, write, process.applying_since);
+            let apply = process.applies.mailboxes.tick(process.stalls.stall_ticks());
+            process.stalls.tick(now, write, apply);
         }
         let process = self.nodes[node].process.as_mut();
         let verdict = process.and_then(|process| process.disk.tick(now));
@@ -314,77 +315,7 @@ impl World {
         for reply in done.created {
             reply.send(Ok(flotilla_raftstore::Answer::Accepted));
         }
-        self.start_workers(node);
-        Ok(())
-    }
-
-    fn apply_start(&mut self, node: usize) -> Result<(), Fatal> {
-        let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
-        let tasks = std::mem::take(&mut process.apply.queue);
-        process.applying_since = Some(self.now);
-        let outcome =
-            process.apply.worker.run_once(tasks).map(|done| process.apply.done = Some(done));
-        let entries = process.recording.take_applied();
-        let membership_callbacks = process.recording.take_membership_callbacks();
-        self.violations.extend(process.recording.take_violations());
-        let failures = process.apply.done.iter().flat_map(|done| &done.applied);
-        let failures = failures.flat_map(|(_, applied)| applied).filter(|a| a.failure.is_some());
-        self.counts.add_many("state machines failed at an entry", failures.count() as u64);
-        for entry in &entries {
-            let (group, position, commit) = (entry.group, entry.position, entry.commit);
-            self.trace
-                .print_details(|| format!("apply: group {group} {position:?} commit {commit}"));
-        }
-        self.note("apply", node, [entries.len() as u64, 0, 0]);
-        let full = self.nodes[node].engine.take_checkpoints();
-        self.counts.add_many("checkpoints of full tables", full);
-        if outcome.is_ok() {
-            self.note_members(node, &entries, &membership_callbacks);
-        }
-        let problems = self.invariants.applied(node, &self.nodes[node], entries);
-        self.violations.extend(problems);
-        self.record_recovered_groups();
-        if self.observe_regions(node) && self.plan.regions.is_some() {
-            // Any shard may own a child.
-            (0..self.config.shards).for_each(|shard| self.wake(node, shard));
-        }
-        outcome?;
-        self.check_promises(node);
-        let longest = if self.nodes[node].slow_engine_until > self.now {
-            (20 * self.plan.apply_max).max(300 * MILLIS)
-        } else {
-            self.plan.apply_max
-        };
-        let delay = self.rng.random_range(10 * MICROS..=longest);
-        let delay = delay + self.nodes[node].apply_hangs_until.saturating_sub(self.now);
-        self.work_after(delay, node, Work::ApplyDone);
-        Ok(())
-    }
-
-    fn apply_done(&mut self, node: usize) -> Result<(), Fatal> {
-        let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
-        let Some(done) = process.apply.done.take() else { return Ok(()) };
-        process.apply.busy = false;
-        process.applying_since = None;
-        for (_, list) in &done.applied {
-            for applied in list.iter().filter(|a| a.index > 0) {
-                process.applied.insert(applied.group, (applied.replica, applied.index));
-            }
-        }
-        let idle = process.destroys.is_empty();
-        process.destroys.extend(done.destroys);
-        let begins = idle && !process.destroys.is_empty();
-        for (reply, outcome) in done.replies {
-            reply.send(outcome);
-        }
-        for (shard, applied) in done.applied {
-            self.send_to_shard(node, shard, ShardMessage::Applied(applied));
-        }
-        self.hasten_sync(node);
-        if begins {
-            self.begin_destroy(node);
-        }
-        self.start_workers(node);
+        self.wake_log_writer(node);
         Ok(())
     }
 

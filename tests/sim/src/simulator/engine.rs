@@ -38,6 +38,8 @@ struct Inner {
     violations: Vec<String>,
     /// Checkpoints by the table above, since the last [`SimEngine::take_checkpoints`].
     checkpoints: u64,
+    /// Each bit says whether one of the next reads from memory needs the disk.
+    misses: u64,
 }
 
 /// One group's records. Writes are numbered from 1 within a group.
@@ -148,6 +150,19 @@ impl SimEngine {
         Ok(())
     }
 
+    /// Sets which of the next reads from memory need the disk: one for each bit, the lowest first.
+    pub fn set_misses(&self, misses: u64) {
+        self.inner.lock().misses = misses;
+    }
+
+    /// Whether this read from memory needs the disk.
+    pub fn next_misses(&self) -> bool {
+        let mut inner = self.inner.lock();
+        let misses = inner.misses & 1 == 1;
+        inner.misses >>= 1;
+        misses
+    }
+
     /// Counts a checkpoint by the table above.
     pub fn count_checkpoint(&self) {
         self.inner.lock().checkpoints += 1;
@@ -171,6 +186,12 @@ impl SimEngine {
     /// Makes the disk full, or frees space again.
     pub fn set_full(&self, full: bool) {
         self.inner.lock().full = full;
+    }
+
+    /// Whether a write would fail.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.inner.lock().full
     }
 
     /// Violations since the last call.

@@ -2,9 +2,9 @@
 //!
 //! 1. `swarm.rs` draws a plan from the seed: cluster, limits, faults and their rates.
 //! 2. `world.rs` holds the one event heap; `node.rs` a store with its disks and its process.
-//! 3. `effects.rs` runs one unit of work (a shard's round, a log write, an apply batch, a sync) and
-//!    carries out its effects, as the product's threads do; `sync.rs` and `destroy.rs` stand for the
-//!    threads that sync and destroy states.
+//! 3. `effects.rs` runs one unit of work (a shard's round, a log write) and carries out its effects, as
+//!    the product's threads do; `applies.rs`, `sync.rs` and `destroy.rs` stand for the threads that
+//!    apply, sync and destroy states.
 //! 4. `net.rs`, `disk.rs`, `engine.rs` and `clock.rs` simulate what the product gets from the
 //!    machine; `table.rs` puts the product's table over the simulated engine; `watched.rs` records
 //!    what the real KV state machine is given. `snapshots.rs` is the disk of snapshots and their
@@ -21,10 +21,11 @@
 //! 7. `run.rs` takes one seed from start to verdict; `sweep.rs` runs many, `counts.rs` sums up what
 //!    happened, `ledger.rs` keeps the sums of many runs.
 //!
-//! A log write, an apply batch and an engine sync each have two events: submitted, and done. A
+//! A log write and an engine sync each have two events: submitted, and done. A
 //! crash between them may or may not keep their effect.
 
 mod api;
+mod applies;
 mod calm;
 mod changes;
 pub mod clients;

@@ -1,8 +1,9 @@
 //! One simulated store: disks that survive crashes, and a process that does not.
 //!
-//! The process holds the product's own parts (shards, log writer, apply worker, KV state machine)
+//! The process holds the product's own parts (shards, log writer, mailboxes, KV state machine)
 //! and the queues between them, which the product's threads would serve.
 
+use super::applies::Applies;
 use super::codec;
 use super::disk::{CrashedLog, SimLog};
 use super::engine::SimEngine;
@@ -10,6 +11,7 @@ use super::older::StoreFolder;
 use super::planted;
 use super::snapshots::{Fetch, SimSnapshots};
 use super::starts::StartRecord;
+use super::swarm::Plan;
 use super::sync::Syncs;
 use super::table::SimBase;
 use super::watched::RecordingStateMachine;
@@ -17,13 +19,12 @@ use flotilla_kvserver::engine::{Engine, MemtableEngine};
 use flotilla_kvserver::kv::session::Pacer;
 use flotilla_kvserver::kv::{KvStateMachine, RegionMeta};
 use flotilla_kvserver::placement_agent::stale_replicas::Inquiries;
-use flotilla_raftstore::message::{Applied, ApplyTask, LogTask, Request, ShardMessage};
+use flotilla_raftstore::message::{Applied, LogTask, Request, ShardMessage};
 use flotilla_raftstore::snapshot::SnapshotRegistry;
 use flotilla_raftstore::{
-    ApplyDone, ApplyWorker, Completion, Config, DiskBudget, GroupId, GroupRecord, LogDone,
-    LogStore, LogWriter, Outcome, RecoveredGroup, ReplicaId, Reply, Shard, ShardConfig, Shortage,
-    SlowDiskDetector, SnapshotStore, SnapshotWorker, StallDetector, StateMachine, StoreId,
-    recover_groups,
+    Completion, Config, DiskBudget, GroupId, GroupRecord, LogDone, LogStore, LogWriter, Outcome,
+    RecoveredGroup, ReplicaId, Reply, Shard, ShardConfig, Shortage, SlowDiskDetector,
+    SnapshotStore, SnapshotWorker, StallDetector, StateMachine, StoreId, recover_groups,
 };
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
@@ -42,6 +43,10 @@ pub struct Node {
     pub snapshots: Arc<SimSnapshots>,
     /// Bytes of the table above the engine; 0 = no table.
     table_bytes_max: usize,
+    /// See [`Plan::apply_workers`].
+    apply_workers: Option<usize>,
+    /// Its turns of apply miss the caches, and end early.
+    has_rough_turns: bool,
     /// The process, while it runs.
     pub process: Option<Process>,
     /// Grows with every start. Events of an earlier incarnation are ignored.
@@ -54,6 +59,8 @@ pub struct Node {
     pub log_hangs_until: u64,
     /// The same for applies.
     pub apply_hangs_until: u64,
+    /// The same for long turns of apply alone.
+    pub long_turns_hang_until: u64,
     /// The process was asked to stop and will end soon.
     pub stopping: bool,
     /// Applies and syncs of the state machine are slow until then.
@@ -129,14 +136,12 @@ pub struct Process {
     pub disk: SlowDiskDetector,
     /// Notices log writes and applies that hang.
     pub stalls: StallDetector,
-    /// When the running apply began.
-    pub applying_since: Option<u64>,
     /// The replicas that ask whether they were removed.
     pub inquiries: Inquiries,
     /// Decides which ticks count for sessions.
     pub pacer: Pacer,
-    /// Its apply worker.
-    pub apply: Worker<ApplyWorker, ApplyTask, ApplyDone>,
+    /// Its mailboxes and apply workers.
+    pub applies: Applies,
     /// The product's snapshot threads.
     pub snapshots: SnapshotWorker,
     /// The limits that snapshot threads share.
@@ -202,19 +207,22 @@ impl Process {
 impl Node {
     /// A store with empty disks, switched off.
     #[must_use]
-    pub fn new(store: StoreId, table_bytes_max: usize) -> Self {
+    pub fn new(store: StoreId, plan: &Plan) -> Self {
         Node {
             store,
             log: Arc::default(),
             engine: Arc::default(),
             snapshots: Arc::default(),
-            table_bytes_max,
+            table_bytes_max: plan.table_bytes_max,
+            apply_workers: plan.apply_workers,
+            has_rough_turns: !plan.faults.is_empty(),
             process: None,
             incarnation: 0,
             paused_until: 0,
             slow_until: 0,
             log_hangs_until: 0,
             apply_hangs_until: 0,
+            long_turns_hang_until: 0,
             stopping: false,
             slow_engine_until: 0,
             full_until: 0,
@@ -258,7 +266,12 @@ impl Node {
         // Checkpoints of region creations do not count.
         self.engine.take_checkpoints();
         let engine = Arc::clone(&self.engine);
-        let recording = Arc::new(RecordingStateMachine::new(state_machine, engine));
+        let seed = seed ^ self.store.0 ^ self.incarnation.rotate_left(32);
+        let mut recording = RecordingStateMachine::new(state_machine, engine);
+        if self.apply_workers.is_some() {
+            recording.apply_by_group(self.has_rough_turns.then_some(seed));
+        }
+        let recording = Arc::new(recording);
         let log = Arc::clone(&self.log) as Arc<dyn LogStore>;
         let machine = Arc::clone(&recording) as Arc<dyn StateMachine>;
         let store = Arc::clone(&self.snapshots) as Arc<dyn SnapshotStore>;
@@ -273,12 +286,13 @@ impl Node {
         // What a start writes is durable before anything else happens.
         self.log.complete();
         let (mut shards, stalls) = (Vec::new(), StallDetector::new(config));
+        let applies = Applies::new(Arc::clone(&machine), self.apply_workers.unwrap_or(2));
         for shard in 0..config.shards {
             let parts = ShardConfig {
                 config: Arc::clone(config),
                 shard,
                 store: self.store,
-                seed: seed ^ self.store.0 ^ self.incarnation.rotate_left(32),
+                seed,
                 log: Arc::clone(&log),
             };
             let own = |g: &&RecoveredGroup| g.log.group.0 % config.shards as u64 == shard as u64;
@@ -286,6 +300,7 @@ impl Node {
             let mut shard = Shard::new(parts, groups).map_err(|e| e.to_string())?;
             shard.watch(Arc::clone(&machine));
             shard.follow_stalls(&stalls);
+            shard.follow_held_groups(Arc::clone(&applies.held));
             shards.push(ShardSlot { shard, inbox: Vec::new(), scheduled: false, stalled_until: 0 });
         }
         self.process = Some(Process {
@@ -293,10 +308,9 @@ impl Node {
             log: Worker::new(LogWriter::new(log)),
             disk: SlowDiskDetector::new(config),
             stalls,
-            applying_since: None,
             inquiries: Inquiries::default(),
             pacer: Pacer::default(),
-            apply: Worker::new(ApplyWorker::new(machine)),
+            applies,
             snapshots,
             traffic: SnapshotRegistry::new(config.snapshot_disk_bytes_max),
             room: Arc::default(),

@@ -84,6 +84,9 @@ pub struct Plan {
     pub sync_max: u64,
     /// An apply batch takes up to this long, in nanoseconds.
     pub apply_max: u64,
+    /// The apply workers of each store. `None`: the state machine takes one apply at a time, as those do
+    /// that do not apply by group.
+    pub apply_workers: Option<usize>,
     /// Clients of each group.
     pub clients: u64,
     /// A client waits up to this long between operations, in nanoseconds.
@@ -168,6 +171,7 @@ impl Plan {
             fault_duration: rng.random_range(20..50) * SECONDS,
             sync_max: *pick(rng, &[MILLIS / 2, 2 * MILLIS, 10 * MILLIS, 50 * MILLIS]),
             apply_max: *pick(rng, &[MILLIS / 5, MILLIS, 20 * MILLIS]),
+            apply_workers: [Some(4), Some(2), Some(2), Some(3), None][(seed % 5) as usize],
             clients: rng.random_range(2..=4),
             think_max: *pick(rng, &[40 * MILLIS, 200 * MILLIS, 600 * MILLIS]),
             table_bytes_max: *pick(rng, &[0, 0, 400, 4_000, 1 << 20]),

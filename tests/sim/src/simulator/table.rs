@@ -4,7 +4,9 @@ use super::engine::SimEngine;
 use bytes::Bytes;
 use flotilla_kvserver::engine::memtable::{Base, GroupCheckpoint, Throttle};
 use flotilla_kvserver::engine::moves::{RangeMove, origin, origins};
-use flotilla_kvserver::engine::{Change, Column, Engine, GroupChanges, KeyRange, View};
+use flotilla_kvserver::engine::{
+    Change, Column, Engine, GroupChanges, KeyRange, Order, View, Visitor,
+};
 use flotilla_raftstore::{Fatal, GroupId};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -83,6 +85,23 @@ impl Base for SimBase {
             }
         }
         Ok(())
+    }
+
+    fn get_cached(&self, group: GroupId, key: &[u8]) -> Result<Option<Option<Bytes>>, Fatal> {
+        (!self.engine.next_misses()).then(|| self.get(group, Column::Data, key)).transpose()
+    }
+
+    fn visit_cached(
+        &self,
+        group: GroupId,
+        range: (&[u8], &[u8]),
+        order: Order,
+        take: Visitor<'_>,
+    ) -> Result<bool, Fatal> {
+        match self.engine.next_misses() {
+            true => Ok(false),
+            false => self.visit(group, range, order, take).map(|()| true),
+        }
     }
 
     fn pin(&self, group: GroupId) -> Result<Box<dyn View + '_>, Fatal> {

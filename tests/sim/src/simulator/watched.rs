@@ -6,6 +6,7 @@ use flotilla_kvserver::kv::KvStateMachine;
 use flotilla_kvserver::kv::reshape::ReshapeCommand;
 use flotilla_kvserver::kv::stamp::decode_fence;
 use flotilla_kvserver::kv::txn::TxnCommand;
+use flotilla_raftstore::apply::{ByGroup, Lane, Resume, Unfinished, Wake};
 use flotilla_raftstore::message::NotifiedRole;
 use flotilla_raftstore::reshape::Reshape;
 use flotilla_raftstore::{
@@ -13,6 +14,8 @@ use flotilla_raftstore::{
     StateMachine,
 };
 use parking_lot::Mutex;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 use std::io::{Read, Write};
@@ -43,6 +46,52 @@ pub struct RecordingStateMachine {
     /// Memberships that the callback received.
     membership_callbacks: Mutex<Vec<GroupDesc>>,
     callbacks: Mutex<CallbackState>,
+    /// `None` if it takes one apply at a time.
+    turns: Option<Mutex<Turns>>,
+}
+
+/// How a scenario holds a group up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Hold {
+    /// Each of its turns parks it.
+    Parked,
+    /// Each of its entries needs a long turn.
+    Long,
+}
+
+/// What ends turns early.
+struct Turns {
+    /// Draws misses of the caches, and places at which a group stops.
+    rng: Option<SmallRng>,
+    held: BTreeMap<GroupId, Hold>,
+}
+
+impl Turns {
+    /// After how many entries `task` stops at the latest, if it does so early.
+    fn cut(&mut self, task: &GroupApply, lane: Lane) -> Option<(usize, Resume)> {
+        let parked = || Resume::Parked(Box::new(|wake: Wake| wake()));
+        match self.held.get(&task.group) {
+            Some(Hold::Parked) => Some((0, parked())),
+            Some(Hold::Long) => (lane != Lane::Long).then_some((0, Resume::Long)),
+            None => {
+                let rng = self.rng.as_mut()?;
+                let resume = match rng.random_range(0..24) {
+                    0 => parked(),
+                    1 => Resume::Long,
+                    2 | 3 => Resume::Yield,
+                    _ => return None,
+                };
+                Some((rng.random_range(0..task.entries.len()), resume))
+            }
+        }
+    }
+
+    /// One read in eight misses.
+    fn misses(&mut self) -> u64 {
+        self.rng
+            .as_mut()
+            .map_or(0, |rng| rng.random::<[u64; 3]>().iter().fold(!0, |all, it| all & it))
+    }
 }
 
 /// The state that the callbacks have reported, to check each new one against.
@@ -99,7 +148,27 @@ impl RecordingStateMachine {
     pub fn new(inner: Arc<KvStateMachine>, engine: Arc<SimEngine>) -> Self {
         let (applied, membership_callbacks, callbacks) =
             (Mutex::default(), Mutex::default(), Mutex::default());
-        RecordingStateMachine { inner, engine, applied, membership_callbacks, callbacks }
+        RecordingStateMachine {
+            inner,
+            engine,
+            applied,
+            membership_callbacks,
+            callbacks,
+            turns: None,
+        }
+    }
+
+    /// Lets it apply by group. With a `seed`, turns miss the caches and end early at random.
+    pub fn apply_by_group(&mut self, seed: Option<u64>) {
+        let rng = seed.map(SmallRng::seed_from_u64);
+        self.turns = Some(Mutex::new(Turns { rng, held: BTreeMap::new() }));
+    }
+
+    /// Holds `group` up, or ends that.
+    pub fn hold(&self, group: GroupId, how: Option<Hold>) {
+        let held = &mut self.turns.as_ref().expect("it applies by group").lock().held;
+        held.remove(&group);
+        held.extend(how.map(|how| (group, how)));
     }
 
     fn apply_and_note(&self, batch: &mut [GroupApply]) -> Result<(), Fatal> {
@@ -216,7 +285,45 @@ impl RecordingStateMachine {
     }
 }
 
+impl ByGroup for RecordingStateMachine {
+    fn apply_turn(&self, batch: &mut [GroupApply], lane: Lane) -> Result<Vec<Unfinished>, Fatal> {
+        if self.callbacks.lock().failure_due.is_some() {
+            return self.apply(batch).map(|()| Vec::new());
+        }
+        let mut turns = self.turns.as_ref().expect("it applies by group").lock();
+        let cuts: Vec<_> = batch.iter().map(|task| turns.cut(task, lane)).collect();
+        self.engine.set_misses(turns.misses());
+        drop(turns);
+        let mut passed = batch.to_vec();
+        for (task, cut) in passed.iter_mut().zip(&cuts) {
+            task.entries.truncate(cut.as_ref().map_or(usize::MAX, |(count, _)| *count));
+        }
+        passed.retain(|task| !task.entries.is_empty());
+        let left = self.inner.apply_turn(&mut passed, lane);
+        self.engine.set_misses(0);
+        self.note_applied(&passed);
+        let (mut left, mut passed) = (left?.into_iter().peekable(), passed.into_iter().peekable());
+        let unfinished = |(task, cut): (&mut GroupApply, Option<(usize, Resume)>)| {
+            let group = task.group;
+            if let Some(done) = passed.next_if(|done| done.group == group) {
+                (task.answers, task.failure) = (done.answers, done.failure);
+            }
+            let cut = cut.map(|(applied, resume)| Unfinished { group, applied, resume });
+            left.next_if(|left| left.group == group).or(cut)
+        };
+        Ok(batch.iter_mut().zip(cuts).filter_map(unfinished).collect())
+    }
+
+    fn is_leader_start_long(&self, group: GroupId) -> bool {
+        group.0.is_multiple_of(3) || self.inner.is_leader_start_long(group)
+    }
+}
+
 impl StateMachine for RecordingStateMachine {
+    fn by_group(&self) -> Option<&dyn ByGroup> {
+        self.turns.as_ref().map(|_| self as &dyn ByGroup)
+    }
+
     fn recovered(&self, group: GroupId) -> AppliedState {
         self.inner.recovered(group)
     }

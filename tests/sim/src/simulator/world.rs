@@ -46,10 +46,14 @@ pub enum Work {
     LogStart,
     /// The log write is durable.
     LogDone,
-    /// The apply worker applies its queue.
-    ApplyStart,
-    /// Its results are published.
-    ApplyDone,
+    /// This apply worker takes a turn.
+    ApplyTake(usize),
+    /// It runs the turn of this number.
+    ApplyRun(usize, u64),
+    /// It publishes the results.
+    ApplyDone(usize),
+    /// A group that was parked in apply is ready again.
+    ApplyWake(GroupId),
     /// The maintenance thread begins an engine sync, if it has begun just so many.
     SyncStart(u64),
     /// The sync is done.
@@ -226,9 +230,7 @@ impl World {
         World {
             config: Arc::new(plan.config.clone()),
             rng: SmallRng::seed_from_u64(plan.seed),
-            nodes: (1..=plan.stores)
-                .map(|store| Node::new(StoreId(store), plan.table_bytes_max))
-                .collect(),
+            nodes: (1..=plan.stores).map(|store| Node::new(StoreId(store), &plan)).collect(),
             net: Net::new(plan.network_conditions),
             clients: Clients::new(&plan, &regions),
             api: Api::default(),

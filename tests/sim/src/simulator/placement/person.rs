@@ -116,7 +116,7 @@ impl World {
         let address = record.map(|record| record.address).unwrap_or_default();
         self.nodes[wiped].down_until = NEVER;
         let node = self.nodes.len();
-        self.nodes.push(Node::new(StoreId(node as u64 + 1), self.plan.table_bytes_max));
+        self.nodes.push(Node::new(StoreId(node as u64 + 1), &self.plan));
         self.clocks.push(Clocks::default());
         self.log_bytes_received.push(0);
         self.clients.stores += 1;

@@ -10,6 +10,7 @@
 mod api;
 mod disks;
 mod failover;
+mod isolation;
 mod lost;
 mod members;
 mod merges;
@@ -127,6 +128,13 @@ pub const SCENARIOS: &[Scenario] = &[
         about: "a log write or an apply hangs: the store hands its leaders over, unless all stores hang",
         plan: stalls::plan,
         script: stalls::hand_over,
+        heals: true,
+    },
+    Scenario {
+        name: "isolation",
+        about: "groups are parked or in long turns: the others apply and keep their leaders",
+        plan: isolation::plan,
+        script: isolation::held_groups,
         heals: true,
     },
     Scenario {

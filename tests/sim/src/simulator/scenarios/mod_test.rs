@@ -103,6 +103,11 @@ fn a_stalled_store_hands_its_leaders_over() {
 }
 
 #[test]
+fn no_group_waits_for_the_apply_of_another() {
+    holds_in("isolation", 3);
+}
+
+#[test]
 fn false_refusals_break_no_promise() {
     holds("false-refusals");
 }
