@@ -25,6 +25,7 @@ mod failover;
 mod failover_reports;
 mod faults;
 mod full_disk;
+mod isolation_reports;
 mod kills;
 mod metrics;
 mod modules;
