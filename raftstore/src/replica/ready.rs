@@ -5,7 +5,7 @@
 //!    then drops its own copies and reads them from there.
 //! 2. A leader's messages are sent at once, unless this ready, or an earlier one that is not
 //!    durable yet, changes term or vote. All other messages are held until this and every earlier
-//!    ready is durable.
+//!    ready is durable. A follower's answer to a read confirms only its term, and waits only for that.
 //! 3. Term, vote and entries are written to the log in one write. The commit index causes no
 //!    write. It goes with entries now and then, so that a start replays without waiting for a leader.
 //! 4. Committed entries are scheduled for apply; confirmed reads wait until their index is applied.
@@ -19,7 +19,7 @@ use crate::log::GroupWrite;
 use crate::message::LogTask;
 use crate::transport::Envelope;
 use crate::types::{HardState, LogEntry, Nanos, StoreId};
-use raft::eraftpb::Entry;
+use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{ReadState, Ready, StateRole};
 use smallvec::SmallVec;
 
@@ -30,6 +30,10 @@ const READIES_MAX: usize = 4;
 /// How far the commit index grows before it is written with the next entries.
 const COMMIT_STEP: u64 = 16;
 
+/// So many answers to reads may overtake one log write. Each lets the leader send another append,
+/// which a follower whose disk hangs would have to keep.
+const EARLY_ANSWERS_MAX: u8 = 32;
+
 /// The log writes that belong to readies: which are not durable yet, and the last term and vote.
 pub(crate) struct LogWrites {
     /// Numbers of the readies, ascending; 0 = the group's creation.
@@ -38,12 +42,14 @@ pub(crate) struct LogWrites {
     last_vote_ready: u64,
     /// As last handed to the log writer.
     last_hard_state: HardState,
+    /// The answers to reads that were not held since a write last became durable.
+    early_answers: u8,
 }
 
 impl LogWrites {
     pub(super) fn new(hard_state: HardState) -> Self {
         let (unpersisted, last_vote_ready) = (SmallVec::new(), 0);
-        LogWrites { unpersisted, last_vote_ready, last_hard_state: hard_state }
+        LogWrites { unpersisted, last_vote_ready, last_hard_state: hard_state, early_answers: 0 }
     }
 
     /// The group's creation is being written to the log. No message may leave before it is durable.
@@ -89,6 +95,16 @@ impl LogWrites {
 
     pub(super) fn is_persisted(&self, number: u64) -> bool {
         !self.unpersisted.contains(&number)
+    }
+
+    /// Takes the answers to reads out of a follower's `messages`. Its term must be durable.
+    fn take_early_answers(&mut self, messages: &mut Vec<Message>) -> Vec<Message> {
+        let is_early = |message: &mut Message| {
+            let is_early = self.early_answers < EARLY_ANSWERS_MAX && answers_read(message);
+            self.early_answers += u8::from(is_early);
+            is_early
+        };
+        messages.extract_if(.., is_early).collect()
     }
 
     /// Notes term and vote of the ready. Returns whether they have changed.
@@ -153,7 +169,7 @@ impl Replica {
         let vote_changed = self.log_writes.note_vote(&ready);
         let entries = log_entries(ready.take_entries());
         let messages = ready.take_messages();
-        let persisted_messages = ready.take_persisted_messages();
+        let mut persisted_messages = ready.take_persisted_messages();
         let read_states = ready.take_read_states();
         let committed = ready.take_committed_entries();
         let install = install.then(|| self.install_write(number, round));
@@ -165,10 +181,16 @@ impl Replica {
         // 2. Messages. The only voter of a group becomes leader before its own vote is durable.
         let vote_unpersisted = !self.log_writes.is_persisted(self.log_writes.last_vote_ready);
         crate::planted!("sole_voter_sends_early", let vote_unpersisted = false);
-        let Replica { core, lease, outbox, .. } = self;
+        let Replica { core, lease, outbox, log_writes, .. } = self;
+        let is_term_durable = !(vote_changed || vote_unpersisted);
+        let is_writing = !(entries.is_empty() && log_writes.all_persisted());
+        if is_term_durable && is_writing && persisted_messages.iter().any(answers_read) {
+            let early = log_writes.take_early_answers(&mut persisted_messages);
+            outbox.send(core, lease, early, time, |to, sent| round.send(to, sent));
+        }
         let mut held = Vec::with_capacity(persisted_messages.len());
         outbox.send(core, lease, persisted_messages, time, |to, sent| held.push((to, sent)));
-        if vote_changed || vote_unpersisted {
+        if !is_term_durable {
             outbox.send(core, lease, messages, time, |to, sent| held.push((to, sent)));
         } else {
             outbox.send(core, lease, messages, time, |to, sent| round.send(to, sent));
@@ -216,6 +238,7 @@ impl Replica {
 
     /// Every ready up to `number` is durable.
     pub(crate) fn on_persisted(&mut self, number: u64) {
+        self.log_writes.early_answers = 0;
         let unpersisted = &mut self.log_writes.unpersisted;
         unpersisted.drain(..unpersisted.iter().take_while(|n| **n <= number).count());
         if number > 0 {
@@ -223,6 +246,10 @@ impl Replica {
             self.installs.persisted(number);
         }
     }
+}
+
+fn answers_read(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgHeartbeatResponse && !message.context.is_empty()
 }
 
 /// A new vector: `collect` would reuse the larger allocation of raft-rs and then shrink it, which
