@@ -112,6 +112,13 @@ impl Process {
         Process { name, program, release: None, args, variables, cores, log, running: None }
     }
 
+    /// From the next start on, it runs on `disk`.
+    pub fn set_disk(&mut self, disk: &FaultyDisk) {
+        for (name, value) in disk.variables() {
+            self.set_variable(name, &value.to_string_lossy());
+        }
+    }
+
     /// From the next start on, it has this core count.
     pub fn set_cores(&mut self, cores: usize) {
         self.cores = cores;

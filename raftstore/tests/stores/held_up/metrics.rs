@@ -268,7 +268,9 @@ fn every_metric_moves_and_is_on_the_page() {
         watcher.join().unwrap();
         outcome.unwrap();
     });
-    let moves = moves.into_inner();
+    // Only a state machine with `ByGroup` has held groups.
+    let mut moves = Moves { first: Vec::new(), ..moves.into_inner() };
+    super::parked::park_a_group(|store| moves.look(std::slice::from_ref(store)));
     let still: Vec<_> = moves.most.iter().filter(|(_, most)| **most == 0.0).collect();
     assert!(still.is_empty(), "these never moved: {still:?}");
     let names: BTreeSet<String> = moves.most.into_keys().collect();

@@ -3,4 +3,5 @@
 
 mod harness;
 mod metrics;
+mod parked;
 mod slow_disk;

@@ -2,7 +2,6 @@
 //! preloaded in front of the system calls. It is compiled with the machine's C compiler, which the
 //! build of RocksDB needs, too.
 
-use crate::process::Process;
 use rustix::fs::{Advice, fadvise};
 use std::ffi::OsStr;
 use std::fs;
@@ -21,7 +20,7 @@ const SECTOR: &str = "sector";
 const UNSYNCED: &str = "unsynced";
 const LOST: &str = "lost";
 
-/// A disk with faults, for processes that are started with [`Process::start_on`], or [attached](Self::attach).
+/// A disk with faults, for processes that are started with [`crate::process::Process::start_on`], or after `set_disk`.
 #[derive(Debug)]
 pub struct FaultyDisk {
     library: PathBuf,
@@ -49,13 +48,6 @@ impl FaultyDisk {
         let words = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{compiler:?}: {words}");
         FaultyDisk { library, faults_dir }
-    }
-
-    /// From its next start on, `process` runs on this disk.
-    pub fn attach(&self, process: &mut Process) {
-        for (name, value) in self.variables() {
-            process.set_variable(name, &value.to_string_lossy());
-        }
     }
 
     /// Delays every read of an SST file from now on. The reads of several threads overlap.

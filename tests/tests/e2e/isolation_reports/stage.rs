@@ -45,7 +45,7 @@ impl Stage {
         // Placement has a process of its own, so that the faulty disk does not affect it.
         let mut cluster = Cluster::new(Options { stores, regions: 1, ..Options::separate() });
         let disk = FaultyDisk::new(&cluster.dir().join("disk"));
-        disk.attach(cluster.store(SLOW));
+        cluster.store(SLOW).set_disk(&disk);
         cluster.placement().start();
         cluster.start_stores();
         cluster.wait_serving().await;

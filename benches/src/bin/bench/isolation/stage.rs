@@ -62,7 +62,7 @@ impl Stage {
         let disk = FaultyDisk::new(cluster.dir());
         for index in cluster.store_indexes() {
             cluster.store(index).set_cores(cores::MANY);
-            disk.attach(cluster.store(index));
+            cluster.store(index).set_disk(&disk);
         }
         cluster.placement().start();
         cluster.start_stores();
