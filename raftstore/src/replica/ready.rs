@@ -30,9 +30,10 @@ const READIES_MAX: usize = 4;
 /// How far the commit index grows before it is written with the next entries.
 const COMMIT_STEP: u64 = 16;
 
-/// So many answers to reads may overtake one log write. Each lets the leader send another append,
-/// which a follower whose disk hangs would have to keep.
-const EARLY_ANSWERS_MAX: u8 = 32;
+/// Answers to reads overtake at most so many log writes, and only for so many ticks. Each answer lets
+/// the leader send another append, and a follower whose disk hangs must not count as active.
+const OVERTAKEN_WRITES_MAX: usize = 32;
+const OVERTAKING_TICKS: u8 = 2;
 
 /// The log writes that belong to readies: which are not durable yet, and the last term and vote.
 pub(crate) struct LogWrites {
@@ -42,14 +43,12 @@ pub(crate) struct LogWrites {
     last_vote_ready: u64,
     /// As last handed to the log writer.
     last_hard_state: HardState,
-    /// The answers to reads that were not held since a write last became durable.
-    early_answers: u8,
 }
 
 impl LogWrites {
     pub(super) fn new(hard_state: HardState) -> Self {
         let (unpersisted, last_vote_ready) = (SmallVec::new(), 0);
-        LogWrites { unpersisted, last_vote_ready, last_hard_state: hard_state, early_answers: 0 }
+        LogWrites { unpersisted, last_vote_ready, last_hard_state: hard_state }
     }
 
     /// The group's creation is being written to the log. No message may leave before it is durable.
@@ -97,14 +96,9 @@ impl LogWrites {
         !self.unpersisted.contains(&number)
     }
 
-    /// Takes the answers to reads out of a follower's `messages`. Its term must be durable.
-    fn take_early_answers(&mut self, messages: &mut Vec<Message>) -> Vec<Message> {
-        let is_early = |message: &mut Message| {
-            let is_early = self.early_answers < EARLY_ANSWERS_MAX && answers_read(message);
-            self.early_answers += u8::from(is_early);
-            is_early
-        };
-        messages.extract_if(.., is_early).collect()
+    /// Whether the writes advance fast enough that answers to reads need not wait for them.
+    fn may_be_overtaken(&self, core: &Core) -> bool {
+        self.unpersisted.len() <= OVERTAKEN_WRITES_MAX && core.write_ticks < OVERTAKING_TICKS
     }
 
     /// Notes term and vote of the ready. Returns whether they have changed.
@@ -184,8 +178,12 @@ impl Replica {
         let Replica { core, lease, outbox, log_writes, .. } = self;
         let is_term_durable = !(vote_changed || vote_unpersisted);
         let is_writing = !(entries.is_empty() && log_writes.all_persisted());
-        if is_term_durable && is_writing && persisted_messages.iter().any(answers_read) {
-            let early = log_writes.take_early_answers(&mut persisted_messages);
+        if is_term_durable
+            && is_writing
+            && persisted_messages.iter().any(answers_read)
+            && log_writes.may_be_overtaken(core)
+        {
+            let early = persisted_messages.extract_if(.., |sent| answers_read(sent)).collect();
             outbox.send(core, lease, early, time, |to, sent| round.send(to, sent));
         }
         let mut held = Vec::with_capacity(persisted_messages.len());
@@ -238,7 +236,7 @@ impl Replica {
 
     /// Every ready up to `number` is durable.
     pub(crate) fn on_persisted(&mut self, number: u64) {
-        self.log_writes.early_answers = 0;
+        self.core.write_ticks = 0;
         let unpersisted = &mut self.log_writes.unpersisted;
         unpersisted.drain(..unpersisted.iter().take_while(|n| **n <= number).count());
         if number > 0 {

@@ -67,7 +67,7 @@ fn a_new_leader_reads_once_it_has_committed_in_its_term() {
 }
 
 #[test]
-fn a_follower_confirms_some_reads_during_a_log_write_but_none_before_its_term_is_durable() {
+fn a_follower_confirms_reads_during_a_short_log_write_but_none_before_its_term_is_durable() {
     // The disk hangs, so only the messages that do not wait for it leave.
     let sends = |voter: &mut Voter, message: Message| -> usize {
         let round = voter.shard.round(vec![delivery(&message)], Nanos(voter.now)).unwrap();
@@ -81,7 +81,13 @@ fn a_follower_confirms_some_reads_during_a_log_write_but_none_before_its_term_is
     let mut append = message(MessageType::MsgAppend, 2, 5);
     append.entries.push(Entry { index: 1, term: 5, ..Entry::default() });
     assert_eq!(sends(&mut voter, append), 0);
-    assert_eq!((0..100).map(|_| sends(&mut voter, read(5))).sum::<usize>(), 32);
+    let read_and_tick = |()| {
+        let sent = sends(&mut voter, read(5));
+        voter.now += 100_000_000;
+        voter.shard.round(vec![ShardMessage::Tick], Nanos(voter.now)).unwrap();
+        sent
+    };
+    assert_eq!([(); 4].map(read_and_tick), [1, 1, 0, 0]);
 
     let mut voter = Voter::following();
     assert_eq!([TERM, TERM].map(|term| sends(&mut voter, read(term))), [0, 0]);
