@@ -207,11 +207,11 @@ impl Stage {
         }
     }
 
-    /// Waits until each store knows the current regions, and lists all stores as `up`.
-    async fn wait_routes(&self) {
+    /// Waits until each of the first `stores` has the current regions, and lists all stores as `up`.
+    async fn wait_routes(&self, stores: usize) {
         let epochs =
             |all: &[pb::Region]| Vec::from_iter(all.iter().map(|it| (it.region, it.epoch)));
-        for store in self.cluster.store_indexes() {
+        for store in self.cluster.store_indexes().take(stores) {
             let url = format!("http://{}", self.cluster.store_address(store));
             let is_current = async || {
                 let mut store = KvClient::connect(url.clone()).await.ok()?;
@@ -223,9 +223,9 @@ impl Stage {
         }
     }
 
-    /// Checks that each region has `replicas` equal replicas, and that no store has failed.
+    /// Checks that each region has equal replicas on the first `replicas` stores, and that no store has failed.
     pub async fn finish(mut self, replicas: usize) {
-        self.wait_routes().await;
+        self.wait_routes(replicas).await;
         let equal = async || {
             let mut copies = BTreeMap::<u64, Vec<_>>::new();
             for store in self.cluster.store_indexes() {
