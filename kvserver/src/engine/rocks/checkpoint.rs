@@ -312,6 +312,11 @@ impl Base for RocksBase {
     }
 
     fn snapshot(&self, _group: GroupId) -> Option<Box<dyn BaseSnapshot + '_>> {
+        // When a snapshot ends, RocksDB rewrites ingested files of the last level. If such a compaction
+        // meets a damaged block, it stops the store.
+        if self.engine.is_damaged() {
+            return None;
+        }
         Some(Box::new(RocksSnapshot(self.engine.pinned())))
     }
 
