@@ -26,10 +26,15 @@ pub struct ApplyDone {
 }
 
 impl ApplyDone {
-    fn note(&mut self, shard: usize, note: Applied) {
+    /// `groups` is the size of the turn.
+    fn note(&mut self, shard: usize, note: Applied, groups: usize) {
         match self.applied.iter_mut().find(|(known, _)| *known == shard) {
             Some((_, list)) => list.push(note),
-            None => self.applied.push((shard, vec![note])),
+            None => {
+                let mut list = Vec::with_capacity(groups);
+                list.push(note);
+                self.applied.push((shard, list));
+            }
         }
     }
 }
@@ -171,6 +176,8 @@ impl Turn {
     ) -> Result<(ApplyDone, TurnEnd), Fatal> {
         let Turn { batch, covers, unfinished, mut done, mut end, .. } = self;
         let (mut batch, mut unfinished) = (batch.into_iter(), unfinished.into_iter().peekable());
+        let groups = covers.len();
+        done.replies.reserve(covers.iter().flat_map(|cover| &cover.callers).map(Vec::len).sum());
         for mut cover in covers {
             let (group, mut index, mut failure) = (cover.group, 0, None);
             let is_next = batch.as_slice().first().is_some_and(|apply| apply.group == group);
@@ -203,7 +210,7 @@ impl Turn {
             let note = Applied { group, replica, index, bytes, destroyed, failure };
             match destroyed {
                 true => done.destroys.push((shard, note)),
-                false => done.note(shard, note),
+                false => done.note(shard, note, groups),
             }
             if is_done {
                 end.done.push(group);

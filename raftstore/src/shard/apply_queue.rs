@@ -45,6 +45,11 @@ impl Shard {
     #[inline]
     pub(super) fn exceeds_held_share(&self, group: GroupId) -> bool {
         crate::planted!("held_groups_fill_apply_queue", return false);
+        self.held.count() > 0 && self.has_part_of_full_share(group)
+    }
+
+    #[cold]
+    fn has_part_of_full_share(&self, group: GroupId) -> bool {
         let share = self.parts.config.shard_apply_bytes_max() / 2;
         self.apply_bytes >= share && self.held.contains(group) && {
             let held = self.held.list();
