@@ -44,7 +44,7 @@ const KNOWN: [(&str, Stage); 30] = [
     ("flotilla_kvserver::directory::", Stage::Service),
     ("flotilla_raftstore::completion::", Stage::Service),
     ("flotilla_raftstore::apply::", Stage::Apply),
-    ("flotilla_raftstore::runtime::threads::Applier ", Stage::Apply),
+    ("flotilla_raftstore::runtime::applier::", Stage::Apply),
     ("flotilla_raftstore::log::writer::", Stage::Log),
     ("flotilla_raftstore::log::engine::", Stage::Log),
     ("flotilla_raftstore::log::rocks::", Stage::Log),
