@@ -26,13 +26,6 @@ pub(super) fn message(kind: MessageType, from: u64, term: u64) -> Message {
     message
 }
 
-pub(super) fn delivery(message: &Message) -> ShardMessage {
-    let payload = Payload::Raft { bytes: codec::encode(message, None), bulk: false };
-    let (sender, to) = (ReplicaId(message.from), ReplicaId(message.to));
-    let envelopes = vec![Envelope { group: GROUP, from: sender, to, payload }];
-    ShardMessage::Deliver { from: StoreId(message.from), envelopes }
-}
-
 fn open(log: &Arc<dyn LogStore>) -> Shard {
     let groups = log.load().expect("a log in memory is readable");
     let recovered = |log: GroupLog| RecoveredGroup {
@@ -94,7 +87,13 @@ impl Voter {
     }
 
     pub(super) fn hear(&mut self, message: Message) -> Vec<Message> {
-        self.work(vec![delivery(&message)])
+        let (from, payload) = (
+            StoreId(message.from),
+            Payload::Raft { bytes: codec::encode(&message, None), bulk: false },
+        );
+        let (sender, to) = (ReplicaId(message.from), ReplicaId(message.to));
+        let envelopes = vec![Envelope { group: GROUP, from: sender, to, payload }];
+        self.work(vec![ShardMessage::Deliver { from, envelopes }])
     }
 
     fn term(&self) -> u64 {
