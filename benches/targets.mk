@@ -97,7 +97,7 @@ bench-failover-peers: build ## the same beside etcd, which it builds with Go (45
 	@scripts/deps-peers '$(BIN)/peers'
 	$(BIN)/bench failover --etcd '$(BIN)/peers/etcd' $(FAILOVER_FLAGS)
 
-bench-isolation: build ## how much one client's work delays other regions, with a slow disk (3 minutes)
+bench-isolation: build ## how much one client's work delays other regions, with a slow disk
 	$(BIN)/bench isolation $(ISOLATION_FLAGS)
 
 bench-sick: build faults-python java ## errors and waits of clients while one machine is sick, beside etcd; needs root (20 minutes)
