@@ -37,6 +37,8 @@ pub(crate) struct Core {
     pub(crate) frozen: bool,
     /// Its committed entries have had a gap (I1). Nothing more is scheduled for apply.
     pub(super) has_gap: bool,
+    /// The ticks for which no log write has ended, although one was running.
+    pub(super) write_ticks: u8,
     /// The leader's commit index at the last tick.
     pub(super) commit_at_last_tick: Option<u64>,
     /// The last term in which this leader had raft-rs transfer its leadership.
@@ -73,6 +75,7 @@ impl Core {
             removed: false,
             frozen: false,
             has_gap: false,
+            write_ticks: 0,
             commit_at_last_tick: None,
             transfer_term: 0,
             leader_missing_at: None,

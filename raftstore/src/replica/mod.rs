@@ -225,6 +225,8 @@ impl Replica {
             }
         }
         self.core.ticks += 1;
+        let is_writing = !self.log_writes.all_persisted();
+        self.core.write_ticks = self.core.write_ticks.saturating_add(u8::from(is_writing));
         self.ticked = true;
         self.proposals.expire(time.now, self.core.group());
         self.reads.tick(time.now, self.core.group());

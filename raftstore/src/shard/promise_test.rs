@@ -26,6 +26,13 @@ pub(super) fn message(kind: MessageType, from: u64, term: u64) -> Message {
     message
 }
 
+pub(super) fn delivery(message: &Message) -> ShardMessage {
+    let payload = Payload::Raft { bytes: codec::encode(message, None), bulk: false };
+    let (sender, to) = (ReplicaId(message.from), ReplicaId(message.to));
+    let envelopes = vec![Envelope { group: GROUP, from: sender, to, payload }];
+    ShardMessage::Deliver { from: StoreId(message.from), envelopes }
+}
+
 fn open(log: &Arc<dyn LogStore>) -> Shard {
     let groups = log.load().expect("a log in memory is readable");
     let recovered = |log: GroupLog| RecoveredGroup {
@@ -87,13 +94,7 @@ impl Voter {
     }
 
     pub(super) fn hear(&mut self, message: Message) -> Vec<Message> {
-        let (from, payload) = (
-            StoreId(message.from),
-            Payload::Raft { bytes: codec::encode(&message, None), bulk: false },
-        );
-        let (sender, to) = (ReplicaId(message.from), ReplicaId(message.to));
-        let envelopes = vec![Envelope { group: GROUP, from: sender, to, payload }];
-        self.work(vec![ShardMessage::Deliver { from, envelopes }])
+        self.work(vec![delivery(&message)])
     }
 
     fn term(&self) -> u64 {

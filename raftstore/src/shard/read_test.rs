@@ -1,9 +1,9 @@
-use super::promise_tests::{GROUP, OVER, Voter, message};
+use super::promise_tests::{GROUP, OVER, Voter, delivery, message};
 use super::*;
 use crate::completion::{Answer, OnceCompletion, Outcome};
 use crate::message::{Applied, ReadMode, Request, ShardMessage};
-use crate::types::ReplicaId;
-use raft::eraftpb::{Message, MessageType};
+use crate::types::{Nanos, ReplicaId};
+use raft::eraftpb::{Entry, Message, MessageType};
 use std::sync::mpsc;
 
 const TERM: u64 = 6;
@@ -64,4 +64,31 @@ fn a_new_leader_reads_once_it_has_committed_in_its_term() {
     assert!(outcome.try_recv().is_err(), "no quorum was asked");
     confirm(&mut voter, &sent);
     assert_eq!(outcome.try_recv().expect("an answer"), Ok(Answer::ReadReady));
+}
+
+#[test]
+fn a_follower_confirms_reads_during_a_short_log_write_but_none_before_its_term_is_durable() {
+    // The disk hangs, so only the messages that do not wait for it leave.
+    let sends = |voter: &mut Voter, message: Message| -> usize {
+        let round = voter.shard.round(vec![delivery(&message)], Nanos(voter.now)).unwrap();
+        round.sends.into_iter().map(|(_, envelopes)| envelopes.len()).sum()
+    };
+    let read = |term| {
+        let context = 7_u64.to_le_bytes().to_vec().into();
+        Message { context, ..message(MessageType::MsgHeartbeat, 2, term) }
+    };
+    let mut voter = Voter::following();
+    let mut append = message(MessageType::MsgAppend, 2, 5);
+    append.entries.push(Entry { index: 1, term: 5, ..Entry::default() });
+    assert_eq!(sends(&mut voter, append), 0);
+    let read_and_tick = |()| {
+        let sent = sends(&mut voter, read(5));
+        voter.now += 100_000_000;
+        voter.shard.round(vec![ShardMessage::Tick], Nanos(voter.now)).unwrap();
+        sent
+    };
+    assert_eq!([(); 4].map(read_and_tick), [1, 1, 0, 0]);
+
+    let mut voter = Voter::following();
+    assert_eq!([TERM, TERM].map(|term| sends(&mut voter, read(term))), [0, 0]);
 }
