@@ -11,7 +11,8 @@
 //!    candidate may have ignored earlier. So the votes do not split, and a candidate with a short
 //!    log delays nobody.
 //! 4. With five or more voters, two candidates can still both win the pre-vote. If the better one has
-//!    not won the vote by its next tick, it asks again.
+//!    not won the vote by its next tick, it asks again. If its rival can still win, it waits for one
+//!    more tick: its new term would depose a rival that has just won.
 //!
 //! A leader that hears no quorum may still be heard, for example behind a firewall. From feature level 5
 //! on it steps down after the shortest election timeout, and asks for pre-votes once. Its followers take
@@ -43,6 +44,8 @@ pub(super) struct Suspicion {
     is_counted: bool,
     /// The leader has stepped down. Its last appends may still arrive, and do not end the suspicion.
     is_certain: bool,
+    /// Another candidate has asked for votes since the last tick.
+    has_rival: bool,
 }
 
 impl Suspicion {
@@ -55,6 +58,7 @@ impl Suspicion {
             is_due,
             is_counted: false,
             is_certain: false,
+            has_rival: false,
         }
     }
 }
@@ -85,6 +89,13 @@ fn is_better_successor(core: &Core, request: &Message) -> bool {
     let own_log = (core.log().last_term(), core.log().last_index());
     Claim::new(core, core.me.replica, own_log)
         > Claim::new(core, ReplicaId(request.from), (request.log_term, request.index))
+}
+
+/// Whether this candidate has so many votes that no rival gets a quorum without the failed leader.
+fn blocks_rivals(core: &Core) -> bool {
+    let tracker = core.raw.raft.prs();
+    let (granted, voters) = (tracker.tally_votes().0, tracker.conf().voters().ids().iter().count());
+    granted + raft::majority(voters) >= voters
 }
 
 impl Replica {
@@ -142,7 +153,8 @@ impl Replica {
         self.suspicion.take_if(|suspicion| suspicion.ticks_left == 0);
         if let Some(suspicion) = self.suspicion.as_mut().filter(|_| !vote_withheld) {
             suspicion.ticks_left -= 1;
-            (suspicion.requests, suspicion.is_due) = (0, true);
+            let waits = std::mem::take(&mut suspicion.has_rival) && !blocks_rivals(&self.core);
+            (suspicion.requests, suspicion.is_due) = (0, !waits);
         }
     }
 
@@ -224,7 +236,8 @@ impl Replica {
         let (core, raft) = (&self.core, &self.core.raw.raft);
         let is_rival = raft.state == StateRole::Candidate && request.term == raft.term;
         if is_rival && core.has_fast_failover() && is_better_successor(core, request) {
-            self.suspicion = Some(Box::new(Suspicion::new(core, false)));
+            let suspicion = Suspicion { has_rival: true, ..Suspicion::new(core, false) };
+            self.suspicion = Some(Box::new(suspicion));
         }
     }
 }

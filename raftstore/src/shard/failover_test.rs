@@ -11,7 +11,11 @@ use raft::eraftpb::{Entry, Message};
 
 /// A follower of replica 2 at feature level 4, whom no promise binds.
 fn follower() -> Voter {
-    let mut voter = Voter::following();
+    follower_among(3)
+}
+
+fn follower_among(voters: u64) -> Voter {
+    let mut voter = Voter::following_among(voters);
     voter.now += OVER;
     voter.shard.raise_feature_level(4);
     voter.hear(message(MessageType::MsgHeartbeat, 2, 5));
@@ -84,6 +88,24 @@ fn a_candidate_with_a_short_log_is_asked_for_its_own_vote() {
     refuse(&mut voter, 2);
     let sent = voter.hear(message(MsgRequestPreVote, 3, 6));
     assert!(asks(&sent) && !grants(&sent), "{sent:?}");
+}
+
+#[test]
+fn the_better_candidate_gives_a_rival_that_can_still_win_one_more_tick() {
+    // Of five voters, replica 2 has failed. Replica 3 needs the votes of both 4 and 5.
+    for (has_second_vote, expected) in [(true, [true, true]), (false, [false, true])] {
+        let mut voter = follower_among(5);
+        let entries = vec![Entry { index: 1, term: 5, ..Entry::default() }].into();
+        voter.hear(Message { entries, ..message(MessageType::MsgAppend, 2, 5) });
+        refuse(&mut voter, 2);
+        voter.hear(message(MsgRequestPreVoteResponse, 4, 6));
+        voter.hear(message(MsgRequestPreVoteResponse, 5, 6));
+        voter.hear(message(MessageType::MsgRequestVote, 3, 6));
+        if has_second_vote {
+            voter.hear(message(MessageType::MsgRequestVoteResponse, 4, 6));
+        }
+        assert_eq!([(); 2].map(|()| asks(&voter.work(vec![ShardMessage::Tick]))), expected);
+    }
 }
 
 #[test]

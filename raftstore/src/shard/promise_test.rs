@@ -13,7 +13,7 @@ pub(super) const GROUP: GroupId = GroupId(1);
 /// After this time a promise has expired, with the configuration of these tests.
 pub(super) const OVER: u64 = 900_000_000;
 
-/// Replica 1 of three, with its disk. The tests simulate the others.
+/// Replica 1, with its disk. The tests simulate the others.
 pub(super) struct Voter {
     log: Arc<dyn LogStore>,
     pub(super) shard: Shard,
@@ -56,6 +56,11 @@ impl Voter {
 
     /// A follower in term 5, which has just heard from its leader, replica 2.
     pub(super) fn following() -> Voter {
+        Voter::following_among(3)
+    }
+
+    /// The same in a Raft group of `voters`.
+    pub(super) fn following_among(voters: u64) -> Voter {
         let log: Arc<dyn LogStore> = MemoryLog::new();
         let mut voter = Voter::over(log);
         let member = |id| ReplicaDesc {
@@ -63,8 +68,8 @@ impl Voter {
             store: StoreId(id),
             role: ReplicaRole::Voter,
         };
-        let record =
-            GroupRecord::new(GroupDesc::new(GROUP, (1..=3).map(member).collect()), ReplicaId(1));
+        let desc = GroupDesc::new(GROUP, (1..=voters).map(member).collect());
+        let record = GroupRecord::new(desc, ReplicaId(1));
         let reply = OnceCompletion::reply(|created| drop(created.unwrap()));
         let create = Request::CreateGroup { record, reply };
         voter.work(vec![ShardMessage::Requests(vec![create])]);
