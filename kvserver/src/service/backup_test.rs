@@ -165,6 +165,26 @@ async fn a_change_of_an_epoch_fails_the_attempt_and_names_the_region() {
 }
 
 #[tokio::test]
+async fn a_region_whose_apply_is_held_fails_the_attempt_and_is_named() {
+    let mut setup = Setup::start().await;
+    setup.backup.timeouts.pause = Duration::from_secs(5);
+    setup.pause(1).await;
+    let latch = setup.fixture.machine.engine().view(GroupId(2));
+    let (reply, outcome) = oneshot_reply();
+    let command = ReshapeCommand { epoch: EPOCH, step: Step::Decline }.encode();
+    setup.fixture.store.propose(GroupId(2), command, reply);
+    let started = Instant::now();
+    while setup.fixture.store.held_groups().list() != [GroupId(2)] {
+        assert!(started.elapsed() < Duration::from_secs(60));
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let status = setup.backup.capture(about(1)).await.unwrap_err();
+    assert!(status.message().starts_with("region 2 has missed the barrier"), "{status}");
+    drop(latch);
+    outcome.await.unwrap().unwrap();
+}
+
+#[tokio::test]
 async fn pages_begin_at_any_key_and_have_the_sessions_of_their_records() {
     let setup = Setup::start().await;
     let value = "v".repeat(600 << 10);
