@@ -125,6 +125,9 @@ fn comes_anew(path: &Path, table: usize, bad: u64) -> Result<(), Fatal> {
     let others = GROUPS.into_iter().filter(|group| *group != bad);
     {
         let engine = open_rocks(path, table).unwrap();
+        // Without a memtable each read takes a snapshot, whose end makes RocksDB rewrite a new file.
+        // That compaction would nearly always meet the damage first.
+        engine.pause_compactions(table == 0).unwrap();
         let machine = KvStateMachine::new(Arc::clone(&engine)).unwrap();
         assert_eq!(RocksEngine::damage(path), None);
         let error = read(&*engine, bad).unwrap_err();
