@@ -61,7 +61,7 @@ fn await_hibernation(world: &mut World) -> ScenarioResult {
     })
 }
 
-fn resume_clients(world: &mut World) {
+pub(super) fn resume_clients(world: &mut World) {
     world.clients.closed = false;
     (0..world.clients.count()).for_each(|client| world.after(MILLIS, Event::NextOperation(client)));
 }

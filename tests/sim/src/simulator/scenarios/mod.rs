@@ -19,6 +19,7 @@ mod older;
 mod outages;
 mod partitions;
 mod placement;
+mod priorities;
 #[cfg(feature = "mutants")]
 mod real;
 mod regions;
@@ -121,6 +122,13 @@ pub const SCENARIOS: &[Scenario] = &[
         about: "leaders of busy and of hibernating groups are killed or fall silent: a successor leads in time",
         plan: failover::plan,
         script: failover::in_time,
+        heals: true,
+    },
+    Scenario {
+        name: "priorities",
+        about: "the preferred voter is killed: the next one leads, and priority 0 only as a last resort",
+        plan: failover::one_group_plan,
+        script: priorities::successors,
         heals: true,
     },
     Scenario {

@@ -98,6 +98,11 @@ fn a_failed_leader_is_replaced_in_time() {
 }
 
 #[test]
+fn a_lower_priority_leads_when_the_preferred_voter_has_failed() {
+    holds("priorities");
+}
+
+#[test]
 fn a_stalled_store_hands_its_leaders_over() {
     holds_in("stalls", 3);
 }
