@@ -326,7 +326,7 @@ mutants: prepare ## plant known mistakes one by one; the simulator must find eac
 
 .PHONY: sweep-clients
 sweep-clients: ## simulate the Rust client, backups and comparisons of replicas with 40 seeds each
-	for scenario in client-writes client-locks backups backup-barrier healthy-replicas altered-replica; do \
+	for scenario in client-writes client-locks client-cuts backups backup-barrier healthy-replicas altered-replica; do \
 	  $(MAKE) --no-print-directory hunt SCENARIO=$$scenario SEEDS=1..40; done
 
 .PHONY: model-check

@@ -426,7 +426,7 @@ pub const MUTANTS: &[Mutant] = &[
         100,
     ),
     mutant_in(
-        "client-locks",
+        "client-cuts",
         "client_lease_survives_failed_renewal",
         "a renewal without an answer extends a lease",
         100,

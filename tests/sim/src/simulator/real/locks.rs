@@ -17,6 +17,7 @@ use std::time::Duration;
 
 /// Borders around the lock, its queue and its resource.
 pub(in crate::simulator) const KEYS: [&str; 5] = ["a", "job", "job#lock", "job#lock\0", "z"];
+pub(in crate::simulator) const HOLDERS: [&str; 3] = ["holder 1", "holder 2", "holder 3"];
 const RESOURCE: &str = "job#state";
 
 #[derive(Default)]
@@ -34,7 +35,7 @@ impl History {
 
 pub(in crate::simulator) fn start(programs: &mut Programs, world: &mut World) {
     let history = Rc::<RefCell<History>>::default();
-    for name in ["holder 1", "holder 2", "holder 3"] {
+    for name in HOLDERS {
         let history = Rc::clone(&history);
         programs.spawn(world, name, async move |work| contend(&work, &history).await);
     }

@@ -97,6 +97,12 @@ impl Programs {
         (0..span / MILLIS).try_for_each(|_| self.step(world))
     }
 
+    /// For `span`, nothing that this client sends arrives.
+    pub(super) fn cut_off(&mut self, world: &mut World, name: &'static str, span: u64) {
+        world.counts.add("clients cut off");
+        self.wires.cut_until.insert(Owner::Client(name), world.now + span);
+    }
+
     /// Ends all faults, and lets each client make its last checks.
     pub(super) fn finish(mut self, world: &mut World) -> Checked {
         let resumed_at = world.heal();
@@ -164,9 +170,8 @@ impl Programs {
                 world.counts.add("clients paused");
                 client.paused_until = world.now + world.rng.random_range(0..CLIENT_PAUSE_MAX);
             } else {
-                world.counts.add("clients cut off");
-                let until = world.now + world.rng.random_range(0..CLIENT_CUT_MAX);
-                self.wires.cut_until.insert(Owner::Client(name), until);
+                let span = world.rng.random_range(0..CLIENT_CUT_MAX);
+                self.cut_off(world, name, span);
             }
         }
         if let Some(result) = (&mut client.result).now_or_never() {

@@ -492,6 +492,14 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     #[cfg(feature = "mutants")]
     Scenario {
+        name: "client-cuts",
+        about: "the holders of a lock are cut off in turn: none trusts its lock after the lease",
+        plan: api::mix_plan,
+        script: real::cut_holders,
+        heals: true,
+    },
+    #[cfg(feature = "mutants")]
+    Scenario {
         name: "backups",
         about: "backups beside writes, under the faults of `regions`: each is the state of one moment",
         plan: api::mix_plan,

@@ -14,9 +14,11 @@ pub(super) fn successors(world: &mut World) -> ScenarioResult {
     // Without writes, all logs become equal.
     world.clients.closed = true;
     world.run_for(SECONDS)?;
+    let term = world.leaders()[0].1;
     world.crash(first, false, 12 * SECONDS);
     world.await_condition("a successor leads", 11 * SECONDS, |w| w.leader_of(0).is_some())?;
-    expect(world.leader(0)? == second, "priority 0 leads although priority 1 could")?;
+    // A later term would mean that priority 0 has led in between.
+    expect(world.leaders() == [(second, term + 1)], "priority 1 has not won the first election")?;
     failover::resume_clients(world);
     world.run_for(15 * SECONDS)?;
     world.await_leaders_among(&[first, second])?;

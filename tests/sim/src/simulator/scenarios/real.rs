@@ -46,6 +46,19 @@ pub(super) fn locks(world: &mut World) -> ScenarioResult {
     run_with_faults(programs, world)
 }
 
+/// The stores stay healthy. One client after another is cut off for longer than its lease.
+pub(super) fn cut_holders(world: &mut World) -> ScenarioResult {
+    const CUT: u64 = 5 * SECONDS;
+    let mut programs = Programs::new(world, &locks::KEYS);
+    locks::start(&mut programs, world);
+    for name in locks::HOLDERS.into_iter().cycle().take(9) {
+        programs.run_for(world, 2 * SECONDS)?;
+        programs.cut_off(world, name, CUT);
+        programs.run_for(world, CUT)?;
+    }
+    programs.finish(world)
+}
+
 pub(super) fn backups(world: &mut World) -> ScenarioResult {
     let mut programs = Programs::new(world, &backups::KEYS);
     programs.far_delay_max = *pick(&mut world.rng, &[2 * MILLIS, 10 * MILLIS, 40 * MILLIS]);
