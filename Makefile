@@ -310,7 +310,7 @@ sweep: build ## simulate fresh seeds for SIM_SECONDS, then changing regions, the
 sweep-scenarios: build ## simulate rollbacks, restores, lifetimes and placement's Raft group with 40 seeds each
 	for scenario in placement peers rollbacks whole-restore restored-peer split-election \
 	  split-crash split-moved split-held split-unsynced stranded minority-down \
-	  split-commit api-lifetimes api-ttl-crashes api-restores; do $(BIN)/sim --seeds 1..40 --scenario $$scenario; done
+	  split-commit priorities api-lifetimes api-ttl-crashes api-restores; do $(BIN)/sim --seeds 1..40 --scenario $$scenario; done
 
 sweep-short: build
 	$(BIN)/sim --threads 1 --seeds 1..200

@@ -127,7 +127,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "priorities",
         about: "the preferred voter is killed: the next one leads, and priority 0 only as a last resort",
-        plan: failover::one_group_plan,
+        plan: priorities::plan,
         script: priorities::successors,
         heals: true,
     },

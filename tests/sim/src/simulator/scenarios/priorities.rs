@@ -2,8 +2,14 @@
 
 use super::{ScenarioResult, expect, failover};
 use crate::simulator::clock::SECONDS;
+use crate::simulator::swarm::Plan;
 use crate::simulator::world::World;
 use flotilla_raftstore::{Change, ChangeRequest, Priority};
+
+/// Odd seeds have no early election, so the timeouts decide.
+pub(super) fn plan(seed: u64) -> Plan {
+    Plan { fast_failover_at: seed.is_multiple_of(2).then_some(0), ..failover::one_group_plan(seed) }
+}
 
 /// Three voters have the priorities 2, 1 and 0. The one with 0 leads only if no other can win.
 pub(super) fn successors(world: &mut World) -> ScenarioResult {
