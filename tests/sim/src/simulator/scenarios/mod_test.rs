@@ -305,6 +305,12 @@ fn the_real_client_trusts_no_lost_lock() {
 
 #[cfg(feature = "mutants")]
 #[test]
+fn a_holder_that_is_cut_off_trusts_no_lost_lock() {
+    holds_in("client-cuts", 2);
+}
+
+#[cfg(feature = "mutants")]
+#[test]
 fn a_backup_is_the_state_of_one_moment() {
     repeats_in("backups", 4);
     holds_in("backup-barrier", 2);
