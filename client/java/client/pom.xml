@@ -125,6 +125,9 @@
                 <exclude>google/**</exclude>
                 <exclude>grpc/**</exclude>
                 <exclude>META-INF/native-image/**</exclude>
+                <!-- The client uses NIO. gRPC would still load this library, which prints warnings from Java 24 on. -->
+                <exclude>**/netty/channel/epoll/**</exclude>
+                <exclude>META-INF/native/*epoll*</exclude>
                 <exclude>META-INF/proguard/**</exclude>
                 <exclude>META-INF/INDEX.LIST</exclude>
                 <exclude>META-INF/services/*BlockHound*</exclude>

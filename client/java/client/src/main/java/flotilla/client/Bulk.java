@@ -3,6 +3,7 @@ package flotilla.client;
 import com.google.protobuf.ByteString;
 import flotilla.client.internal.Core;
 import flotilla.client.internal.Futures;
+import flotilla.client.internal.Invocation;
 import flotilla.client.internal.Limits;
 import flotilla.client.internal.WriteCall;
 import flotilla.kv.v1.KvOuterClass.Write;
@@ -14,6 +15,7 @@ import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Function;
+import java.util.function.Supplier;
 
 /** The calls that take many keys. They work page by page, and each page has the client's timeout. */
 final class Bulk {
@@ -34,37 +36,42 @@ final class Bulk {
 
     static CompletableFuture<List<Optional<KeyValue>>> get(Client client, List<ByteString> keys) {
         long bytes = keys.stream().mapToLong(key -> key.size() + Core.OPERATION_BYTES).sum();
-        return client.core.read(client.timeoutMs, bytes,
-            unused -> inPages(client, keys, key -> client.read(key, client.deadline())),
+        return client.core.read("multi_get", client.timeoutMs, bytes,
+            call -> inPages(client, keys, key -> client.read(key, client.deadline(), call)),
             records -> records.stream().mapToLong(KeyValue::bytesOf).sum());
     }
 
-    static CompletableFuture<Void> write(Client client, List<Write> writes) {
+    static CompletableFuture<Void> write(Client client, String name, Supplier<List<Write>> request) {
+        List<Write> writes = client.core.validate(name, request);
         Map<ByteString, Write> lastOfKey = new LinkedHashMap<>();
         writes.forEach(write -> lastOfKey.put(write.getKey(), write));
         long bytes = writes.stream().mapToLong(write -> write.getSerializedSize() + Core.OPERATION_BYTES).sum();
         AtomicLong touched = new AtomicLong();
-        Function<Write, CompletableFuture<Long>> send = write ->
-            new WriteCall(client.core, write, client.deadline()).start().whenComplete((revision, error) ->
-                touched.addAndGet(Futures.cause(error) instanceof NotAppliedException ? 0 : 1));
-        return client.core.call(client.timeoutMs, bytes, unused ->
-            unknownIfPartial(inPages(client, new ArrayList<>(lastOfKey.values()), send), touched).thenApply(done -> null));
+        return client.core.call(name, client.timeoutMs, bytes, call -> {
+            Function<Write, CompletableFuture<Long>> send = write ->
+                new WriteCall(client.core, write, client.deadline()).start(call).whenComplete((revision, error) ->
+                    touched.addAndGet(Futures.cause(error) instanceof NotAppliedException ? 0 : 1));
+            return unknownIfPartial(inPages(client, new ArrayList<>(lastOfKey.values()), send), touched)
+                .thenApply(done -> null);
+        });
     }
 
     static CompletableFuture<Long> deleteRange(Client client, KeyRange keys, boolean keep) {
         AtomicLong deleted = new AtomicLong();
-        Function<KeyRange, CompletableFuture<KeyRange>> page = rest -> keep ? deleteData(client, rest, deleted)
-            : client.run(new Txn().then(Op.delete(rest).limit(DELETE_PAGE_RECORDS))).thenApply(done -> {
-                deleted.addAndGet(done.deleted());
-                return done.rest(0).orElse(null);
-            });
-        return client.core.call(client.timeoutMs, 0, unused ->
-            unknownIfPartial(client.core.loop.iterate(keys, page), deleted).thenApply(done -> deleted.get()));
+        return client.core.call("delete_range", client.timeoutMs, 0, call -> {
+            Function<KeyRange, CompletableFuture<KeyRange>> page = rest -> keep ? deleteData(client, rest, deleted, call)
+                : client.run(new Txn().then(Op.delete(rest).limit(DELETE_PAGE_RECORDS)), call).thenApply(done -> {
+                    deleted.addAndGet(done.deleted());
+                    return done.rest(0).orElse(null);
+                });
+            return unknownIfPartial(client.core.loop.iterate(keys, page), deleted).thenApply(done -> deleted.get());
+        });
     }
 
     /** Deletes only keys that it has read: a range could include a lock that was acquired since. */
-    private static CompletableFuture<KeyRange> deleteData(Client client, KeyRange keys, AtomicLong deleted) {
-        return client.run(new Txn().then(Op.get(keys).keysOnly().limit(DELETE_PAGE_RECORDS))).thenCompose(page -> {
+    private static CompletableFuture<KeyRange> deleteData(Client client, KeyRange keys, AtomicLong deleted,
+        Invocation call) {
+        return client.run(new Txn().then(Op.get(keys).keysOnly().limit(DELETE_PAGE_RECORDS)), call).thenCompose(page -> {
             KeyRange rest = page.rest(0).orElse(null);
             Op[] deletes = page.records(0).stream()
                 .filter(record -> !record.isLockOrSequence()).map(record -> Op.delete(record.key())).toArray(Op[]::new);
@@ -72,7 +79,7 @@ final class Bulk {
                 return Futures.of(rest);
             }
             // After a split, the page is read again.
-            return Futures.recover(client.run(new Txn().then(deletes)).thenApply(done -> {
+            return Futures.recover(client.run(new Txn().then(deletes), call).thenApply(done -> {
                 deleted.addAndGet(done.deleted());
                 return rest;
             }), CrossRegionException.class::isInstance, error -> Futures.of(keys));

@@ -2,43 +2,50 @@ package flotilla.client;
 
 import com.google.protobuf.ByteString;
 import flotilla.client.internal.Futures;
+import flotilla.client.internal.Invocation;
 import flotilla.client.internal.Limits;
 import flotilla.client.internal.Loop;
-import flotilla.client.internal.Serial;
 import flotilla.client.internal.Snapshots;
 import flotilla.client.internal.Span;
 import flotilla.client.internal.Token;
+import flotilla.client.internal.Watcher;
 import flotilla.kv.v1.KvOuterClass;
+import flotilla.kv.v1.WatchOuterClass.WatchUpdate;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
-import java.util.Objects;
 import java.util.Optional;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Consumer;
 import java.util.function.Supplier;
+import java.util.stream.Collectors;
 
 /**
  * A copy of a range in memory, which follows the cluster with a small delay. During an outage it keeps its records.
  * If its watch is compacted, it loads the range again, and its listener gets the differences.
+ * It does not wait for its listener, so it may be ahead of it. A listener that is 16 MiB behind also gets the differences.
  */
 public final class Cache implements AutoCloseable {
+    private static final long AGE_INTERVAL_MS = 200;
+
     private final Client client;
     private final Span keys;
-    private final WatchListener listener;
-    private final Serial serial;
+    private final CacheEvents unseen;
+    private final Consumer<FlotillaException> otherClusterHandler = this::onOtherCluster;
     /** Guarded by itself. A reader sees all changes of a revision, or none. */
     private final Map<ByteString, KeyValue> records = new TreeMap<>(Span.ORDER);
     private volatile FlotillaException failure;
-    private Watch watch;
+    private volatile long currentAt;
+    private Watcher watcher;
     private boolean stopped;
 
     Cache(Client client, Span keys, WatchListener listener) {
         this.client = client;
         this.keys = keys;
-        this.listener = Objects.requireNonNull(listener);
-        serial = new Serial(client.core.callbacks);
+        unseen = new CacheEvents(client.core.callbacks, listener);
     }
 
     /** The key's record. Throws if the cache has failed for good, for example with {@link DeniedException}. */
@@ -56,6 +63,12 @@ public final class Cache implements AutoCloseable {
         return view(() -> new ArrayList<>(records.values()));
     }
 
+    /** The time since the cache was last known to be current. It stays below a second while the stores serve its range. */
+    public Duration age() {
+        long since = currentAt;
+        return Duration.ofMillis(Loop.now() - since);
+    }
+
     /** Stops following the cluster. */
     @Override
     public void close() {
@@ -64,32 +77,49 @@ public final class Cache implements AutoCloseable {
 
     private <T> T view(Supplier<T> read) {
         if (failure != null) {
-            throw failure;
+            throw Futures.forCaller(failure);
         }
         synchronized (records) {
             return read.get();
         }
     }
 
-    CompletableFuture<Cache> start() {
-        List<KvOuterClass.Record> loaded = new ArrayList<>();
-        return Snapshots.read(client.core, keys, loaded, client.timeoutMs).thenApply(token -> {
-            if (!stopped) {
-                List<Event> events = differences(loaded, token);
-                apply(events);
-                if (!events.isEmpty()) {
-                    serial.execute(() -> listener.onEvents(events));
-                }
-                watch = new Watch(client.core, token, true).listen(new Follower(), serial);
-            }
+    CompletableFuture<Cache> start(Invocation call) {
+        Loop loop = client.core.loop;
+        return load(call).thenApply(loaded -> {
+            client.core.connection.otherClusterHandlers.add(otherClusterHandler);
+            loop.repeat(() -> loop.sleep(AGE_INTERVAL_MS).thenApply(slept -> {
+                currentAt = Math.max(currentAt, watcher.currentAt());
+                return !stopped;
+            }));
             return this;
         });
     }
 
-    CompletableFuture<Void> stop() {
+    CompletableFuture<?> stop() {
+        unseen.close();
+        return stopFollowing();
+    }
+
+    private CompletableFuture<?> stopFollowing() {
         stopped = true;
-        watch.close();
-        return Futures.of(null);
+        client.core.connection.otherClusterHandlers.remove(otherClusterHandler);
+        return watcher.end();
+    }
+
+    private CompletableFuture<Void> load(Invocation call) {
+        List<KvOuterClass.Record> loaded = new ArrayList<>();
+        long askedAt = Loop.now();
+        return Snapshots.read(client.core, keys, loaded, client.timeoutMs, call).thenAccept(token -> {
+            if (!stopped) {
+                apply(differences(loaded, token));
+                currentAt = askedAt;
+                watcher = new Watcher(client.core, token, true, (part, update) -> receive(update));
+                Futures.recover(watcher.ended, CompactedException.class::isInstance, compacted -> reload())
+                    .whenComplete((done, error) -> Optional.ofNullable(error).ifPresent(this::fail));
+                watcher.start();
+            }
+        });
     }
 
     private List<Event> differences(List<KvOuterClass.Record> loaded, Token token) {
@@ -108,41 +138,37 @@ public final class Cache implements AutoCloseable {
         return events;
     }
 
+    private void receive(WatchUpdate update) {
+        update.getEventsList().stream().map(Event::new)
+            .collect(Collectors.groupingBy(Event::revision, LinkedHashMap::new, Collectors.toList()))
+            .values().forEach(this::apply);
+    }
+
+    /** A listener that reads the cache waits for the monitor, and so finds its events applied. */
     private void apply(List<Event> events) {
         synchronized (records) {
+            unseen.add(new ArrayList<>(events), records::containsKey);
             events.forEach(event -> records.compute(event.wire.getKey(), (key, old) -> event.record().orElse(null)));
         }
     }
 
-    private void reload() {
+    private CompletableFuture<Void> reload() {
         Loop loop = client.core.loop;
-        loop.pause().thenCompose(slept -> loop.retry(error -> Futures.isOutage(error) && !stopped, this::start))
-            .whenComplete((cache, error) -> {
-                if (Futures.cause(error) instanceof RefusedException) {
-                    fail((RefusedException) Futures.cause(error));
-                }
-            });
+        return loop.pause().thenCompose(slept ->
+            loop.retry(error -> Futures.isOutage(error) && !stopped, () -> load(Invocation.BACKGROUND)));
     }
 
-    private void fail(FlotillaException error) {
-        failure = error;
-        serial.execute(() -> listener.onError(error));
-    }
-
-    private final class Follower implements WatchListener {
-        @Override
-        public void onEvents(List<Event> events) {
-            apply(events);
-            listener.onEvents(events);
+    private void fail(Throwable error) {
+        if (!stopped && !client.core.isClosing()) {
+            failure = Futures.asClientError(error);
+            unseen.tell(listener -> listener.onError(failure));
+            stopFollowing();
         }
+    }
 
-        @Override
-        public void onError(FlotillaException error) {
-            if (error instanceof CompactedException) {
-                client.core.loop.execute(Cache.this::reload);
-            } else {
-                fail(error);
-            }
+    private void onOtherCluster(FlotillaException error) {
+        if (error != null) {
+            unseen.tell(listener -> listener.onOtherCluster(error));
         }
     }
 }

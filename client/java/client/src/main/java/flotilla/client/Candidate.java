@@ -1,8 +1,12 @@
 package flotilla.client;
 
+import flotilla.client.internal.Callbacks;
 import flotilla.client.internal.Core;
 import flotilla.client.internal.Futures;
+import flotilla.client.internal.Invocation;
 import flotilla.client.internal.Loop;
+import flotilla.client.internal.Signal;
+import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.logging.Level;
@@ -13,6 +17,7 @@ public final class Candidate implements AutoCloseable {
     private final Core core;
     private final LeaderListener listener;
     private final CompletableFuture<Void> ended;
+    private final Signal endedForUsers;
     private volatile LockGuard guard;
     private volatile Thread listening;
     private Contender contender;
@@ -22,12 +27,13 @@ public final class Candidate implements AutoCloseable {
         this.lock = lock;
         this.listener = listener;
         core = lock.client.core;
-        ended = core.loop.submit(() -> core.loop.repeat(this::term));
-        ended.whenComplete((done, error) -> {
-            if (Futures.cause(error) instanceof RefusedException) {
-                Loop.LOG.log(Level.WARNING, "a candidate has stopped campaigning", error);
+        ended = core.loop.submit(() -> core.loop.repeat(this::term).whenComplete((done, error) -> {
+            if (error != null) {
+                core.loop.execute(() -> Optional.ofNullable(guard).ifPresent(LockGuard::abandon));
+                core.reportEnd("a candidate has stopped campaigning", error);
             }
-        });
+        }));
+        endedForUsers = new Signal(core, ended);
     }
 
     /** Whether it leads at this moment. */
@@ -42,16 +48,12 @@ public final class Candidate implements AutoCloseable {
 
     /** Completes when the candidate is closed. Fails if it cannot campaign, for example without the grant. */
     public CompletableFuture<Void> ended() {
-        return core.publish(ended);
+        return endedForUsers.future();
     }
 
     /** Gives the leadership up, if it leads, and queues behind the other candidates. */
     public void resign() {
-        core.loop.execute(() -> {
-            if (guard != null) {
-                guard.lost.complete(null);
-            }
-        });
+        Optional.ofNullable(guard).ifPresent(LockGuard::giveUp);
     }
 
     /** Leaves the election. Unless the listener calls it, it waits for {@code onLeaderStop} and the lock's release. */
@@ -60,6 +62,8 @@ public final class Candidate implements AutoCloseable {
         core.loop.execute(() -> {
             closed = true;
             contender.stop();
+            // A term may have started meanwhile.
+            resign();
         });
         resign();
         if (Thread.currentThread() != listening) {
@@ -72,7 +76,7 @@ public final class Candidate implements AutoCloseable {
             return Futures.of(false);
         }
         contender = new Contender(lock, Loop.NEVER);
-        return contender.start().thenCompose(held -> {
+        return contender.start(Invocation.BACKGROUND).thenCompose(held -> {
             if (held == null) {
                 return Futures.of(false);
             }
@@ -100,7 +104,7 @@ public final class Candidate implements AutoCloseable {
             }
         });
         try {
-            listener.onLeaderStart(held.token());
+            Callbacks.runAsApplication(() -> listener.onLeaderStart(held.token()));
         } finally {
             synchronized (running) {
                 running.set(false);

@@ -4,6 +4,7 @@ import com.google.protobuf.ByteString;
 import flotilla.client.internal.Core;
 import flotilla.client.internal.Futures;
 import flotilla.client.internal.GetCall;
+import flotilla.client.internal.Invocation;
 import flotilla.client.internal.Limits;
 import flotilla.client.internal.Loop;
 import flotilla.client.internal.Snapshots;
@@ -24,7 +25,9 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Consumer;
 import java.util.function.Function;
+import java.util.function.Supplier;
 
 /**
  * A connection to a cluster, for any number of threads.
@@ -71,6 +74,16 @@ public final class Client implements AutoCloseable {
         return new BlockingClient(this);
     }
 
+    /** Whether the client reaches its cluster. After the first use of this method, an idle client keeps checking that. */
+    public ConnectionState connectionState() {
+        return core.connection.state();
+    }
+
+    /** The listener gets the state as soon as it is known, and then each change, in order. It may block. */
+    public Subscription onConnectionState(Consumer<ConnectionState> listener) {
+        return core.connection.listen(listener);
+    }
+
     /** The cluster's id, once a server has answered. */
     public Optional<String> clusterId() {
         return Optional.ofNullable(core.router.cluster);
@@ -78,8 +91,8 @@ public final class Client implements AutoCloseable {
 
     /** The key's record. */
     public CompletableFuture<Optional<KeyValue>> get(byte[] key) {
-        ByteString checked = Limits.key(key);
-        return core.read(timeoutMs, key.length, deadline -> read(checked, deadline), KeyValue::bytesOf);
+        ByteString checked = core.validate("get", () -> Limits.key(key));
+        return core.read("get", timeoutMs, key.length, call -> read(checked, call.deadline, call), KeyValue::bytesOf);
     }
 
     /** The key's record. */
@@ -89,7 +102,7 @@ public final class Client implements AutoCloseable {
 
     /** Whether the key has a record. It does not transfer the value. */
     public CompletableFuture<Boolean> contains(byte[] key) {
-        return txn(new Txn().when(Condition.exists(key)), TxnResult::succeeded);
+        return txn("contains", () -> new Txn().when(Condition.exists(key)), TxnResult::succeeded);
     }
 
     /** Whether the key has a record. It does not transfer the value. */
@@ -99,12 +112,12 @@ public final class Client implements AutoCloseable {
 
     /** The record of each key, in the order of the keys. They are not read atomically. */
     public CompletableFuture<List<Optional<KeyValue>>> multiGet(List<byte[]> keys) {
-        return Bulk.get(this, Futures.map(keys, Limits::key));
+        return Bulk.get(this, core.validate("multi_get", () -> Futures.map(keys, Limits::key)));
     }
 
     /** Sets a key without reading it, and returns the record's revision. */
     public CompletableFuture<Long> put(byte[] key, byte[] value) {
-        return write(Bulk.put(key, value));
+        return write("put", () -> Bulk.put(key, value));
     }
 
     /** Sets a key without reading it, and returns the record's revision. */
@@ -119,7 +132,7 @@ public final class Client implements AutoCloseable {
 
     /** Sets a key for a time of 1 s to 365 days, and returns the record's revision. */
     public CompletableFuture<Long> put(byte[] key, byte[] value, Duration ttl) {
-        return txn(new Txn().then(Op.put(key, value).ephemeral()).expiring(KeyRange.key(key).span, ttl),
+        return txn("put", () -> new Txn().then(Op.put(key, value).ephemeral()).expiring(KeyRange.key(key).span, ttl),
             TxnResult::revision);
     }
 
@@ -130,7 +143,7 @@ public final class Client implements AutoCloseable {
 
     /** Sets a key, which keeps its session or time to live. Returns the record's revision. */
     public CompletableFuture<Long> putKeepLifetime(byte[] key, byte[] value) {
-        return txn(new Txn().then(Op.putKeepLifetime(key, value)), TxnResult::revision);
+        return txn("put_keep_lifetime", () -> new Txn().then(Op.putKeepLifetime(key, value)), TxnResult::revision);
     }
 
     /** Sets a key, which keeps its session or time to live. Returns the record's revision. */
@@ -140,12 +153,13 @@ public final class Client implements AutoCloseable {
 
     /** Sets many keys, not atomically. If only some are written, the outcome is unknown. Of equal keys the last wins. */
     public CompletableFuture<Void> putAll(Map<byte[], byte[]> records) {
-        return Bulk.write(this, Futures.map(records.entrySet(), record -> Bulk.put(record.getKey(), record.getValue())));
+        return Bulk.write(this, "put_all",
+            () -> Futures.map(records.entrySet(), record -> Bulk.put(record.getKey(), record.getValue())));
     }
 
     /** Sets a key that has this revision, where 0 means absent. Otherwise it fails with {@link ConflictException}. */
     public CompletableFuture<Long> putIf(byte[] key, byte[] value, long revision) {
-        return writeIf(key, revision, Op.put(key, value));
+        return writeIf("put_if", key, revision, () -> Op.put(key, value));
     }
 
     /** Sets a key that has this revision, where 0 means absent. Otherwise it fails with {@link ConflictException}. */
@@ -155,7 +169,8 @@ public final class Client implements AutoCloseable {
 
     /** Sets a key that has no record. Otherwise it returns the existing record. */
     public CompletableFuture<Optional<KeyValue>> putIfAbsent(byte[] key, byte[] value) {
-        return txn(new Txn().when(Condition.absent(key)).then(Op.put(key, value)).otherwise(Op.get(key)), done ->
+        return txn("put_if_absent",
+            () -> new Txn().when(Condition.absent(key)).then(Op.put(key, value)).otherwise(Op.get(key)), done ->
             done.record(0));
     }
 
@@ -166,7 +181,7 @@ public final class Client implements AutoCloseable {
 
     /** Sets a key, and returns its previous record. */
     public CompletableFuture<Optional<KeyValue>> getAndPut(byte[] key, byte[] value) {
-        return txn(new Txn().then(Op.put(key, value).previous()), done -> done.record(0));
+        return txn("get_and_put", () -> new Txn().then(Op.put(key, value).previous()), done -> done.record(0));
     }
 
     /** Sets a key, and returns its previous record. */
@@ -176,7 +191,8 @@ public final class Client implements AutoCloseable {
 
     /** Sets a key if it has the expected value, and returns whether it had. */
     public CompletableFuture<Boolean> compareAndPut(byte[] key, byte[] expected, byte[] value) {
-        return txn(new Txn().when(Condition.value(key, expected)).then(Op.put(key, value)), TxnResult::succeeded);
+        return txn("compare_and_put",
+            () -> new Txn().when(Condition.value(key, expected)).then(Op.put(key, value)), TxnResult::succeeded);
     }
 
     /** Sets a key if it has the expected value, and returns whether it had. */
@@ -186,7 +202,7 @@ public final class Client implements AutoCloseable {
 
     /** Appends to a value, after the separator if the record exists. Returns the record's revision. */
     public CompletableFuture<Long> append(byte[] key, byte[] value, byte[] separator) {
-        return txn(new Txn().then(Op.append(key, value, separator)), TxnResult::revision);
+        return txn("append", () -> new Txn().then(Op.append(key, value, separator)), TxnResult::revision);
     }
 
     /** Appends to a value, after the separator if the record exists. Returns the record's revision. */
@@ -196,7 +212,7 @@ public final class Client implements AutoCloseable {
 
     /** Adds to a counter, which starts at 0, and returns the sum. */
     public CompletableFuture<Long> add(byte[] key, long amount) {
-        return txn(new Txn().then(Op.add(key, amount)), done -> done.records(0).get(0).number());
+        return txn("add", () -> new Txn().then(Op.add(key, amount)), done -> done.records(0).get(0).number());
     }
 
     /** Adds to a counter, which starts at 0, and returns the sum. */
@@ -206,7 +222,7 @@ public final class Client implements AutoCloseable {
 
     /** Deletes a key without reading it, and returns the revision of the delete. */
     public CompletableFuture<Long> delete(byte[] key) {
-        return write(Bulk.delete(key));
+        return write("delete", () -> Bulk.delete(key));
     }
 
     /** Deletes a key without reading it, and returns the revision of the delete. */
@@ -216,7 +232,7 @@ public final class Client implements AutoCloseable {
 
     /** Deletes a key that has this revision. Otherwise it fails with {@link ConflictException}. */
     public CompletableFuture<Long> deleteIf(byte[] key, long revision) {
-        return writeIf(key, revision, Op.delete(key));
+        return writeIf("delete_if", key, revision, () -> Op.delete(key));
     }
 
     /** Deletes a key that has this revision. Otherwise it fails with {@link ConflictException}. */
@@ -226,7 +242,7 @@ public final class Client implements AutoCloseable {
 
     /** Deletes many keys, not atomically. If only some are deleted, the outcome is unknown. */
     public CompletableFuture<Void> deleteAll(List<byte[]> keys) {
-        return Bulk.write(this, Futures.map(keys, Bulk::delete));
+        return Bulk.write(this, "delete_all", () -> Futures.map(keys, Bulk::delete));
     }
 
     /** Deletes a range, with its locks and sequences, and counts the records. Each page is atomic and has the timeout. */
@@ -246,13 +262,13 @@ public final class Client implements AutoCloseable {
 
     /** Runs a transaction atomically and exactly once. */
     public CompletableFuture<TxnResult> txn(Txn txn) {
-        return txn(txn, done -> done);
+        return txn("txn", () -> txn, done -> done);
     }
 
     /** Takes {@code count} numbers of a sequence, which starts at 0, and returns the first of them. */
     public CompletableFuture<Long> nextSequence(byte[] name, long count) {
-        Op add = Op.add(Limits.named(name, SEQUENCE), Limits.check("count", count, 1, Long.MAX_VALUE));
-        return txn(new Txn().then(add), done -> done.records(0).get(0).number() - count);
+        Supplier<Op> add = () -> Op.add(Limits.named(name, SEQUENCE), Limits.check("count", count, 1, Long.MAX_VALUE));
+        return txn("next_sequence", () -> new Txn().then(add.get()), done -> done.records(0).get(0).number() - count);
     }
 
     /** Takes {@code count} numbers of a sequence, which starts at 0, and returns the first of them. */
@@ -262,7 +278,7 @@ public final class Client implements AutoCloseable {
 
     /** The next number of a sequence, without taking it. */
     public CompletableFuture<Long> latestSequence(byte[] name) {
-        return txn(new Txn().then(Op.get(Limits.named(name, SEQUENCE))), done ->
+        return txn("latest_sequence", () -> new Txn().then(Op.get(Limits.named(name, SEQUENCE))), done ->
             done.record(0).map(KeyValue::number).orElse(0L));
     }
 
@@ -273,7 +289,7 @@ public final class Client implements AutoCloseable {
 
     /** Lets a sequence start at 0 again. */
     public CompletableFuture<Void> resetSequence(byte[] name) {
-        return txn(new Txn().then(Op.delete(Limits.named(name, SEQUENCE))), done -> null);
+        return txn("reset_sequence", () -> new Txn().then(Op.delete(Limits.named(name, SEQUENCE))), done -> null);
     }
 
     /** Lets a sequence start at 0 again. */
@@ -283,30 +299,30 @@ public final class Client implements AutoCloseable {
 
     /** Watches a range. The watch has every change that starts after this call has completed. */
     public CompletableFuture<Watch> watch(KeyRange keys) {
-        return Watch.open(this, () -> Snapshots.now(core, keys.span, deadline()));
+        return Watch.open(this, call -> Snapshots.now(core, keys.span, deadline(), call));
     }
 
     /** Watches a range after the token of a watch or snapshot, which a client of any language may have made. */
     public CompletableFuture<Watch> watch(KeyRange keys, String token) {
-        return Watch.open(this, () -> core.router.route(keys.span.start, deadline())
+        return Watch.open(this, call -> core.router.route(keys.span.start, deadline())
             .thenApply(route -> Token.parse(token, keys.span, core.router.cluster)));
     }
 
     /** All records of a range, and a token to watch from. The records of each region are of one moment. */
     public CompletableFuture<Snapshot> snapshot(KeyRange keys) {
         List<KvOuterClass.Record> records = new ArrayList<>();
-        return core.call(timeoutMs, 0, deadline -> Snapshots.read(core, keys.span, records, timeoutMs)
+        return core.call("snapshot", timeoutMs, 0, call -> Snapshots.read(core, keys.span, records, timeoutMs, call)
             .thenApply(token -> new Snapshot(Futures.map(records, KeyValue::new), token.text(core.router.cluster))));
     }
 
     /** Loads a range into memory, and keeps it current. */
     public CompletableFuture<Cache> cache(KeyRange keys) {
-        return cache(keys, events -> { });
+        return cache(keys, CacheEvents.NO_LISTENER);
     }
 
     /** Loads a range into memory, and keeps it current. The listener gets the first records, and then each change. */
     public CompletableFuture<Cache> cache(KeyRange keys, WatchListener listener) {
-        return core.open(new Cache(this, keys.span, listener)::start, Cache::stop);
+        return core.open("cache", new Cache(this, keys.span, listener)::start, Cache::stop);
     }
 
     /** A session, whose records outlive this process by about {@code ttl}. Nothing is sent before its first write. */
@@ -316,7 +332,8 @@ public final class Client implements AutoCloseable {
 
     /** Puts an ephemeral record, and puts it again whenever it has expired or was deleted. */
     public CompletableFuture<Registration> register(byte[] key, byte[] value, Duration ttl) {
-        return core.open(new Registration(this, key, value, Limits.ttl(ttl))::start, Registration::stop);
+        Registration entry = core.validate("register", () -> new Registration(this, key, value, Limits.ttl(ttl)));
+        return core.open("register", entry::start, Registration::stop);
     }
 
     /** Puts an ephemeral record, and puts it again whenever it has expired or was deleted. */
@@ -357,8 +374,8 @@ public final class Client implements AutoCloseable {
     /** The cluster's regions and stores, as the message of kv.proto. */
     public CompletableFuture<RoutesResponse> routes() {
         RoutesResponse.Builder all = RoutesResponse.newBuilder();
-        return core.call(timeoutMs, 0, deadline -> core.loop.iterate(ByteString.EMPTY, start ->
-            core.router.page(start, deadline).thenApply(page -> {
+        return core.call("routes", timeoutMs, 0, call -> core.loop.iterate(ByteString.EMPTY, start ->
+            core.router.page(start, call.deadline).thenApply(page -> {
                 ByteString end = start;
                 all.clearStores().mergeFrom(page.toBuilder().clearRegions().clearMore().build());
                 // A store's page may have gaps.
@@ -383,31 +400,34 @@ public final class Client implements AutoCloseable {
     }
 
     /** Runs on the loop. */
-    CompletableFuture<Optional<KeyValue>> read(ByteString key, long deadline) {
-        return new GetCall(core, key, consistency.wire, deadline).start()
+    CompletableFuture<Optional<KeyValue>> read(ByteString key, long deadline, Invocation call) {
+        return new GetCall(core, key, consistency.wire, deadline).start(call)
             .thenApply(record -> record.getFound() ? Optional.of(new KeyValue(record, key)) : Optional.empty());
     }
 
     /** Runs on the loop, and is always linearizable. */
-    CompletableFuture<TxnResult> run(Txn txn) {
+    CompletableFuture<TxnResult> run(Txn txn, Invocation call) {
         KvOuterClass.Txn wire = txn.build();
-        return new TxnCall(core, wire, Consistency.LINEARIZABLE.wire, deadline()).start()
+        return new TxnCall(core, wire, Consistency.LINEARIZABLE.wire, deadline()).start(call)
             .thenApply(done -> new TxnResult(wire, done));
     }
 
-    private <T> CompletableFuture<T> txn(Txn txn, Function<TxnResult, T> convert) {
-        KvOuterClass.Txn wire = txn.build();
-        return core.call(timeoutMs, wire.getSerializedSize(), deadline ->
-            new TxnCall(core, wire, consistency.wire, deadline).start()
+    private <T> CompletableFuture<T> txn(String name, Supplier<Txn> txn, Function<TxnResult, T> convert) {
+        KvOuterClass.Txn wire = core.validate(name, () -> txn.get().build());
+        return core.call(name, timeoutMs, wire.getSerializedSize(), call ->
+            new TxnCall(core, wire, consistency.wire, call.deadline).start(call)
                 .thenApply(done -> convert.apply(new TxnResult(wire, done))));
     }
 
-    private CompletableFuture<Long> write(Write write) {
-        return core.call(timeoutMs, write.getSerializedSize(), deadline -> new WriteCall(core, write, deadline).start());
+    private CompletableFuture<Long> write(String name, Supplier<Write> request) {
+        Write write = core.validate(name, request);
+        return core.call(name, timeoutMs, write.getSerializedSize(),
+            call -> new WriteCall(core, write, call.deadline).start(call));
     }
 
-    private CompletableFuture<Long> writeIf(byte[] key, long revision, Op write) {
-        return txn(new Txn().when(Condition.modRevision(key, revision)).then(write)
+    private CompletableFuture<Long> writeIf(String name, byte[] key, long revision, Supplier<Op> request) {
+        Op write = core.validate(name, request);
+        return txn(name, () -> new Txn().when(Condition.modRevision(key, revision)).then(write)
             .otherwise(Op.get(key).keysOnly()), done -> {
             if (!done.succeeded()) {
                 String found = done.record(0).map(record -> "has revision " + record.modRevision()).orElse("is absent");

@@ -10,7 +10,9 @@ import java.nio.file.Paths;
 import java.time.Duration;
 import java.util.List;
 import java.util.Locale;
+import java.util.Objects;
 import java.util.Optional;
+import java.util.concurrent.Executor;
 
 /**
  * The settings of a client. Without TLS settings it reads FLOTILLA_TLS_DIR, FLOTILLA_TLS_CA and FLOTILLA_TLS_NODE_NAME
@@ -24,6 +26,8 @@ public final class ClientBuilder {
     private long timeoutMs = 5_000;
     private int batchOperationsMax = 100;
     private int pendingBytesMax = 32 << 20;
+    private Executor executor;
+    private CallObserver observer;
     private Path tlsDir = pathOf("FLOTILLA_TLS_DIR");
     private Path tlsCa = pathOf("FLOTILLA_TLS_CA");
     private String nodeName = variable("FLOTILLA_TLS_NODE_NAME").orElse(Credentials.NODE_NAME);
@@ -66,9 +70,26 @@ public final class ClientBuilder {
     /**
      * The limit for pending calls, of which each counts its keys, its values and 2 KiB. The default is 32 MiB.
      * A further call blocks for up to half of its timeout, and then fails with {@link BusyException}.
+     * A call from a callback never blocks. Such calls may exceed the limit by 64 MiB.
      */
     public ClientBuilder pendingBytesMax(int bytes) {
         pendingBytesMax = (int) Limits.check("pendingBytesMax", bytes, Core.OPERATION_BYTES, Integer.MAX_VALUE);
+        return this;
+    }
+
+    /**
+     * Completes futures, and runs the listeners of watches and caches. The default has up to 64 threads.
+     * Losses and changes of state come on the client's own threads, and so does a task that the executor rejects.
+     * The executor must not drop tasks silently. The client does not shut it down.
+     */
+    public ClientBuilder executor(Executor callbacks) {
+        executor = Objects.requireNonNull(callbacks);
+        return this;
+    }
+
+    /** The observer sees each call of the client, of its views and of its MQ clients. */
+    public ClientBuilder observer(CallObserver hook) {
+        observer = Objects.requireNonNull(hook);
         return this;
     }
 
@@ -115,7 +136,7 @@ public final class ClientBuilder {
             throw new InvalidException("set only one of FLOTILLA_TOKEN and FLOTILLA_TOKEN_FILE");
         }
         Credentials credentials = new Credentials(tlsDir, tlsCa, token, tokenFile, nodeName).validated();
-        Core core = new Core(addresses, clusterId, credentials, batchOperationsMax, pendingBytesMax);
+        Core core = new Core(addresses, clusterId, credentials, batchOperationsMax, pendingBytesMax, executor, observer);
         return new Client(core, timeoutMs, Consistency.LINEARIZABLE);
     }
 
@@ -123,7 +144,7 @@ public final class ClientBuilder {
     public Client connect() {
         Client client = build();
         try {
-            Futures.await(client.core.control(() -> {
+            Futures.await(client.core.control(null, call -> {
                 // The first look-up loads gRPC's classes. That time does not count.
                 client.core.router.refresh(ByteString.EMPTY);
                 return client.core.router.route(ByteString.EMPTY, client.deadline());

@@ -3,6 +3,7 @@ package flotilla.client;
 import com.google.protobuf.ByteString;
 import flotilla.client.internal.Core;
 import flotilla.client.internal.Futures;
+import flotilla.client.internal.Invocation;
 import flotilla.client.internal.Lease;
 import flotilla.client.internal.Limits;
 import flotilla.client.internal.Loop;
@@ -11,6 +12,7 @@ import flotilla.client.internal.Watcher;
 import java.util.Locale;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
+import java.util.function.Consumer;
 
 /**
  * One attempt to acquire a lock, with the records that kv.proto describes. It runs on the loop.
@@ -34,6 +36,7 @@ final class Contender {
     private Lease entryLease;
     private CompletableFuture<Void> waiting = Futures.of(null);
     private LockGuard guard;
+    private Invocation call;
 
     Contender(Lock lock, long giveUpAt) {
         this.lock = lock;
@@ -44,14 +47,18 @@ final class Contender {
     }
 
     /** The result is null if the time is over. */
-    CompletableFuture<LockGuard> start() {
+    CompletableFuture<LockGuard> start(Invocation owner) {
+        call = owner;
         Loop loop = client.core.loop;
         Future<?> timer = giveUpAt == Loop.NEVER ? waiting : loop.after(giveUpAt - Loop.now(), this::stop);
+        Consumer<FlotillaException> wake = error -> waiting.complete(null);
+        client.core.connection.otherClusterHandlers.add(wake);
         CompletableFuture<LockGuard> outcome = loop.repeat(() -> loop.retry(this::passes, this::take)
             .thenCompose(tried -> loop.repeat(() -> loop.retry(this::passes, this::awaitBlocker)))
             .thenApply(waited -> continues())).thenApply(done -> guard);
         return outcome.handle((value, error) -> {
             timer.cancel(false);
+            client.core.connection.otherClusterHandlers.remove(wake);
             CompletableFuture<?> left = leave();
             return guard != null || error != null ? outcome : left.thenCompose(done -> outcome);
         }).thenCompose(result -> result);
@@ -67,6 +74,10 @@ final class Contender {
     }
 
     private boolean passes(Throwable error) {
+        // A candidate waits for its cluster to return, but a caller is told.
+        if (call != Invocation.BACKGROUND && client.core.connection.reachesOtherCluster()) {
+            return false;
+        }
         return continues() && (Futures.isOutage(error) || error instanceof SessionExpiredException);
     }
 
@@ -90,13 +101,14 @@ final class Contender {
         if (waiters != null) {
             txn.when(Condition.absent(waiters.start.toByteArray()).until(waiters.end.toByteArray()));
         }
-        return lease.txn(txn.build(), client.deadline()).thenApply(done -> done.getSucceeded() ? done.getRevision() : 0);
+        return lease.txn(txn.build(), client.deadline(), call)
+            .thenApply(done -> done.getSucceeded() ? done.getRevision() : 0);
     }
 
     /** An acquisition that has waited for an election may have used up much of its lease. */
     private CompletableFuture<Void> hold(Lease lease, long token) {
         boolean fresh = lease.safeUntil - Loop.now() > lease.ttlMs / 2;
-        return (fresh ? Futures.<Void>of(null) : lease.renew(client.deadline())).thenRun(() -> {
+        return (fresh ? Futures.<Void>of(null) : lease.renew(client.deadline(), call)).thenRun(() -> {
             LockGuard held = new LockGuard(lock, lease, token);
             if (!held.isHeld()) {
                 throw new UnavailableException("the lease of " + key.toStringUtf8() + " was not renewed in time");
@@ -126,7 +138,7 @@ final class Contender {
     }
 
     private CompletableFuture<TxnResult> exists(ByteString record) {
-        return client.run(new Txn().when(Condition.exists(record.toByteArray())));
+        return client.run(new Txn().when(Condition.exists(record.toByteArray())), call);
     }
 
     /** Enters the queue at its end, unless this contender's record is there. */
@@ -150,7 +162,7 @@ final class Contender {
                 new Lease(client.core, Math.min(lock.leaseMs, WAITER_TTL_MS_MAX), Span.key(own), true, client.timeoutMs);
             entryLease.ended.thenRunAsync(() -> waiting.complete(null), client.core.loop);
             Txn put = new Txn().then(Op.put(own.toByteArray(), lock.context).ephemeral());
-            return entryLease.txn(put.build(), client.deadline()).thenRun(() -> entry = own);
+            return entryLease.txn(put.build(), client.deadline(), call).thenRun(() -> entry = own);
         });
     }
 
@@ -168,7 +180,7 @@ final class Contender {
         if (queue == null) {
             return Futures.of(null);
         }
-        return new Scan(client, ahead()).reverse().keysOnly().limit(1).collect()
+        return new Scan(client, ahead()).reverse().keysOnly().limit(1).collect(call)
             .thenApply(last -> last.isEmpty() ? null : last.get(0).key);
     }
 }

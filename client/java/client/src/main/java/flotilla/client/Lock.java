@@ -56,14 +56,14 @@ public final class Lock {
     /** Waits for the lock, also through outages. If you cancel this future or complete it yourself, nothing stays held. */
     public CompletableFuture<LockGuard> acquire() {
         Contender contender = new Contender(this, Loop.NEVER);
-        return contend(contender, client.core.open(contender::start, LockGuard::abandon));
+        return contend(contender, client.core.open("acquire", contender::start, LockGuard::abandon));
     }
 
     /** The same with a limit for the wait, which may be zero. The result is empty if the caller's turn has not come. */
     public CompletableFuture<Optional<LockGuard>> tryAcquire(Duration wait) {
         Contender contender = new Contender(this, Loop.now() + Limits.millis("wait", wait, 0));
         return contend(contender,
-            client.core.open(() -> contender.start().thenApply(Optional::ofNullable), guard ->
+            client.core.open("try_acquire", call -> contender.start(call).thenApply(Optional::ofNullable), guard ->
                 guard.ifPresent(LockGuard::abandon)));
     }
 

@@ -2,8 +2,10 @@ package flotilla.client;
 
 import com.google.protobuf.ByteString;
 import flotilla.client.internal.Futures;
+import flotilla.client.internal.Invocation;
 import flotilla.client.internal.Lease;
 import flotilla.client.internal.Loop;
+import flotilla.client.internal.Signal;
 import flotilla.client.internal.Watcher;
 import java.nio.charset.StandardCharsets;
 import java.util.concurrent.CompletableFuture;
@@ -15,7 +17,7 @@ public final class LockGuard implements AutoCloseable {
     private static final int MARGIN_PERCENT = 15;
 
     final CompletableFuture<Void> lost = new CompletableFuture<>();
-    private final CompletableFuture<Void> lostForUser;
+    private final Signal lostForUsers;
     private final Client client;
     private final byte[] key;
     private final Lease lease;
@@ -23,13 +25,14 @@ public final class LockGuard implements AutoCloseable {
     private CompletableFuture<Void> waiting = Futures.of(null);
     private Future<?> timer = Futures.of(null);
     private CompletableFuture<Void> released;
+    private volatile boolean givenUp;
 
     LockGuard(Lock lock, Lease lease, long token) {
         client = lock.client;
         key = lock.key;
         this.lease = lease;
         this.token = token;
-        lostForUser = client.core.notice(lost);
+        lostForUsers = new Signal(client.core, lost);
     }
 
     /** The fencing token, which is greater than that of every earlier holder. */
@@ -44,26 +47,29 @@ public final class LockGuard implements AutoCloseable {
 
     /** Whether the lock is still held. It reads the clock, so it is also right just after a pause of this process. */
     public boolean isHeld() {
-        return !lost.isDone() && safeMs() > 0;
+        return !givenUp && !lost.isDone() && safeMs() > 0;
     }
 
-    /** Completes when the lock is released, when its record is removed, or shortly before its lease can end. */
+    /**
+     * Completes when the lock is released, when its record is removed, or shortly before its lease can end.
+     * Each caller gets its own future, so cancelling one or giving it a timeout affects no other.
+     */
     public CompletableFuture<Void> lost() {
-        return lostForUser;
+        return lostForUsers.future();
     }
 
     /** Starts the lease again. Fails with {@link SessionExpiredException} if it has ended. */
     public CompletableFuture<Void> renew() {
-        return client.core.control(() -> lease.renew(client.deadline()));
+        return client.core.control("renew", call -> lease.renew(client.deadline(), call));
     }
 
     /** Releases the lock. Fails with {@link LockLostException} if others may have held it meanwhile. */
     public CompletableFuture<Void> release() {
-        return client.core.control(() -> {
+        giveUp();
+        return client.core.control("release", call -> {
             if (released == null) {
-                lost.complete(null);
                 Txn delete = new Txn().when(fence(), Condition.session(key, lease.id)).then(Op.delete(key));
-                released = client.run(delete).whenComplete((done, error) -> abandon()).thenAccept(done -> {
+                released = client.run(delete, call).whenComplete((done, error) -> abandon()).thenAccept(done -> {
                     if (!done.succeeded()) {
                         throw new LockLostException(new String(key, StandardCharsets.UTF_8)
                             + " was lost: others may have held it");
@@ -83,12 +89,25 @@ public final class LockGuard implements AutoCloseable {
     LockGuard start() {
         lease.ended.thenRun(() -> lost.complete(null));
         checkLease();
-        client.core.loop.iterate(token, this::checkRecordAfter).whenComplete((done, error) -> lost.complete(null));
+        client.core.loop.iterate(token, this::checkRecordAfter).whenComplete((done, error) -> {
+            lost.complete(null);
+            if (error != null) {
+                // The rest of the lease gives the holder time to stop.
+                lease.stopRenewing();
+                client.core.reportEnd("cannot watch " + new String(key, StandardCharsets.UTF_8) + ", so it is lost", error);
+            }
+        });
         lost.thenRun(() -> {
             timer.cancel(false);
             waiting.complete(null);
         });
         return this;
+    }
+
+    /** Ends the holder's claim at once, on any thread. The record stays. */
+    void giveUp() {
+        givenUp = true;
+        client.core.loop.execute(() -> lost.complete(null));
     }
 
     /** Runs on the loop. The end of the session deletes the record. */
@@ -116,6 +135,7 @@ public final class LockGuard implements AutoCloseable {
         waiting = Watcher.change(client.core, ByteString.copyFrom(key), revision);
         return waiting.thenCompose(changed ->
             client.core.loop.retry(Futures::isOutage, () -> lost.isDone() ? Futures.of(null)
-            : client.run(new Txn().when(fence())).thenApply(done -> done.succeeded() ? done.revision() : null)));
+            : client.run(new Txn().when(fence()), Invocation.BACKGROUND)
+                .thenApply(done -> done.succeeded() ? done.revision() : null)));
     }
 }

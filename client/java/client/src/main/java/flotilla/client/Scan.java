@@ -1,7 +1,9 @@
 package flotilla.client;
 
 import flotilla.client.internal.Futures;
+import flotilla.client.internal.Invocation;
 import flotilla.client.internal.Limits;
+import flotilla.client.internal.Reply;
 import flotilla.client.internal.Scanner;
 import flotilla.client.internal.Span;
 import flotilla.kv.v1.KvOuterClass;
@@ -11,6 +13,7 @@ import java.util.Iterator;
 import java.util.List;
 import java.util.NoSuchElementException;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Function;
 
 /**
  * The records of a range, in key order. Each page is of one moment, and has the client's timeout.
@@ -58,15 +61,15 @@ public final class Scan implements Iterable<KeyValue> {
 
     /** Reads all records into memory. */
     public CompletableFuture<List<KeyValue>> toList() {
-        return client.core.read(client.timeoutMs, 0, deadline -> collect(),
+        return client.core.read("scan", client.timeoutMs, 0, this::collect,
             records -> records.stream().mapToLong(KeyValue::bytes).sum());
     }
 
     /** Runs on the loop. */
-    CompletableFuture<List<KeyValue>> collect() {
+    CompletableFuture<List<KeyValue>> collect(Invocation call) {
         Scanner scanner = scanner();
         List<KeyValue> all = new ArrayList<>();
-        return client.core.loop.repeat(() -> scanner.next(client.timeoutMs).thenApply(records -> {
+        return client.core.loop.repeat(() -> scanner.next(client.timeoutMs, call).thenApply(records -> {
             records.stream().limit(limit - all.size()).map(KeyValue::new).forEach(all::add);
             return !records.isEmpty() && all.size() < limit;
         })).thenApply(done -> all);
@@ -86,11 +89,12 @@ public final class Scan implements Iterable<KeyValue> {
             public boolean hasNext() {
                 if (left > 0 && !records.hasNext()) {
                     if (reading == null || reading.isCompletedExceptionally()) {
-                        reading = client.core.loop.submit(() -> scanner.next(client.timeoutMs));
+                        reading = client.core.control("scan", call -> scanner.next(client.timeoutMs, call));
                     }
-                    records = Futures.await(reading.thenApply(List::iterator));
+                    List<KvOuterClass.Record> found = Futures.await(Reply.map(reading, Function.identity()));
+                    records = found.iterator();
                     reading = null;
-                    left = records.hasNext() ? left : 0;
+                    left = scanner.isFinished() ? Math.min(left, found.size()) : left;
                 }
                 return left > 0;
             }

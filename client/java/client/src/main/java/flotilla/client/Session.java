@@ -4,14 +4,13 @@ import flotilla.client.internal.Futures;
 import flotilla.client.internal.Lease;
 import flotilla.client.internal.Limits;
 import flotilla.client.internal.Loop;
-import flotilla.client.internal.Serial;
+import flotilla.client.internal.StateListeners;
 import flotilla.kv.v1.KvOuterClass;
-import java.util.ArrayList;
-import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
 import java.util.function.Consumer;
 import java.util.function.Function;
+import java.util.function.Supplier;
 
 /** A lease with which ephemeral records end. It is renewed until it is closed or a region has expired it. */
 public final class Session implements AutoCloseable {
@@ -32,14 +31,12 @@ public final class Session implements AutoCloseable {
 
     private final Client client;
     private final Lease lease;
-    private final Serial serial;
-    private final List<Consumer<State>> listeners = new ArrayList<>();
-    private State reported = State.ALIVE;
+    private final StateListeners<State> listeners;
     private Future<?> timer = Futures.of(null);
 
     Session(Client client, long ttlMs) {
         this.client = client;
-        serial = new Serial(client.core.notices);
+        listeners = new StateListeners<>(client.core.notices, State.ALIVE);
         lease = new Lease(client.core, ttlMs, KeyRange.all().span, true, client.timeoutMs);
         lease.onChange = this::report;
     }
@@ -54,22 +51,18 @@ public final class Session implements AutoCloseable {
         if (lease.ended.isDone()) {
             return lease.ended.join() ? State.EXPIRED : State.CLOSED;
         }
-        return safe ? State.ALIVE : State.IN_DOUBT;
+        return client.core.isClosing() ? State.CLOSED : safe ? State.ALIVE : State.IN_DOUBT;
     }
 
     /** The listener gets the current state and then each change, on a callback thread. Returns this session. */
     public Session listen(Consumer<State> listener) {
-        client.core.loop.execute(() -> {
-            State current = reported;
-            listeners.add(listener);
-            serial.execute(() -> listener.accept(current));
-        });
+        listeners.add(listener);
         return this;
     }
 
     /** Writes a record that ends with the session, and returns its revision. */
     public CompletableFuture<Long> put(byte[] key, byte[] value) {
-        return txn(new Txn().then(Op.put(key, value).ephemeral()), TxnResult::revision);
+        return txn("put", () -> new Txn().then(Op.put(key, value).ephemeral()), TxnResult::revision);
     }
 
     /** Writes a record that ends with the session, and returns its revision. */
@@ -84,19 +77,19 @@ public final class Session implements AutoCloseable {
 
     /** Runs a transaction whose operations may be ephemeral. After the end it fails with {@link SessionExpiredException}. */
     public CompletableFuture<TxnResult> txn(Txn txn) {
-        return txn(txn, done -> done);
+        return txn("txn", () -> txn, done -> done);
     }
 
     /** Ends the session, and waits until its records are deleted. In a region that does not answer, they expire. */
     @Override
     public void close() {
-        client.core.end(lease);
+        client.core.end("end_session", lease);
     }
 
-    private <T> CompletableFuture<T> txn(Txn txn, Function<TxnResult, T> convert) {
-        KvOuterClass.Txn wire = txn.build();
-        return client.core.call(client.timeoutMs, wire.getSerializedSize(),
-            deadline -> lease.txn(wire, deadline).thenApply(done -> convert.apply(new TxnResult(wire, done))));
+    private <T> CompletableFuture<T> txn(String name, Supplier<Txn> txn, Function<TxnResult, T> convert) {
+        KvOuterClass.Txn wire = client.core.validate(name, () -> txn.get().build());
+        return client.core.call(name, client.timeoutMs, wire.getSerializedSize(),
+            call -> lease.txn(wire, call.deadline, call).thenApply(done -> convert.apply(new TxnResult(wire, done))));
     }
 
     private long aliveUntil() {
@@ -109,9 +102,6 @@ public final class Session implements AutoCloseable {
         if (current == State.ALIVE) {
             timer = client.core.loop.after(aliveUntil() - Loop.now(), this::report);
         }
-        if (current != reported) {
-            reported = current;
-            listeners.forEach(listener -> serial.execute(() -> listener.accept(current)));
-        }
+        listeners.set(current);
     }
 }

@@ -18,8 +18,7 @@ import java.util.Deque;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.Executor;
-import java.util.function.Supplier;
+import java.util.function.Consumer;
 
 /**
  * The changes of a range: each once, and for each key in order. It outlasts outages, splits and merges.
@@ -28,8 +27,9 @@ import java.util.function.Supplier;
 public final class Watch implements AutoCloseable {
     private static final int UNREAD_BYTES_MAX = 4 << 20;
     private static final int EVENT_BYTES = 256;
+    private static final int CALLS_PER_TURN = 64;
 
-    final Watcher watcher;
+    private final Watcher watcher;
     private final Core core;
     /** Guards the fields below. */
     private final Object lock = new Object();
@@ -40,7 +40,8 @@ public final class Watch implements AutoCloseable {
     private boolean closed;
     private FlotillaException failure;
     private WatchListener listener;
-    private Executor executor;
+    private FlotillaException otherCluster;
+    private boolean toldOfOtherCluster;
     private boolean draining;
 
     /** Without events it only tells progress. */
@@ -57,22 +58,33 @@ public final class Watch implements AutoCloseable {
     }
 
     /** Runs on the loop. */
-    Watch(Core core, Token token, boolean lossy) {
+    private Watch(Core core, Token token) {
         this.core = core;
         delivered = token.copy();
-        watcher = new Watcher(core, token, lossy, this::receive);
-        watcher.ended.whenComplete((done, error) -> finish(Futures.cause(error)));
+        watcher = new Watcher(core, token, false, this::receive);
+        Consumer<FlotillaException> handler = this::onOtherCluster;
+        core.connection.otherClusterHandlers.add(handler);
+        watcher.ended.whenComplete((done, error) -> {
+            core.connection.otherClusterHandlers.remove(handler);
+            finish(error);
+        });
         watcher.start();
     }
 
-    static CompletableFuture<Watch> open(Client client, Supplier<CompletableFuture<Token>> start) {
-        return client.core.open(() -> start.get().thenApply(token -> new Watch(client.core, token, false)), watch ->
-            watch.watcher.end());
+    static CompletableFuture<Watch> open(Client client, Core.Operation<Token> position) {
+        Core core = client.core;
+        return core.open("watch", call -> position.start(call).thenApply(token -> {
+            if (core.connection.reachesOtherCluster()) {
+                throw core.connection.otherClusterError();
+            }
+            return new Watch(core, token);
+        }), watch -> watch.watcher.end());
     }
 
     /**
      * Waits for the events of the next revision. The list is empty after the timeout, and if the watch is closed.
      * Throws {@link CompactedException} if the next changes are gone, and {@link DeniedException} without the grant.
+     * While only another cluster answers, it throws {@link UnavailableException}, and the watch stays open.
      */
     public List<Event> poll(Duration timeout) throws InterruptedException {
         long deadline = Loop.now() + Limits.millis("timeout", timeout, 0);
@@ -83,8 +95,8 @@ public final class Watch implements AutoCloseable {
                 if (!events.isEmpty() || closed) {
                     return events;
                 }
-                if (failure != null) {
-                    throw failure;
+                if (failure != null || otherCluster != null) {
+                    throw Futures.forCaller(failure != null ? failure : otherCluster);
                 }
                 long left = deadline - Loop.now();
                 if (left <= 0) {
@@ -97,14 +109,9 @@ public final class Watch implements AutoCloseable {
 
     /** Passes all unread and later events to a listener, on a callback thread. Returns this watch. */
     public Watch listen(WatchListener receiver) {
-        return listen(receiver, core.callbacks);
-    }
-
-    Watch listen(WatchListener receiver, Executor threads) {
         synchronized (lock) {
             requireNoListener();
             listener = Objects.requireNonNull(receiver);
-            executor = threads;
             wake();
         }
         return this;
@@ -169,13 +176,20 @@ public final class Watch implements AutoCloseable {
         unreadBytes += bytes;
     }
 
+    private void onOtherCluster(FlotillaException error) {
+        synchronized (lock) {
+            otherCluster = error;
+            toldOfOtherCluster = false;
+            wake();
+        }
+    }
+
     private void finish(Throwable error) {
         synchronized (lock) {
             if (error == null) {
                 closed = true;
             } else {
-                failure = error instanceof FlotillaException
-                    ? (FlotillaException) error : new NotAppliedException(error.toString());
+                failure = Futures.asClientError(error);
             }
             wake();
         }
@@ -200,25 +214,39 @@ public final class Watch implements AutoCloseable {
         lock.notifyAll();
         if (listener != null && !draining && !closed) {
             draining = true;
-            executor.execute(this::drain);
+            core.callbacks.execute(this::drain);
         }
     }
 
+    /** A busy watch takes turns with other callbacks, because the executor may have only one thread. */
     private void drain() {
-        while (true) {
-            List<Event> events;
-            synchronized (lock) {
-                events = take();
-                if (events.isEmpty() && (closed || failure == null)) {
-                    draining = false;
-                    return;
-                }
-            }
-            if (events.isEmpty()) {
-                listener.onError(failure);
+        for (int count = 0; count < CALLS_PER_TURN; count++) {
+            Runnable call = nextCall();
+            if (call == null) {
                 return;
             }
-            Callbacks.runLogged(() -> listener.onEvents(events));
+            Callbacks.runLogged(call);
+        }
+        core.callbacks.execute(this::drain);
+    }
+
+    private Runnable nextCall() {
+        synchronized (lock) {
+            List<Event> events = take();
+            if (!events.isEmpty()) {
+                return () -> listener.onEvents(events);
+            }
+            if (!closed && failure != null) {
+                closed = true;
+                return () -> listener.onError(failure);
+            }
+            FlotillaException error = otherCluster;
+            if (!closed && error != null && !toldOfOtherCluster) {
+                toldOfOtherCluster = true;
+                return () -> listener.onOtherCluster(error);
+            }
+            draining = false;
+            return null;
         }
     }
 }

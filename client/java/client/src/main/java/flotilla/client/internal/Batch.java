@@ -64,11 +64,11 @@ final class Batch {
         return request.setId(id).setRegion(route.region.getRegion()).setEpoch(route.region.getEpoch());
     }
 
-    /** The store has given no sign of life for {@code deadMs}. Each lost attempt doubles the limits. */
-    boolean isOverdue(long now, long deadMs, long deadMsMax) {
+    /** The stream has been silent for {@code silentMs}. Each lost attempt doubles the limits. */
+    boolean isOverdue(long now, Detector detector, long silentMs, boolean outdated) {
         long age = now - sentAt;
         boolean slow = !needsLeader && age > (ATTEMPT_MS << losses) + bytes / BYTES_PER_MS;
-        return now >= deadline || repeatable && (slow || Math.min(age, deadMs) > deadMsMax << losses);
+        return now >= deadline || repeatable && (slow || detector.givesUp(now, Math.min(age, silentMs), outdated, losses));
     }
 
     /** Whether it has waited for a leader since {@code time}, and another leader could take it over. */
@@ -104,7 +104,8 @@ final class Batch {
     CompletableFuture<Response> settle() {
         if (settlement == null && question != null) {
             question.setKey(key()).setRegion(route.region.getRegion());
-            settlement = RegionCall.settle(core, question.setVersion(route.region.getEpoch().getVersion()), deadline);
+            settlement = RegionCall.settle(core, question.setVersion(route.region.getEpoch().getVersion()), deadline,
+                calls.get(0).invocation);
         }
         return settlement;
     }

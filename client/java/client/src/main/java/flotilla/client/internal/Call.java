@@ -29,6 +29,7 @@ public abstract class Call<T> extends CompletableFuture<T> {
     final Core core;
     final ByteString key;
     final long deadline;
+    Invocation invocation;
     Route route;
     boolean inFlight;
     /** An earlier attempt may have been applied. */
@@ -93,7 +94,8 @@ public abstract class Call<T> extends CompletableFuture<T> {
         fail(new UnavailableException(message));
     }
 
-    public final CompletableFuture<T> start() {
+    public final CompletableFuture<T> start(Invocation owner) {
+        invocation = owner;
         core.sweeper.add(this);
         attempt();
         return this;
@@ -106,6 +108,7 @@ public abstract class Call<T> extends CompletableFuture<T> {
         if (isDone()) {
             return;
         }
+        invocation.onAttempt(failures + 1);
         route = core.router.cached(key);
         CompletableFuture<?> needed = route == null ? core.router.lookUp(key) : prepare();
         if (needed != null) {
@@ -204,6 +207,9 @@ public abstract class Call<T> extends CompletableFuture<T> {
 
     /** The pause is a quarter of the time that the call has been failing, so it finds a new leader soon. */
     void retry(boolean atOnce) {
+        if (core.connection.reachesOtherCluster()) {
+            fail(core.connection.otherClusterError());
+        }
         long now = Loop.now();
         Loop.LOG.finer(() -> "retrying a " + getClass().getSimpleName() + ": " + why());
         if (failures++ == 0) {

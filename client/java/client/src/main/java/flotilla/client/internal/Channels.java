@@ -20,22 +20,25 @@ final class Channels {
 
     Credentials credentials;
     private final Loop loop;
+    /** Reads files and resolves names. */
+    private final Executor blockingWork;
     private final Map<String, ManagedChannel> current = new HashMap<>();
     private final Map<String, Long> reconnectAt = new HashMap<>();
     /** These take no new calls, and close after their last one. */
     private final List<ManagedChannel> retired = new ArrayList<>();
 
-    Channels(Loop loop, Executor fileReader, Credentials credentials) {
+    Channels(Loop loop, Executor blockingWork, Credentials credentials) {
         this.loop = loop;
+        this.blockingWork = blockingWork;
         this.credentials = credentials;
         if (credentials.hasTls()) {
             loop.execute(() -> loop.repeat(() -> loop.sleep(RELOAD_MS)
-                .thenCompose(slept -> reload(fileReader))));
+                .thenCompose(slept -> reload())));
         }
     }
 
-    private CompletableFuture<Boolean> reload(Executor fileReader) {
-        return CompletableFuture.supplyAsync(credentials::reloaded, fileReader).handleAsync((reloaded, error) -> {
+    private CompletableFuture<Boolean> reload() {
+        return CompletableFuture.supplyAsync(credentials::reloaded, blockingWork).handleAsync((reloaded, error) -> {
             if (error != null) {
                 Loop.LOG.warning("keeping the old credentials: " + Futures.cause(error).getMessage());
             } else if (reloaded != credentials) {
@@ -68,6 +71,7 @@ final class Channels {
             .withOption(ChannelOption.CONNECT_TIMEOUT_MILLIS, CONNECT_MS)
             .flowControlWindow(WINDOW_BYTES)
             .executor(loop)
+            .offloadExecutor(blockingWork)
             .build();
     }
 

@@ -1,31 +1,39 @@
 package flotilla.client.internal;
 
 import flotilla.client.BusyException;
+import flotilla.client.CallObserver;
+import flotilla.client.FlotillaException;
+import flotilla.client.InvalidException;
 import flotilla.client.NotAppliedException;
+import io.grpc.netty.shaded.io.netty.util.concurrent.DefaultThreadFactory;
 import java.security.SecureRandom;
 import java.util.ArrayList;
 import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Set;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
-import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Consumer;
-import java.util.function.Function;
 import java.util.function.Supplier;
 import java.util.function.ToLongFunction;
+import java.util.logging.Level;
 
 /** What all views of a client share. It is the border between users' threads and the loop. */
 public final class Core {
     /** The memory that one operation is assumed to need beside its keys and values. */
     public static final int OPERATION_BYTES = 2 << 10;
     private static final int CALLBACK_THREADS_MAX = 64;
-    private static final long UNDELIVERED_BYTES_MAX = 64 << 20;
     private static final long EXIT_MS = 5_000;
     private static final SecureRandom RANDOM = new SecureRandom();
+
+    /** The work of a user's call. */
+    public interface Operation<T> {
+        /** Runs on the loop. */
+        CompletableFuture<T> start(Invocation call);
+    }
 
     /** Something that ends with the client. */
     public interface Resource {
@@ -34,25 +42,35 @@ public final class Core {
     }
 
     public final Loop loop = new Loop();
-    public final Executor callbacks = new Callbacks(loop, CALLBACK_THREADS_MAX);
-    /** Tells of losses, which must not wait behind other callbacks. Each lock or session needs at most one thread. */
-    public final Executor notices = new Callbacks(loop, Integer.MAX_VALUE);
+    public final Executor callbacks;
+    /** For what must not wait behind callbacks: losses, changes of state, and the client's own blocking work. */
+    public final Callbacks notices =
+        new Callbacks(loop, Integer.MAX_VALUE, new DefaultThreadFactory("flotilla-notice", true));
     public final Router router;
+    public final Connection connection = new Connection(this);
+
     final Channels channels;
+    final Relays relays = new Relays(this);
     final Sweeper sweeper = new Sweeper(this);
     final int batchOperationsMax;
-    private final int pendingBytesMax;
-    private final Semaphore pendingBytes;
-    private final AtomicLong undeliveredBytes = new AtomicLong();
+
+    private final Callbacks callbackThreads =
+        new Callbacks(loop, CALLBACK_THREADS_MAX, new DefaultThreadFactory("flotilla-callback", true));
+    private final Admission admission;
+    private final Observation observation;
     private final Set<Resource> resources = new LinkedHashSet<>();
     private final AtomicBoolean closing = new AtomicBoolean();
 
-    public Core(List<String> seeds, String cluster, Credentials credentials, int batchOperationsMax, int pendingBytesMax) {
+    /** The cluster, the executor and the observer may be null. */
+    public Core(List<String> seeds, String cluster, Credentials credentials, int batchOperationsMax, int pendingBytesMax,
+        Executor executor, CallObserver observer) {
         this.batchOperationsMax = batchOperationsMax;
-        this.pendingBytesMax = pendingBytesMax;
-        pendingBytes = new Semaphore(pendingBytesMax, true);
-        channels = new Channels(loop, callbacks, credentials);
+        callbacks = executor == null ? callbackThreads : callbackThreads.feeding(executor);
+        admission = new Admission(callbacks, pendingBytesMax);
+        observation = new Observation(observer);
+        channels = new Channels(loop, notices, credentials);
         router = new Router(this, seeds, cluster);
+        loop.execute(connection::start);
     }
 
     /** Never 0. */
@@ -60,81 +78,113 @@ public final class Core {
         return RANDOM.nextLong() | 1;
     }
 
-    /** Runs a user's call on the loop, and passes the deadline to it. It blocks while too much is pending. */
-    public <T> CompletableFuture<T> call(long timeoutMs, long bytes, Function<Long, CompletableFuture<T>> operation) {
-        return call(timeoutMs, bytes, operation, () -> { });
+    /** Builds the request of a call. The observer also sees a call whose arguments are invalid. */
+    public <T> T validate(String name, Supplier<T> request) {
+        try {
+            return request.get();
+        } catch (InvalidException error) {
+            reject(name, error);
+            throw error;
+        }
+    }
+
+    /** The future of a call that fails before it starts. */
+    public <T> CompletableFuture<T> reject(String name, FlotillaException error) {
+        return reject(observation.begin(name, Loop.NEVER), error);
+    }
+
+    /** Runs a user's call on the loop. It blocks an application thread while too much is pending. */
+    public <T> CompletableFuture<T> call(String name, long timeoutMs, long bytes, Operation<T> operation) {
+        Invocation call = observation.begin(name, Loop.now() + timeoutMs);
+        if (closing.get()) {
+            return reject(call, Loop.closedError());
+        }
+        try {
+            // The other half of the time is left for the call itself.
+            admission.admit(call, bytes, timeoutMs / 2);
+        } catch (BusyException full) {
+            return reject(call, full);
+        } catch (InterruptedException interrupt) {
+            Thread.currentThread().interrupt();
+            return reject(call, new NotAppliedException("the thread was interrupted, and the call was not sent"));
+        }
+        return run(call, operation);
     }
 
     /** A call that only reads. It drops a large answer while too many wait for a callback thread. */
     public <T> CompletableFuture<T> read(
-        long timeoutMs, long bytes, Function<Long, CompletableFuture<T>> operation, ToLongFunction<T> size) {
-        AtomicLong charged = new AtomicLong();
-        return call(timeoutMs, bytes, deadline -> operation.apply(deadline).thenApply(answer -> {
-            // One huge answer must not fail the others.
-            long cost = Math.min(size.applyAsLong(answer), UNDELIVERED_BYTES_MAX / 4);
-            if (cost > OPERATION_BYTES) {
-                if (undeliveredBytes.get() > UNDELIVERED_BYTES_MAX) {
-                    throw new BusyException("answers of " + UNDELIVERED_BYTES_MAX
-                        + " bytes wait for callbacks, so this one was dropped: start fewer reads at a time");
-                }
-                undeliveredBytes.addAndGet(charged.addAndGet(cost));
-            }
+        String name, long timeoutMs, long bytes, Operation<T> operation, ToLongFunction<T> size) {
+        return call(name, timeoutMs, bytes, call -> operation.start(call).thenApply(answer -> {
+            admission.chargeAnswer(call, size.applyAsLong(answer));
             return answer;
-        }), () -> undeliveredBytes.addAndGet(-charged.get()));
+        }));
     }
 
-    private <T> CompletableFuture<T> call(
-        long timeoutMs, long bytes, Function<Long, CompletableFuture<T>> operation, Runnable onDelivery) {
-        long deadline = Loop.now() + timeoutMs;
-        int cost = (int) Math.min(bytes + OPERATION_BYTES, pendingBytesMax);
-        if (closing.get()) {
-            return Futures.failed(Loop.closedError());
-        }
-        try {
-            // The other half of the time is left for the call itself.
-            if (!pendingBytes.tryAcquire(cost, timeoutMs / 2, TimeUnit.MILLISECONDS)) {
-                return Futures.failed(new BusyException("calls of " + pendingBytesMax
-                    + " bytes are pending, and this one was not sent: wait for them, or raise pendingBytesMax"));
-            }
-        } catch (InterruptedException interrupt) {
-            Thread.currentThread().interrupt();
-            return Futures.failed(new NotAppliedException("the thread was interrupted, and the call was not sent"));
-        }
-        return reply(callbacks, loop.submit(() -> operation.apply(deadline)), () -> {
-            pendingBytes.release(cost);
-            onDelivery.run();
-        }, value -> { });
-    }
-
-    /** Runs an operation that must not wait behind pending calls, such as the release of a lock. */
-    public <T> CompletableFuture<T> control(Supplier<CompletableFuture<T>> operation) {
-        return publish(loop.submit(operation));
+    /** Runs a call that must not wait behind pending calls, such as a release. Without a name it is not observed. */
+    public <T> CompletableFuture<T> control(String name, Operation<T> operation) {
+        return run(observation.begin(name, Loop.NEVER), operation);
     }
 
     /** Opens something for a user. If the user has given up meanwhile, {@code discard} closes it on the loop. */
-    public <T> CompletableFuture<T> open(Supplier<CompletableFuture<T>> operation, Consumer<T> discard) {
-        return reply(callbacks, loop.submit(operation), () -> { }, value -> loop.execute(() -> discard.accept(value)));
-    }
-
-    /** A user's copy of a future of the loop. */
-    public <T> CompletableFuture<T> publish(CompletableFuture<T> source) {
-        return reply(callbacks, source, () -> { }, value -> { });
-    }
-
-    /** The same for a future that tells of a loss. */
-    public <T> CompletableFuture<T> notice(CompletableFuture<T> source) {
-        return reply(notices, source, () -> { }, value -> { });
-    }
-
-    private static <T> CompletableFuture<T> reply(
-        Executor threads, CompletableFuture<T> source, Runnable onDelivery, Consumer<T> discard) {
-        Reply<T> reply = new Reply<>(source, onDelivery, discard);
-        if (source.isDone()) {
-            reply.deliver();
-        } else {
-            source.whenComplete((value, error) -> threads.execute(reply::deliver));
-        }
+    public <T> CompletableFuture<T> open(String name, Operation<T> operation, Consumer<T> discard) {
+        Reply<T> reply = run(observation.begin(name, Loop.NEVER), operation);
+        reply.whenComplete((taken, error) -> reply.source.thenAccept(opened -> {
+            if (opened != null && opened != taken) {
+                loop.execute(() -> discard.accept(opened));
+            }
+        }));
         return reply;
+    }
+
+    private <T> Reply<T> run(Invocation call, Operation<T> operation) {
+        Reply<T> reply = replyTo(call);
+        boolean taken = loop.offer(() -> {
+            call.onAttempt(1);
+            connection.runningCalls++;
+            Futures.start(() -> operation.start(call)).whenComplete((value, error) -> {
+                connection.runningCalls--;
+                if (finish(call, reply, value, error == null ? null : connection.explain(Futures.cause(error)))) {
+                    admission.schedule(reply::deliver);
+                }
+            });
+        });
+        return taken ? reply : reject(call, Loop.closedError());
+    }
+
+    private <T> Reply<T> reject(Invocation call, FlotillaException error) {
+        Reply<T> reply = replyTo(call);
+        finish(call, reply, null, error);
+        reply.deliver();
+        return reply;
+    }
+
+    private <T> Reply<T> replyTo(Invocation call) {
+        return new Reply<>(() -> {
+            admission.onDelivery(call);
+            observation.report(call);
+        });
+    }
+
+    /** Returns whether the reply needs a callback thread. */
+    private <T> boolean finish(Invocation call, Reply<T> reply, T value, Throwable error) {
+        admission.onEnd(call);
+        observation.end(call, reply.isCancelled() ? new CancellationException() : error);
+        return reply.resolve(value, error);
+    }
+
+    /** Logs the unexpected end of a background task. The end of the client is expected. */
+    public void reportEnd(String consequence, Throwable error) {
+        if (!closing.get()) {
+            Loop.LOG.log(Level.WARNING, consequence, Futures.cause(error));
+        }
+    }
+
+    public boolean isClosing() {
+        return closing.get();
+    }
+
+    boolean hasResources() {
+        return !resources.isEmpty();
     }
 
     /** Runs on the loop. Throws if the client is closing. */
@@ -154,16 +204,24 @@ public final class Core {
         loop.submit(() -> resource.end().thenApply(done -> true)).exceptionally(error -> false).join();
     }
 
+    /** The same as a call that the observer sees. */
+    public void end(String name, Resource resource) {
+        Reply.handle(control(name, call -> resource.end().thenApply(done -> true)), (done, error) -> true).join();
+    }
+
     public void close() {
         if (closing.getAndSet(true)) {
             return;
         }
         end(() -> Futures.each(new ArrayList<>(resources), resource -> resource.end().thenApply(done -> true)));
         end(() -> {
+            connection.close();
             loop.close();
             sweeper.close();
             return channels.close();
         });
+        callbackThreads.close();
+        notices.close();
         loop.thread.parent().shutdownGracefully(50, EXIT_MS, TimeUnit.MILLISECONDS);
     }
 }

@@ -7,6 +7,7 @@ import io.grpc.netty.shaded.io.grpc.netty.GrpcSslContexts;
 import io.grpc.netty.shaded.io.grpc.netty.NettyChannelBuilder;
 import io.grpc.netty.shaded.io.netty.handler.ssl.SslContext;
 import io.grpc.netty.shaded.io.netty.handler.ssl.SslContextBuilder;
+import io.grpc.netty.shaded.io.netty.handler.ssl.SslProvider;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -61,7 +62,7 @@ public final class Credentials {
     public Credentials validated() {
         if (hasTls() && tls == null) {
             try {
-                SslContextBuilder builder = GrpcSslContexts.forClient().trustManager(pem.get(0).newInput());
+                SslContextBuilder builder = tlsBuilder().trustManager(pem.get(0).newInput());
                 if (directory != null) {
                     builder.keyManager(pem.get(1).newInput(), pem.get(2).newInput());
                 }
@@ -71,6 +72,24 @@ public final class Credentials {
             }
         }
         return this;
+    }
+
+    /** From Java 24 on, loading BoringSSL prints warnings unless the application has enabled native access. */
+    private static SslContextBuilder tlsBuilder() {
+        return allowsNativeCode() ? GrpcSslContexts.forClient()
+            : GrpcSslContexts.configure(SslContextBuilder.forClient(), SslProvider.JDK);
+    }
+
+    private static boolean allowsNativeCode() {
+        try {
+            if (Double.parseDouble(System.getProperty("java.specification.version")) < 24) {
+                return true;
+            }
+            Object module = Class.class.getMethod("getModule").invoke(Credentials.class);
+            return (Boolean) module.getClass().getMethod("isNativeAccessEnabled").invoke(module);
+        } catch (ReflectiveOperationException | NumberFormatException unknownRuntime) {
+            return true;
+        }
     }
 
     /** Reads the files again. Returns this object if they have not changed. */
@@ -93,9 +112,7 @@ public final class Credentials {
 
     /** A channel that repeats nothing by itself. Servers have a fixed name, so that their addresses can change. */
     public NettyChannelBuilder channel(String address) {
-        // The brackets of an IPv6 address are not allowed in the path of a URI.
-        String target = "dns:///" + address.replace("[", "%5B").replace("]", "%5D");
-        NettyChannelBuilder builder = NettyChannelBuilder.forTarget(target)
+        NettyChannelBuilder builder = NettyChannelBuilder.forTarget(Resolver.targetOf(address))
             .disableRetry()
             .disableServiceConfigLookUp()
             .maxInboundMessageSize(MESSAGE_BYTES_MAX)

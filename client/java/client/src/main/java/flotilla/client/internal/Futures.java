@@ -1,5 +1,7 @@
 package flotilla.client.internal;
 
+import flotilla.client.FlotillaException;
+import flotilla.client.NotAppliedException;
 import flotilla.client.UnavailableException;
 import flotilla.client.UnknownOutcomeException;
 import java.util.ArrayList;
@@ -31,7 +33,7 @@ public final class Futures {
     public static <T> CompletableFuture<T> start(Supplier<CompletableFuture<T>> operation) {
         try {
             return operation.get();
-        } catch (RuntimeException error) {
+        } catch (Throwable error) {
             return failed(error);
         }
     }
@@ -76,7 +78,7 @@ public final class Futures {
         return mapped;
     }
 
-    /** Blocks, and throws the future's own exception. An interrupt cancels the future, and stays set. */
+    /** Blocks, and throws the future's exception. An interrupt cancels the future, and stays set. */
     public static <T> T await(CompletableFuture<T> future) {
         try {
             return future.get();
@@ -88,7 +90,32 @@ public final class Futures {
             throw new UnknownOutcomeException("the thread was interrupted while it waited for a call");
         } catch (ExecutionException failure) {
             Throwable cause = failure.getCause();
-            throw cause instanceof RuntimeException ? (RuntimeException) cause : new CompletionException(cause);
+            throw cause instanceof RuntimeException ? forCaller((RuntimeException) cause) : new CompletionException(cause);
         }
+    }
+
+    /** A copy of an exception of the client with this thread's stack trace. Other calls may share the original. */
+    public static RuntimeException forCaller(RuntimeException error) {
+        if (!(error instanceof FlotillaException)) {
+            return error;
+        }
+        try {
+            RuntimeException copy = error.getClass().getConstructor(String.class).newInstance(error.getMessage());
+            copy.initCause(error.getCause());
+            copy.fillInStackTrace();
+            return copy;
+        } catch (ReflectiveOperationException | IllegalStateException foreignSubclass) {
+            return error;
+        }
+    }
+
+    /** Wraps an unexpected error of a task that only reads. */
+    public static FlotillaException asClientError(Throwable error) {
+        if (cause(error) instanceof FlotillaException) {
+            return (FlotillaException) cause(error);
+        }
+        FlotillaException wrapped = new NotAppliedException(cause(error).toString());
+        wrapped.initCause(cause(error));
+        return wrapped;
     }
 }

@@ -40,8 +40,6 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
     private static final int FRAME_BYTES_MAX = 1 << 20;
     /** A store admits a request as a whole, and the writes of other clients wait until it is replicated. */
     private static final int REQUEST_BYTES_MAX = 64 << 10;
-    private static final long PROBE_AFTER_MS = 250;
-    private static final long STALL_MS = 700;
     private static final long LEADER_CHECK_MS = 200;
     private static final int LEADER_CHECK_REGIONS = 1_024;
     private static final long AVOID_MS = 2_000;
@@ -222,18 +220,16 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
         queue.removeIf(Call::isDone);
         boolean outdated = !way.isCurrent();
         long silentMs = inFlight.isEmpty() && queue.isEmpty() ? 0 : now - silentSince;
-        // A store that answers probes is only slow. Repeating the requests would add to its work.
-        long deadMs = outdated ? silentMs : Math.min(silentMs, now - store.probeAnsweredAt);
-        if (!outdated && silentMs > PROBE_AFTER_MS) {
+        if (!outdated && Detector.isLate(silentMs)) {
             store.onLate();
         }
-        if (takesCalls() && deadMs > STALL_MS) {
-            store.markSuspect();
+        if (takesCalls()) {
+            store.detector.onSilence(now, silentMs);
         }
         for (Batch batch : new ArrayList<>(inFlight.values())) {
-            if (batch.isOverdue(now, deadMs, outdated ? PROBE_AFTER_MS : STALL_MS)) {
+            if (batch.isOverdue(now, store.detector, silentMs, outdated)) {
                 store.markSlow();
-                if (silentMs > STALL_MS) {
+                if (silentMs > Detector.DEAD_MS) {
                     stalledUntil = now + AVOID_MS;
                 }
                 remove(batch).lose(store + " does not answer");
@@ -243,7 +239,7 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
             checkLeaders(now);
         }
         boolean replaced = !takesCalls();
-        if (replaced || silentMs > STALL_MS && !(accepted && wire.isReady())) {
+        if (replaced || silentMs > Detector.DEAD_MS && !(accepted && wire.isReady())) {
             returnQueue(store + " takes no requests");
         }
         if (replaced && inFlight.isEmpty()) {
@@ -254,7 +250,7 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
     /** One look-up runs at a time. */
     private void checkLeaders(long now) {
         List<Batch> late = new ArrayList<>(inFlight.values());
-        late.removeIf(batch -> !batch.canMoveSince(now - PROBE_AFTER_MS));
+        late.removeIf(batch -> !batch.canMoveSince(now - Detector.PROBE_AFTER_MS));
         if (late.isEmpty()) {
             return;
         }
@@ -281,7 +277,7 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
         for (Batch batch : late) {
             if (inFlight.containsKey(batch.id) && keys.contains(batch.key())) {
                 store.markSlow();
-                if (Loop.now() - silentSince >= PROBE_AFTER_MS) {
+                if (Loop.now() - silentSince >= Detector.PROBE_AFTER_MS) {
                     stalledUntil = Loop.now() + AVOID_MS;
                 }
                 // The next replica may hang too, and no probe shows that.

@@ -30,9 +30,9 @@ public final class Lease implements Core.Resource {
     private final Core core;
     private final Span scope;
     private final long timeoutMs;
-    private final boolean renewed;
     private final List<Claim> claims = new ArrayList<>();
     private final Map<Route, CompletableFuture<?>> joins = new HashMap<>();
+    private boolean renewed;
     private Future<?> timer;
     private CompletableFuture<?> ending;
 
@@ -52,7 +52,7 @@ public final class Lease implements Core.Resource {
         this.timeoutMs = timeoutMs;
     }
 
-    public CompletableFuture<KvOuterClass.TxnResult> txn(KvOuterClass.Txn txn, long deadline) {
+    public CompletableFuture<KvOuterClass.TxnResult> txn(KvOuterClass.Txn txn, long deadline, Invocation invocation) {
         if (ended.isDone()) {
             return Futures.failed(expiredError());
         }
@@ -62,10 +62,10 @@ public final class Lease implements Core.Resource {
         }
         List<ByteString> keys = new ArrayList<>(Collections.singleton(TxnCall.firstKey(txn)));
         TxnCall.operations(txn).stream().filter(op -> op.getEphemeral()).map(TxnCall::routingKey).forEach(keys::add);
-        return Futures.each(keys, key -> claim(key, deadline)).thenCompose(held -> {
+        return Futures.each(keys, key -> claim(key, deadline, invocation)).thenCompose(held -> {
             KvOuterClass.Txn.Builder owned = txn.toBuilder();
             owned.getSessionBuilder().setId(id).setTicket(held.get(0).ticket);
-            return new TxnCall(core, owned.build(), Request.getDefaultInstance(), deadline).start();
+            return new TxnCall(core, owned.build(), Request.getDefaultInstance(), deadline).start(invocation);
         }).whenComplete((result, error) -> {
             if (Futures.cause(error) instanceof SessionExpiredException) {
                 expire();
@@ -74,7 +74,7 @@ public final class Lease implements Core.Resource {
     }
 
     /** The oldest claim of a key: the ticket of a later join would hide an expiry before it. */
-    private CompletableFuture<Claim> claim(ByteString key, long deadline) {
+    private CompletableFuture<Claim> claim(ByteString key, long deadline, Invocation invocation) {
         if (ended.isDone()) {
             return Futures.failed(expiredError());
         }
@@ -85,14 +85,15 @@ public final class Lease implements Core.Resource {
         }
         return core.router.route(key, deadline).thenCompose(route -> {
             joins.values().removeIf(Future::isDone);
-            return joins.computeIfAbsent(route, unused -> join(key, deadline)).thenCompose(done -> claim(key, deadline));
+            return joins.computeIfAbsent(route, unused -> join(key, deadline, invocation))
+                .thenCompose(done -> claim(key, deadline, invocation));
         });
     }
 
-    private CompletableFuture<Void> join(ByteString key, long deadline) {
+    private CompletableFuture<Void> join(ByteString key, long deadline, Invocation invocation) {
         Claim claim = new Claim();
         claim.until = Loop.now() + ttlMs;
-        return RegionCall.join(core, id, ttlMs, key, scope, deadline).thenAccept(joined -> {
+        return RegionCall.join(core, id, ttlMs, key, scope, deadline, invocation).thenAccept(joined -> {
             claim.keys = new Span(joined.getStart(), joined.getEnd());
             claim.ticket = joined.getTicket();
             claims.add(claim);
@@ -100,23 +101,28 @@ public final class Lease implements Core.Resource {
         });
     }
 
+    /** Lets the session expire. */
+    public void stopRenewing() {
+        renewed = false;
+    }
+
     private void tick() {
         long intervalMs = Math.min(ttlMs / 3, INTERVAL_MS_MAX);
         timer = core.loop.after(intervalMs, this::tick);
         if (renewed) {
-            renew(Loop.now() + 2 * intervalMs);
+            renew(Loop.now() + 2 * intervalMs, Invocation.BACKGROUND);
         } else if (Loop.now() > safeUntil + ttlMs) {
             expire();
         }
     }
 
     /** The time to live counts from the sending. */
-    public CompletableFuture<Void> renew(long deadline) {
+    public CompletableFuture<Void> renew(long deadline, Invocation invocation) {
         if (ended.isDone()) {
             return Futures.failed(expiredError());
         }
         long until = Loop.now() + ttlMs;
-        return Futures.each(claims, claim -> inAllRegions(claim, deadline, keys -> Request.newBuilder()
+        return Futures.each(claims, claim -> inAllRegions(claim, deadline, invocation, keys -> Request.newBuilder()
             .setRenew(Renew.newBuilder().addSessions(id).addTickets(claim.ticket).setStart(keys.start).setEnd(keys.end))
         ).thenRun(() -> {
             claim.until = Math.max(claim.until, until);
@@ -124,10 +130,11 @@ public final class Lease implements Core.Resource {
         })).thenApply(done -> null);
     }
 
-    private CompletableFuture<List<Void>> inAllRegions(Claim claim, long deadline, Function<Span, Request.Builder> request) {
+    private CompletableFuture<List<Void>> inAllRegions(
+        Claim claim, long deadline, Invocation invocation, Function<Span, Request.Builder> request) {
         return Futures.each(core.router.cut(claim.keys), part -> core.loop.iterate(part, rest -> {
             RegionCall call = new RegionCall(core, rest.start, request.apply(rest), deadline);
-            return call.start().thenApply(response -> {
+            return call.start(invocation).thenApply(response -> {
                 if (response.getRenewed().getMissingCount() > 0) {
                     expire();
                     throw expiredError();
@@ -157,7 +164,7 @@ public final class Lease implements Core.Resource {
         ended.complete(false);
         if (ending == null) {
             long deadline = Loop.now() + Math.min(ttlMs, timeoutMs);
-            ending = Futures.each(claims, claim -> inAllRegions(claim, deadline, this::endRequest))
+            ending = Futures.each(claims, claim -> inAllRegions(claim, deadline, Invocation.BACKGROUND, this::endRequest))
                 .exceptionally(error -> null).thenRun(() -> core.forget(this));
             if (timer != null) {
                 timer.cancel(false);

@@ -50,19 +50,24 @@ public final class Loop implements Executor {
     /** Any thread may call it. After the thread has exited, it drops the task. */
     @Override
     public void execute(Runnable task) {
+        offer(task);
+    }
+
+    /** Returns false if the thread has exited. */
+    boolean offer(Runnable task) {
         try {
             thread.execute(task);
+            return true;
         } catch (RejectedExecutionException exited) {
             LOG.log(Level.FINE, "a task came after the client was closed", exited);
+            return false;
         }
     }
 
     /** Starts an operation on the loop. Any thread may call it. */
     public <T> CompletableFuture<T> submit(Supplier<CompletableFuture<T>> operation) {
         CompletableFuture<T> result = new CompletableFuture<>();
-        try {
-            thread.execute(() -> Futures.forward(Futures.start(operation), result));
-        } catch (RejectedExecutionException exited) {
+        if (!offer(() -> Futures.forward(Futures.start(operation), result))) {
             result.completeExceptionally(closedError());
         }
         return result;

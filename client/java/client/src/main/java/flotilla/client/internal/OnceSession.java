@@ -22,8 +22,8 @@ final class OnceSession {
     private long usedAt = Loop.now();
     private boolean expired;
 
-    OnceSession(Core core, Route route, ByteString key, long deadline) {
-        joined = RegionCall.join(core, id, TTL_MS, key, route.keys, deadline);
+    OnceSession(Core core, Route route, ByteString key, long deadline, Invocation invocation) {
+        joined = RegionCall.join(core, id, TTL_MS, key, route.keys, deadline, invocation);
     }
 
     boolean serves(ByteString key) {

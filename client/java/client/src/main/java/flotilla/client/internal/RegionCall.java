@@ -18,16 +18,17 @@ public final class RegionCall extends Call<Response> {
         this.template = template.build();
     }
 
-    static CompletableFuture<Response> settle(Core core, Settle.Builder settle, long deadline) {
+    static CompletableFuture<Response> settle(Core core, Settle.Builder settle, long deadline, Invocation invocation) {
         return new RegionCall(core, settle.getKey(), Request.newBuilder().setSettle(settle).setBackground(true),
-            deadline).start();
+            deadline).start(invocation);
     }
 
     /** Joins a session to those of the keys that are in the region of {@code key}. */
-    static CompletableFuture<Joined> join(Core core, long session, long ttlMs, ByteString key, Span keys, long deadline) {
+    static CompletableFuture<Joined> join(
+        Core core, long session, long ttlMs, ByteString key, Span keys, long deadline, Invocation invocation) {
         Request.Builder request = Request.newBuilder();
         request.addTxnsBuilder().getSessionBuilder().setId(session).setTtlMs(ttlMs).setStart(keys.start).setEnd(keys.end);
-        return new RegionCall(core, key, request, deadline).start()
+        return new RegionCall(core, key, request, deadline).start(invocation)
             .thenApply(response -> response.getResults(0).getJoined());
     }
 

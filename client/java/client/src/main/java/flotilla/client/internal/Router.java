@@ -16,6 +16,7 @@ import io.grpc.Status;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collections;
+import java.util.Comparator;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
@@ -44,6 +45,8 @@ public final class Router {
     int level;
     /** Why the last server gave no routes. */
     String failure = "no server has answered";
+    /** The server that has last answered a look-up. */
+    String lastSource;
     final Map<Long, Store> stores = new HashMap<>();
     private final Core core;
     private final NavigableMap<ByteString, Route> routes = new TreeMap<>(Span.ORDER);
@@ -67,6 +70,12 @@ public final class Router {
             headers.put(Rpc.header("flotilla-forward"), target);
         }
         return headers;
+    }
+
+    /** The store that advertises an address, or null. A store that has replaced another has the higher id. */
+    Store storeAt(String address) {
+        return stores.values().stream().filter(store -> store.address.equals(address))
+            .max(Comparator.comparingLong(store -> store.id)).orElse(null);
     }
 
     Route cached(ByteString key) {
@@ -208,10 +217,14 @@ public final class Router {
         return lookUp;
     }
 
-    private CompletableFuture<RoutesResponse> fetch(ByteString key) {
-        if (cluster == null) {
-            return identify().thenCompose(done -> fetch(key));
-        }
+    /** Asks the servers for a sign of life, until one gives it. */
+    CompletableFuture<?> ping() {
+        return cluster == null ? lookUp(ByteString.EMPTY)
+            : Hedge.first(core.loop, sources(), server -> routesOf(server, ByteString.EMPTY, 1).thenAccept(this::learn));
+    }
+
+    /** The servers to ask for routes, in order. */
+    private List<String> sources() {
         Set<String> known = new HashSet<>(referrals);
         Set<String> suspects = new HashSet<>();
         known.addAll(seeds);
@@ -220,10 +233,23 @@ public final class Router {
         // At random, so that one server with an old view cannot mislead the client for ever.
         List<String> servers = new ArrayList<>(known);
         Collections.shuffle(servers);
+        // It may be the only one of many that is reachable.
+        if (servers.indexOf(lastSource) > 1) {
+            Collections.swap(servers, 1, servers.indexOf(lastSource));
+        }
         servers.addAll(suspects);
-        return Hedge.first(core.loop, servers, server -> routesOf(server, key).thenApply(page -> {
+        return servers;
+    }
+
+    private CompletableFuture<RoutesResponse> fetch(ByteString key) {
+        if (cluster == null) {
+            return identify().thenCompose(done -> fetch(key));
+        }
+        return Hedge.first(core.loop, sources(), server -> routesOf(server, key, PAGE_REGIONS).thenApply(page -> {
             learn(page);
             if (page.getRegionsCount() == 0 || Span.ORDER.compare(page.getRegions(0).getStart(), key) > 0) {
+                // The stores that have the region may need a relay.
+                stores.values().stream().filter(store -> !store.hasAnswered()).forEach(Store::probe);
                 failure = server + " knows no such region";
                 throw new UnavailableException(failure);
             }
@@ -244,7 +270,7 @@ public final class Router {
         Map<String, RoutesResponse> clusters = new TreeMap<>();
         List<Throwable> denials = new ArrayList<>();
         CompletableFuture<Void> enough = new CompletableFuture<>();
-        Futures.each(seeds, seed -> routesOf(seed, ByteString.EMPTY).whenComplete((page, error) -> {
+        Futures.each(seeds, seed -> routesOf(seed, ByteString.EMPTY, PAGE_REGIONS).whenComplete((page, error) -> {
             if (error == null && !page.getCluster().isEmpty()) {
                 clusters.put(page.getCluster(), page);
                 core.loop.after(SECOND_OPINION_MS, () -> enough.complete(null));
@@ -265,8 +291,15 @@ public final class Router {
         });
     }
 
-    private CompletableFuture<RoutesResponse> routesOf(String server, ByteString key) {
-        return ask(server, server, RoutesRequest.newBuilder().setStart(key).setLimit(PAGE_REGIONS)).exceptionally(error -> {
+    private CompletableFuture<RoutesResponse> routesOf(String server, ByteString key, int limit) {
+        // A store knows only its own regions, so a store that needs a relay is asked too.
+        Store store = storeAt(server);
+        String through = store != null && store.isUsable() ? store.detector.server() : server;
+        return ask(through, server, RoutesRequest.newBuilder().setStart(key).setLimit(limit)).handle((page, error) -> {
+            if (error == null) {
+                lastSource = through;
+                return page;
+            }
             String referred = Rpc.trailer(error, "flotilla-stores");
             if (referred.isEmpty()) {
                 failure = Rpc.describe(server, error);
@@ -291,6 +324,9 @@ public final class Router {
             Metadata headers = headers(server, target);
             return Rpc.unary(channel, KvGrpc.getRoutesMethod(), request.build(), headers, Rpc.within(ROUTES_MS))
                 .whenComplete((page, error) -> {
+                    if (error == null || server.equals(target)) {
+                        core.connection.onResult(server, error);
+                    }
                     if (error != null && server.equals(target) && Rpc.code(error) == Status.Code.DEADLINE_EXCEEDED) {
                         core.channels.retire(channel);
                     }

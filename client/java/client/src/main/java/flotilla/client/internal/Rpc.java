@@ -16,6 +16,7 @@ import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
+import java.net.ConnectException;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
@@ -87,6 +88,10 @@ public final class Rpc {
         return trailer(failure, "flotilla-kind").equals("denied") || trailer(failure, "flotilla-reason").equals("denied");
     }
 
+    static boolean isOtherCluster(Throwable failure) {
+        return trailer(failure, "flotilla-reason").equals("wrong-cluster");
+    }
+
     /** Whether the server has said that it applies no request that it has not answered. */
     static boolean isSettled(Throwable failure) {
         return !trailer(failure, "flotilla-settled").isEmpty();
@@ -95,9 +100,20 @@ public final class Rpc {
     static String describe(String server, Throwable failure) {
         Status status = Status.fromThrowable(failure);
         String text = Objects.toString(status.getDescription(), status.getCode().name()).split("\n", 2)[0];
+        if (isOtherCluster(failure)) {
+            // The server's text has both ids.
+            return server + " belongs to another cluster (" + text
+                + "): check the addresses, or create a new client if the cluster was replaced";
+        }
+        if (status.getCode() == Status.Code.DEADLINE_EXCEEDED && trailer(failure, "flotilla-kind").isEmpty()) {
+            return server + ": no answer in time";
+        }
         Throwable cause = status.getCause();
         if (cause == null) {
             return server + ": " + text;
+        }
+        if (cause instanceof ConnectException) {
+            return server + ": " + cause.getMessage();
         }
         return server + ": " + text + ": " + cause + (cause.getCause() == null ? "" : ": " + cause.getCause().getMessage());
     }

@@ -22,18 +22,22 @@ public final class Scanner {
         parts.add(keys);
     }
 
+    public boolean isFinished() {
+        return parts.isEmpty();
+    }
+
     /** The next records, or none at the end. After a failure it can be called again. */
-    public CompletableFuture<List<KvOuterClass.Record>> next(long timeoutMs) {
+    public CompletableFuture<List<KvOuterClass.Record>> next(long timeoutMs, Invocation invocation) {
         List<KvOuterClass.Record> page = new ArrayList<>();
         return core.loop.repeat(() -> {
             if (parts.isEmpty()) {
                 return Futures.of(false);
             }
-            return read(page, Loop.now() + timeoutMs).thenApply(done -> page.isEmpty());
+            return read(page, Loop.now() + timeoutMs, invocation).thenApply(done -> page.isEmpty());
         }).thenApply(done -> page);
     }
 
-    private CompletableFuture<Void> read(List<KvOuterClass.Record> page, long deadline) {
+    private CompletableFuture<Void> read(List<KvOuterClass.Record> page, long deadline, Invocation invocation) {
         boolean reverse = template.getScan().getReverse();
         if (reverse) {
             core.router.cut(parts.pop()).forEach(parts::push);
@@ -42,7 +46,7 @@ public final class Scanner {
         Request.Builder request = template.toBuilder();
         request.getScanBuilder().setStart(part.start).setEnd(part.end);
         RegionCall call = new RegionCall(core, part.start, request, deadline);
-        return call.start().thenAccept(response -> {
+        return call.start(invocation).thenAccept(response -> {
             parts.pop();
             Span rest = part.after(call.regionEnd());
             if (reverse && rest != null) {

@@ -22,9 +22,12 @@ import java.util.ArrayList;
 import java.util.Collections;
 import java.util.Deque;
 import java.util.List;
+import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
 import java.util.function.Function;
+import java.util.stream.Collectors;
 
 /** Carries a call to one of several equal servers. It stays with one server while that answers (see mq.proto). */
 public final class Servers {
@@ -47,24 +50,29 @@ public final class Servers {
         order = new ArrayDeque<>(addresses);
     }
 
-    public <Q extends Message, R> CompletableFuture<R> call(MethodDescriptor<Q, R> method, Q request, long deadline) {
-        return call(method, withCallId(method, request), effectOf(method), deadline);
+    public <Q extends Message, R> CompletableFuture<R> call(MethodDescriptor<Q, R> method, Q request, long deadline,
+        Invocation invocation) {
+        return call(method, withCallId(method, request), effectOf(method), deadline, invocation);
     }
 
     public <Q, R> CompletableFuture<R> call(MethodDescriptor<Q, R> method, Q request, IdempotencyLevel effect,
-        long deadline) {
-        return new Retries(effect, deadline).run(attempt -> {
+        long deadline, Invocation invocation) {
+        return new Retries(effect, deadline, invocation).run(attempt -> {
             CallOptions options = attempt.traced(Rpc.within(attempt.timeoutMs));
-            return Rpc.unary(attempt.channel, method, request, attempt.headers, options).exceptionally(failure -> {
-                throw attempt.explain(failure);
+            return Rpc.unary(attempt.channel, method, request, attempt.headers, options).handle((response, failure) -> {
+                if (failure != null) {
+                    throw attempt.explain(failure);
+                }
+                core.connection.onAnswer();
+                return response;
             });
         });
     }
 
     public <Q extends Message, R> CompletableFuture<Responses<R>> stream(MethodDescriptor<Q, R> method, Q request,
-        long deadline) {
+        long deadline, Invocation invocation) {
         Q identified = withCallId(method, request);
-        return new Retries(effectOf(method), deadline).run(attempt -> {
+        return new Retries(effectOf(method), deadline, invocation).run(attempt -> {
             ClientCall<Q, R> call = Rpc.newCall(attempt.channel, method, attempt.traced(CallOptions.DEFAULT));
             Responses<R> responses = new Responses<>(core.loop, call, attempt.headers, identified, attempt::explain);
             return responses.within(attempt.timeoutMs, responses.accepted).thenApply(done -> responses);
@@ -90,9 +98,9 @@ public final class Servers {
         if (!discovered) {
             return Futures.of(order.getFirst());
         }
-        return core.router.route(ByteString.EMPTY, deadline).thenApply(route -> {
+        return core.router.route(ByteString.EMPTY, deadline).thenCompose(route -> {
             List<Store> stores = new ArrayList<>(core.router.stores.values());
-            if (stores.stream().anyMatch(Store::isDirect)) {
+            if (stores.stream().anyMatch(store -> store.isDirect() && store.hasAnswered())) {
                 stores.removeIf(store -> !store.isUsable() || !store.isDirect());
             }
             // In random order, so that clients spread over the stores.
@@ -101,20 +109,55 @@ public final class Servers {
             order.retainAll(addresses);
             addresses.removeAll(order);
             order.addAll(addresses);
-            return Optional.ofNullable(order.peek()).orElseThrow(() -> new UnavailableException("no store is known"));
+            return firstReachable(deadline);
         });
+    }
+
+    /** A call that is not idempotent has one attempt, which must not go to an address that has never answered. */
+    private CompletableFuture<String> firstReachable(long deadline) {
+        if (order.isEmpty()) {
+            throw new UnavailableException("no store is known");
+        }
+        Store first = core.router.storeAt(order.peek());
+        if (first.hasAnswered() && first.isUsable()) {
+            return Futures.of(first.address);
+        }
+        Map<String, Store> stores = order.stream().distinct().collect(Collectors.toMap(each -> each, core.router::storeAt));
+        CompletableFuture<String> found =
+            Hedge.first(core.loop, order, address -> stores.get(address).confirmWay().thenApply(store -> address));
+        Future<?> timer = core.loop.after(deadline - Loop.now(),
+            () -> found.completeExceptionally(new UnavailableException("no store has answered in time")));
+        return found.whenComplete((address, error) -> {
+            timer.cancel(false);
+            if (order.remove(address)) {
+                order.addFirst(address);
+            }
+        });
+    }
+
+    /** A store serves a relayed MQ call itself. So no other store stands in for one that the user has named. */
+    private String wayTo(String server) {
+        Store store = core.router.storeAt(server);
+        if (store == null || store.isDirect() || !store.isUsable()) {
+            return server;
+        }
+        String relay = store.detector.server();
+        return discovered || !core.relays.isStore(relay) ? relay : server;
     }
 
     /** The attempts of one call. */
     private final class Retries {
         private final IdempotencyLevel effect;
         private final long deadline;
+        private final Invocation invocation;
+        private int attempts;
         private long attemptMs;
         private int failures;
         private boolean inDoubt;
         private Attempt last;
 
-        Retries(IdempotencyLevel effect, long deadline) {
+        Retries(IdempotencyLevel effect, long deadline, Invocation invocation) {
+            this.invocation = invocation;
             this.effect = effect;
             this.deadline = deadline;
             long left = deadline - Loop.now();
@@ -123,6 +166,7 @@ public final class Servers {
 
         <T> CompletableFuture<T> run(Function<Attempt, CompletableFuture<T>> send) {
             CompletableFuture<T> result = core.loop.retry(this::mayRepeat, () -> choose(deadline).thenCompose(server -> {
+                invocation.onAttempt(++attempts);
                 last = new Attempt(server, effect, Math.min(attemptMs, deadline - Loop.now()));
                 return send.apply(last);
             }));
@@ -140,7 +184,8 @@ public final class Servers {
                 attemptMs = Math.min(2 * attemptMs, Loop.NEVER);
             }
             boolean allowed = inDoubt ? effect == IdempotencyLevel.IDEMPOTENT : !(error instanceof BusyException);
-            return allowed && Futures.isOutage(error) && Loop.now() + ANSWER_MS < deadline;
+            return allowed && Futures.isOutage(error) && Loop.now() + ANSWER_MS < deadline
+                && !core.connection.reachesOtherCluster();
         }
     }
 
@@ -159,8 +204,9 @@ public final class Servers {
             this.server = server;
             this.effect = effect;
             this.timeoutMs = timeoutMs;
-            channel = core.channels.to(server);
-            headers = core.router.headers(server, server);
+            String through = wayTo(server);
+            channel = core.channels.to(through);
+            headers = core.router.headers(through, server);
         }
 
         CallOptions traced(CallOptions options) {
@@ -184,6 +230,10 @@ public final class Servers {
             if (Rpc.code(failure) == Status.Code.DEADLINE_EXCEEDED) {
                 // This replaces the connection if it is dead.
                 core.router.probe(server, server);
+            }
+            core.connection.onResult(server, failure);
+            if (Futures.isOutage(error) && !(error instanceof BusyException)) {
+                Optional.ofNullable(core.router.storeAt(server)).ifPresent(Store::probe);
             }
             if (Futures.isOutage(error) && server.equals(order.peek())) {
                 order.add(order.poll());

@@ -59,7 +59,7 @@ final class ServiceErrors {
             case INVALID_ARGUMENT:
                 return "invalid";
             case FAILED_PRECONDITION:
-                return Rpc.trailer(failure, "flotilla-reason").equals("wrong-cluster") ? "unavailable" : "refused";
+                return Rpc.isOtherCluster(failure) ? "unavailable" : "refused";
             default:
                 return "unknown";
         }

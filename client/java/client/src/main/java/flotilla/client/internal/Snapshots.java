@@ -18,40 +18,40 @@ import java.util.function.Supplier;
 /** Reads what a watch starts from: the records of a range with their token, or only the token. */
 public final class Snapshots {
     private static final long PAGE_MS = 2_000;
-    private static final long PROBE_AFTER_MS = 250;
-    private static final long DEAD_MS = 700;
     private static final long TICK_MS = 50;
 
     private Snapshots() {
     }
 
     /** The present revision of each region. */
-    public static CompletableFuture<Token> now(Core core, Span keys, long deadline) {
+    public static CompletableFuture<Token> now(Core core, Span keys, long deadline, Invocation invocation) {
         Token token = new Token(keys, 0, false);
-        return core.loop.iterate(keys, rest -> position(core, rest, deadline).thenApply(call -> {
+        return core.loop.iterate(keys, rest -> position(core, rest, deadline, invocation).thenApply(call -> {
             token.raise(rest.intersect(call.route.keys), call.join().getRevision());
             return rest.after(call.regionEnd());
         })).thenApply(done -> token);
     }
 
     /** Adds the records to {@code records}. Each region has the timeout for its retries. */
-    public static CompletableFuture<Token> read(Core core, Span keys, List<KvOuterClass.Record> records, long timeoutMs) {
+    public static CompletableFuture<Token> read(
+        Core core, Span keys, List<KvOuterClass.Record> records, long timeoutMs, Invocation invocation) {
         Token token = new Token(keys, 0, false);
         return core.loop.iterate(keys, rest -> {
             long deadline = Loop.now() + timeoutMs;
             Set<Store> tried = new HashSet<>();
             // The small read finds the current route, and a store that answers.
-            return core.loop.retry(error -> Futures.isOutage(error) && Loop.now() < deadline,
-                () -> position(core, rest, deadline)
+            return core.loop.retry(
+                error -> Futures.isOutage(error) && Loop.now() < deadline && !core.connection.reachesOtherCluster(),
+                () -> position(core, rest, deadline, invocation)
                     .thenCompose(call -> readRegion(core, call.route, rest, records, token, tried)));
         }).thenApply(done -> token);
     }
 
-    private static CompletableFuture<RegionCall> position(Core core, Span keys, long deadline) {
+    private static CompletableFuture<RegionCall> position(Core core, Span keys, long deadline, Invocation invocation) {
         Request.Builder request = Request.newBuilder();
         request.getScanBuilder().setStart(keys.start).setEnd(keys.end).setLimit(1).setKeysOnly(true);
         RegionCall call = new RegionCall(core, keys.start, request, deadline);
-        return call.start().thenApply(response -> call);
+        return call.start(invocation).thenApply(response -> call);
     }
 
     private static CompletableFuture<Span> readRegion(
@@ -102,13 +102,9 @@ public final class Snapshots {
         if (page.isDone()) {
             return page;
         }
-        if (Loop.now() - askedAt > PROBE_AFTER_MS) {
+        if (Detector.isLate(Loop.now() - askedAt)) {
             store.probe();
-            boolean dead = way.isCurrent() && Loop.now() - Math.max(askedAt, store.probeAnsweredAt) > DEAD_MS;
-            if (dead) {
-                store.markSuspect();
-            }
-            if (dead || !way.isCurrent()) {
+            if (!way.isCurrent() || store.detector.onSilence(Loop.now(), Loop.now() - askedAt)) {
                 page.completeExceptionally(new UnavailableException(store + " does not answer"));
             }
         }

@@ -3,42 +3,21 @@ package flotilla.client.internal;
 import flotilla.client.UnavailableException;
 import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
-import java.util.ArrayList;
-import java.util.Collections;
-import java.util.List;
+import java.util.Arrays;
+import java.util.LinkedHashSet;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.stream.Collectors;
-import java.util.stream.Stream;
 
-/**
- * Whether a store answers, and the way to it. A store that has failed is suspect until it answers a probe, which risks
- * no write. A store that answers only through another store gets that detour.
- */
+/** The streams to one store. It sends the probes for which its {@link Detector} asks. */
 final class Store {
-    private static final int FORWARD_LEVEL = 4;
-    private static final long PROBE_INTERVAL_MS = 400;
-    private static final long SUSPECT_PROBE_INTERVAL_MS = 100;
-    private static final long MUTE_MS = 250;
-    private static final long SLOW_MS = 2_000;
-    private static final int WAYS_MAX = 5;
-    /** A detour ends after so many direct answers in a row, because a bad link may come and go. */
-    private static final int RETURN_AFTER_PROBES = 10;
-
     final long id;
     String address;
-    /** The server that gets this store's calls: the store itself, or a relay. */
-    String server;
-    long probeAnsweredAt;
+    Detector detector;
     /** Watch streams in a row that fell silent. A large message on a slow link looks the same, so each gets more time. */
     int silentWatches;
     private final Core core;
-    private boolean suspect;
-    private boolean probing;
-    private boolean owesAnswer;
-    private long probedAt;
+    private CompletableFuture<?> lastProbe = Futures.of(null);
     private long followersProbedAt;
-    private long slowUntil;
-    private int directAnswers;
     /** Renewals have the second stream, so that they never wait behind writes. */
     private final KvStream[] streams = new KvStream[2];
     private WatchStream watches;
@@ -46,11 +25,11 @@ final class Store {
     /** The way that one stream takes. */
     final class Way {
         final String target = address;
-        final String through = server;
-        final ManagedChannel channel = core.channels.to(server);
+        final String through = detector.server();
+        final ManagedChannel channel = core.channels.to(through);
 
         boolean isCurrent() {
-            return through.equals(server) && target.equals(address) && !channel.isShutdown();
+            return through.equals(detector.server()) && target.equals(address) && !channel.isShutdown();
         }
 
         Metadata headers() {
@@ -66,9 +45,7 @@ final class Store {
     void moveTo(String newAddress) {
         if (!newAddress.equals(address)) {
             address = newAddress;
-            server = newAddress;
-            suspect = false;
-            owesAnswer = false;
+            detector = new Detector(newAddress);
         }
     }
 
@@ -88,7 +65,11 @@ final class Store {
     }
 
     boolean isDirect() {
-        return !suspect && server.equals(address);
+        return detector.isDirect();
+    }
+
+    boolean hasAnswered() {
+        return detector.hasAnswered();
     }
 
     /** Starts a probe if one is due. */
@@ -96,20 +77,19 @@ final class Store {
         if (!isDirect()) {
             probe();
         }
-        return !suspect;
+        return !detector.isSuspect();
     }
 
     void markSuspect() {
-        suspect = true;
+        detector.onFailure();
     }
 
-    /** A store whose disk hangs still answers probes. It gets no follower reads for a while. */
     void markSlow() {
-        slowUntil = Loop.now() + SLOW_MS;
+        detector.markSlow(Loop.now());
     }
 
     boolean isSlow() {
-        return Loop.now() < slowUntil;
+        return detector.isSlow(Loop.now());
     }
 
     /** Whether it has stopped answering requests. It may still answer probes, and so not be suspect. */
@@ -117,75 +97,67 @@ final class Store {
         return streams[0] != null && streams[0].isStalled();
     }
 
-    /** Whether the answer to a probe is late. The store need not be suspect yet. */
     boolean isMute() {
-        return owesAnswer && Loop.now() - probedAt >= MUTE_MS;
+        return detector.isMute(Loop.now());
     }
 
     void markHeard() {
-        owesAnswer = false;
+        detector.onAnswer();
+        core.connection.onAnswer();
     }
 
     /** A stream has heard nothing for too long. The followers in the wide regions that this store leads get a probe too. */
     void onLate() {
         probe();
-        if (Loop.now() - followersProbedAt >= MUTE_MS) {
+        if (Loop.now() - followersProbedAt >= Detector.PROBE_AFTER_MS) {
             followersProbedAt = Loop.now();
             core.router.probeFollowersOf(this);
         }
     }
 
+    /** Completes when a way to the store is known to work, for a call that cannot be repeated. */
+    CompletableFuture<Store> confirmWay() {
+        if (isUsable() && hasAnswered()) {
+            return Futures.of(this);
+        }
+        probe();
+        return lastProbe.thenApply(way -> this);
+    }
+
     /** Looks for the best way, unless that was done just now. */
     void probe() {
-        if (probing || Loop.now() - probedAt < (suspect ? SUSPECT_PROBE_INTERVAL_MS : PROBE_INTERVAL_MS)) {
+        // The store may get another address, and so another detector, during the probe.
+        Detector asking = detector;
+        String target = address;
+        if (!asking.startProbe(Loop.now())) {
             return;
         }
-        probing = true;
-        owesAnswer = true;
-        probedAt = Loop.now();
-        String target = address;
-        CompletableFuture<String> direct = reach(target, target);
-        Hedge.first(core.loop, ways(), way -> way.equals(target) ? direct : reach(way, target)
-            // A store that was only paused answers on all ways at the same moment.
-            .thenCompose(relay -> core.loop.sleep(Hedge.HEAD_START_MS).thenApply(slept -> relay))
+        Set<String> ways = new LinkedHashSet<>(Arrays.asList(target, asking.server()));
+        ways.addAll(core.relays.candidates(this));
+        lastProbe = Hedge.first(core.loop, ways, way -> way.equals(target) ? reach(way, target, asking)
+            : core.relays.verify(way).thenCompose(verified -> reach(way, target, asking))
+                // A store that was only paused answers on all ways at the same moment.
+                .thenCompose(relay -> core.loop.sleep(Hedge.HEAD_START_MS).thenApply(slept -> relay))
         ).whenComplete((way, error) -> {
-            probing = false;
-            owesAnswer = false;
-            if (target.equals(address)) {
-                take(way);
+            boolean hadDetour = !asking.server().equals(target);
+            asking.endProbe(Loop.now(), way);
+            if (!hadDetour && !asking.server().equals(target)) {
+                core.relays.onDetour(this, way);
             }
         });
     }
 
-    private List<String> ways() {
-        List<Store> relays = new ArrayList<>(core.router.stores.values());
-        relays.removeIf(store -> !store.isDirect() || core.router.level < FORWARD_LEVEL);
-        Collections.shuffle(relays);
-        return Stream.concat(Stream.of(address, server), relays.stream().map(store -> store.address))
-            .distinct().limit(WAYS_MAX).collect(Collectors.toList());
-    }
-
-    private CompletableFuture<String> reach(String way, String target) {
+    private CompletableFuture<String> reach(String way, String target, Detector asking) {
         return core.router.probe(way, target).handle((page, error) -> {
             // A denial is an answer too. A relay of version 0.3 drops the feature level, and would drop stamps.
             if (error == null ? way.equals(target) || page.getFeatureLevel() != 0 : Rpc.isDenial(error)) {
-                owesAnswer &= !way.equals(server);
+                if (way.equals(asking.server())) {
+                    asking.onAnswer();
+                }
                 return way;
             }
-            throw new UnavailableException(way + " does not lead to " + target);
+            throw new UnavailableException(error == null ? way + " is too old to relay" : Rpc.describe(way, error));
         });
-    }
-
-    /** {@code way} is null if none has worked. */
-    private void take(String way) {
-        directAnswers = address.equals(way) ? directAnswers + 1 : 0;
-        if (suspect || directAnswers == 0 || directAnswers >= RETURN_AFTER_PROBES) {
-            server = way == null ? address : way;
-        }
-        suspect = way == null;
-        if (way != null) {
-            probeAnsweredAt = Loop.now();
-        }
     }
 
     @Override

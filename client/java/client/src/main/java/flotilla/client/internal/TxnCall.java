@@ -70,7 +70,7 @@ public final class TxnCall extends Call<KvOuterClass.TxnResult> {
             return null;
         }
         if (route.once == null || !route.once.serves(key)) {
-            route.once = new OnceSession(core, route, key, deadline);
+            route.once = new OnceSession(core, route, key, deadline, invocation);
         }
         if (session == null) {
             whenComplete((result, error) -> release());

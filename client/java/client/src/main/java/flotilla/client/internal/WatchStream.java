@@ -26,6 +26,7 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
     private static final int DOUBLINGS_MAX = 6;
     private static final long SILENCE_MS = 4_000;
 
+    long heardAt = Loop.now();
     boolean closed;
     final Store store;
     private final long openedAt = Loop.now();
@@ -35,7 +36,6 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
     private final Map<Long, Watcher.Subscription> subscriptions = new HashMap<>();
     private long lastId;
     private long messages;
-    private long heardAt = Loop.now();
 
     WatchStream(Core core, Store store) {
         this.core = core;
@@ -62,6 +62,7 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
     @Override
     public void onMessage(WatchResponse response) {
         heardAt = Loop.now();
+        core.connection.onAnswer();
         if (++messages == HEALTHY_MESSAGES) {
             store.silentWatches = 0;
         }
@@ -100,7 +101,7 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
             store.onLate();
         }
         // A store that receives nothing still sends heartbeats for a while, so the failures of other calls count too.
-        long deadMs = Loop.now() - Math.max(store.isUsable() ? heardAt : openedAt, store.probeAnsweredAt);
+        long deadMs = store.detector.deadMs(Loop.now(), store.isUsable() ? silentMs : Loop.now() - openedAt);
         int doublings = messages == 0 ? 0 : store.silentWatches;
         boolean silent = silentMs > SILENCE_MS << doublings || deadMs > 2 * probeAfterMs << doublings;
         if (silent) {

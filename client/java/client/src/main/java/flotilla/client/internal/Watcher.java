@@ -76,6 +76,20 @@ public final class Watcher implements Core.Resource {
         new ArrayList<>(subscriptions.values()).forEach(Subscription::cancel);
     }
 
+    /** When the stores last showed that the watcher has all changes. It is 0 while a part of the range is not served. */
+    public long currentAt() {
+        long oldest = Loop.NEVER;
+        for (Span rest = token.keys; rest != null;) {
+            Subscription part = subscriptions.get(rest.start);
+            if (part == null || !part.confirmed) {
+                return 0;
+            }
+            oldest = Math.min(oldest, part.stream.heardAt);
+            rest = rest.after(part.keys.end);
+        }
+        return oldest;
+    }
+
     public void makeLossy() {
         lossy = true;
         // The replicas that have refused are asked again.
@@ -114,7 +128,20 @@ public final class Watcher implements Core.Resource {
         }
     }
 
+    /** An unexpected error ends the watcher, which would otherwise fall silent or skip changes. */
+    private void guarded(Runnable step) {
+        try {
+            step.run();
+        } catch (RuntimeException | Error error) {
+            fail(error);
+        }
+    }
+
     private void subscribeAll() {
+        guarded(this::subscribeMissing);
+    }
+
+    private void subscribeMissing() {
         refusals.keySet().removeIf(route -> core.router.cached(route.keys.start) != route);
         Span rest = token.keys;
         while (rest != null && !paused && !ended.isDone()) {
@@ -156,6 +183,9 @@ public final class Watcher implements Core.Resource {
             core.router.refresh(keys.start);
             subscribeSoon();
         } else {
+            if (!store.isDirect()) {
+                store.probe();
+            }
             subscriptions.put(keys.start, new Subscription(route, keys, store.watches()));
         }
     }
@@ -166,6 +196,7 @@ public final class Watcher implements Core.Resource {
         private final Span keys;
         private final WatchStream stream;
         private final long id;
+        private boolean confirmed;
 
         Subscription(Route route, Span keys, WatchStream stream) {
             this.route = route;
@@ -186,8 +217,9 @@ public final class Watcher implements Core.Resource {
             int events = update.getEventsCount();
             token.raise(keys,
                 Math.max(update.getRevision(), events == 0 ? 0 : update.getEvents(events - 1).getModRevision()));
-            sink.accept(keys, update);
+            guarded(() -> sink.accept(keys, update));
             if (!update.hasError()) {
+                confirmed = true;
                 refusals.remove(route);
                 keys.of(gaps).clear();
                 epochRefusals = 0;

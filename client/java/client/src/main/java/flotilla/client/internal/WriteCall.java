@@ -47,7 +47,7 @@ public final class WriteCall extends Call<Long> {
             return null;
         }
         if (alone || route.basisFetch == null || route.basisFetch.isDone()) {
-            route.basisFetch = RegionCall.settle(core, Settle.newBuilder().setKey(key), deadline);
+            route.basisFetch = RegionCall.settle(core, Settle.newBuilder().setKey(key), deadline, invocation);
         }
         return route.basisFetch;
     }

@@ -38,9 +38,10 @@ public final class LogAppender {
     /** Appends all entries or none, and returns the index of the first. */
     public CompletableFuture<Long> append(List<LogEntry> entries) {
         AppendLogRequest content = AppendLogRequest.newBuilder().setLog(log).addAllEntries(entries).build();
-        return mq.core.call(mq.timeoutMs, content.getSerializedSize(), deadline -> takeProducer().thenCompose(producer -> {
+        int bytes = content.getSerializedSize();
+        return mq.core.call("append_log", mq.timeoutMs, bytes, call -> takeProducer().thenCompose(producer -> {
             AppendLogRequest request = producer.setSequence(producer.getSequence() + 1).clone().mergeFrom(content).build();
-            return Futures.start(() -> mq.servers.call(LogsGrpc.getAppendLogMethod(), request, deadline))
+            return Futures.start(() -> mq.servers.call(LogsGrpc.getAppendLogMethod(), request, call.deadline, call))
                 .whenComplete((response, error) -> mq.core.loop.execute(() -> release(producer)));
         }).thenApply(AppendLogResponse::getIndex));
     }

@@ -6,6 +6,7 @@ import flotilla.client.NotFoundException;
 import flotilla.client.UnknownOutcomeException;
 import flotilla.client.internal.Core;
 import flotilla.client.internal.Futures;
+import flotilla.client.internal.Invocation;
 import flotilla.client.internal.Loop;
 import flotilla.mq.v1.ElectionGrpc;
 import flotilla.mq.v1.ElectionOuterClass.AlterInSyncSetRequest;
@@ -89,11 +90,13 @@ public final class Member implements AutoCloseable {
     /** Replaces the in-sync set. From this call until one succeeds, a message needs both the old set and the new one. */
     public CompletableFuture<Void> alterInSync(Collection<Long> ids) {
         long sent = Loop.now();
-        return Futures.start(() -> {
+        try {
             AlterInSyncSetRequest request = tracker.propose(new ArrayList<>(ids), sent);
-            return core.control(() ->
-                askAll(ElectionGrpc.getAlterInSyncSetMethod(), request).thenAccept(set -> answered(set, sent)));
-        });
+            return core.control("alter_in_sync_set", call ->
+                askAll(ElectionGrpc.getAlterInSyncSetMethod(), request, call).thenAccept(set -> answered(set, sent)));
+        } catch (FencedException notMaster) {
+            return core.reject("alter_in_sync_set", notMaster);
+        }
     }
 
     /** Ends heartbeats and callbacks, as the death of the process would. */
@@ -102,12 +105,12 @@ public final class Member implements AutoCloseable {
         core.end(resource);
     }
 
-    CompletableFuture<Member> start() {
+    CompletableFuture<Member> start(Invocation call) {
         ClaimBrokerIdRequest claim = ClaimBrokerIdRequest.newBuilder()
             .setCluster(join.getCluster()).setSet(join.getSet()).setCheckCode(join.getCheckCode()).build();
-        return askAll(ElectionGrpc.getClaimBrokerIdMethod(), claim).thenCompose(claimed -> {
+        return askAll(ElectionGrpc.getClaimBrokerIdMethod(), claim, call).thenCompose(claimed -> {
             join.setId(claimed.getId()).setPreviousProcess(claimed.getProcess());
-            return askAll(ElectionGrpc.getJoinBrokerSetMethod(), join.build());
+            return askAll(ElectionGrpc.getJoinBrokerSetMethod(), join.build(), call);
         }).thenApply(set -> {
             tracker = new RoleTracker(id());
             core.adopt(resource);
@@ -124,11 +127,11 @@ public final class Member implements AutoCloseable {
     }
 
     /** Sends an idempotent request to all servers, so that a dead one delays nothing. */
-    private <Q extends Message, R> CompletableFuture<R> askAll(MethodDescriptor<Q, R> method, Q request) {
+    private <Q extends Message, R> CompletableFuture<R> askAll(MethodDescriptor<Q, R> method, Q request, Invocation call) {
         CompletableFuture<R> first = new CompletableFuture<>();
         List<Throwable> unknown = new ArrayList<>();
         Futures.each(servers, server ->
-            server.servers.call(method, request, server.deadline()).whenComplete((answer, error) -> {
+            server.servers.call(method, request, server.deadline(), call).whenComplete((answer, error) -> {
             if (error == null) {
                 first.complete(answer);
             } else if (!Futures.isOutage(error)) {
@@ -149,7 +152,7 @@ public final class Member implements AutoCloseable {
         // The role's epoch is read first, because the offset must be one of this role.
         MemberReport.Builder report = MemberReport.newBuilder()
             .setId(id()).setProcess(join.getProcess()).setPriority(priority).setRoleEpoch(tracker.roleEpoch());
-        return CompletableFuture.supplyAsync(broker::logEnd, core.callbacks)
+        return CompletableFuture.supplyAsync(broker::logEnd, core.notices)
             .whenCompleteAsync((end, error) -> { }, core.loop)
             .thenCompose(end -> send(server, report.setLogEpoch(end.epoch).setOffset(end.offset)))
             .thenCompose(sent -> pause).thenApply(slept -> !isFenced());
@@ -160,7 +163,7 @@ public final class Member implements AutoCloseable {
         HeartbeatMemberRequest request =
             HeartbeatMemberRequest.newBuilder().setSet(join.getSet()).setReport(report).setTimeoutMs(timeoutMs).build();
         return Futures.recover(
-            server.servers.call(ElectionGrpc.getHeartbeatMemberMethod(), request, sent + timeoutMs)
+            server.servers.call(ElectionGrpc.getHeartbeatMemberMethod(), request, sent + timeoutMs, Invocation.BACKGROUND)
                 .thenAccept(set -> answered(set, sent)),
             error -> !(error instanceof FencedException || error instanceof NotFoundException),
             error -> Futures.of(null));
@@ -189,7 +192,7 @@ public final class Member implements AutoCloseable {
         Role role = tracker.nextRole(now);
         if (role != null) {
             passingRole = true;
-            CompletableFuture.runAsync(() -> broker.takeRole(role), core.callbacks).whenCompleteAsync((done, error) -> {
+            CompletableFuture.runAsync(() -> broker.takeRole(role), core.notices).whenCompleteAsync((done, error) -> {
                 passingRole = false;
                 if (error == null) {
                     tracker.take(role);

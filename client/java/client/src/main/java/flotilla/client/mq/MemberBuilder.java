@@ -58,6 +58,7 @@ public final class MemberBuilder {
      */
     public CompletableFuture<Member> join(Client client, List<String> servers, Broker broker) {
         List<MqClient> observers = Futures.map(Limits.addresses(servers.toArray(new String[0])), client::mq);
-        return observers.get(0).core.open(new Member(this, observers, Objects.requireNonNull(broker))::start, Member::stop);
+        Member member = new Member(this, observers, Objects.requireNonNull(broker));
+        return observers.get(0).core.open("join_broker_set", member::start, Member::stop);
     }
 }

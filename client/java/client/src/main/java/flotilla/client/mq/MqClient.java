@@ -37,8 +37,8 @@ public final class MqClient {
         if (method.getType() != MethodDescriptor.MethodType.UNARY) {
             throw new InvalidException(method.getFullMethodName() + " has many responses: use stream");
         }
-        return core.call(timeoutMs, request.getSerializedSize(), deadline -> {
-            CompletableFuture<R> call = servers.call(method, request, deadline);
+        return core.call(method.getBareMethodName(), timeoutMs, request.getSerializedSize(), invocation -> {
+            CompletableFuture<R> call = servers.call(method, request, invocation.deadline, invocation);
             return call.thenApply(response -> {
                 if (response instanceof ConfigChanges) {
                     warnOfFailedMasters(method, ((ConfigChanges) response).getBrokersList());
@@ -67,8 +67,8 @@ public final class MqClient {
     }
 
     <Q extends Message, R> MqStream<R> stream(MethodDescriptor<Q, R> method, Q request, long silenceMs) {
-        Responses<R> responses =
-            Futures.await(core.open(() -> servers.stream(method, request, deadline()), Responses::cancel));
+        Responses<R> responses = Futures.await(core.open(method.getBareMethodName(),
+            call -> servers.stream(method, request, deadline(), call), Responses::cancel));
         return new MqStream<>(core.loop, responses, silenceMs);
     }
 

@@ -4,6 +4,7 @@ import flotilla.client.BusyException;
 import flotilla.client.InvalidException;
 import flotilla.client.internal.Core;
 import flotilla.client.internal.Futures;
+import flotilla.client.internal.Invocation;
 import flotilla.client.internal.Limits;
 import flotilla.client.internal.Loop;
 import flotilla.mq.v1.MeteringGrpc;
@@ -31,9 +32,10 @@ public final class UsageRecorder implements AutoCloseable {
     private final Map<List<String>, Long> counters = new HashMap<>();
     /** A report stays as it is until it is answered, because it may have been counted. */
     private final Deque<RecordUsageRequest.Builder> reports = new ArrayDeque<>();
-    private final Core.Resource resource = this::stop;
+    private final Core.Resource resource = () -> stop(Invocation.BACKGROUND);
     private CompletableFuture<Void> flushed = Futures.of(null);
     private long sequence;
+    private boolean failing;
     private volatile boolean closed;
 
     UsageRecorder(MqClient mq) {
@@ -41,12 +43,7 @@ public final class UsageRecorder implements AutoCloseable {
         Loop loop = mq.core.loop;
         loop.submit(() -> {
             mq.core.adopt(resource);
-            return loop.repeat(() -> loop.sleep(FLUSH_MS).thenCompose(slept -> report().handle((done, error) -> {
-                if (error != null) {
-                    Loop.LOG.warning("metered calls are not reported yet: " + Futures.cause(error).getMessage());
-                }
-                return !closed;
-            })));
+            return loop.repeat(() -> loop.sleep(FLUSH_MS).thenCompose(slept -> reportInBackground()));
         }).whenComplete((done, error) -> closed = true);
     }
 
@@ -74,25 +71,36 @@ public final class UsageRecorder implements AutoCloseable {
 
     /** Completes when all earlier calls are durable. A failure loses nothing: flush again, and do not record them again. */
     public CompletableFuture<Void> flush() {
-        return mq.core.control(this::report);
+        return mq.core.control("flush_usage", this::report);
     }
 
     /** Takes no more calls, and waits for a flush. If that throws, {@link #flush} can still be repeated. */
     @Override
     public void close() {
-        Futures.await(mq.core.control(this::stop));
+        Futures.await(mq.core.control("flush_usage", this::stop));
     }
 
-    private CompletableFuture<Void> stop() {
+    private CompletableFuture<Void> stop(Invocation call) {
         closed = true;
         mq.core.forget(resource);
-        return report();
+        return report(call);
+    }
+
+    /** Returns whether to continue. It logs only the first failure of an outage. */
+    private CompletableFuture<Boolean> reportInBackground() {
+        return report(Invocation.BACKGROUND).handle((done, error) -> {
+            if (error != null && !failing) {
+                Loop.LOG.warning("metered calls are not reported yet: " + Futures.cause(error).getMessage());
+            }
+            failing = error != null;
+            return !closed;
+        });
     }
 
     /** Old reports go first, so that reports do not pile up during an outage. */
-    private CompletableFuture<Void> report() {
-        flushed = flushed.exceptionally(error -> null).thenCompose(done -> send()).thenRun(this::seal)
-            .thenCompose(done -> send());
+    private CompletableFuture<Void> report(Invocation call) {
+        flushed = flushed.exceptionally(error -> null).thenCompose(done -> send(call)).thenRun(this::seal)
+            .thenCompose(done -> send(call));
         return flushed;
     }
 
@@ -111,9 +119,9 @@ public final class UsageRecorder implements AutoCloseable {
         }
     }
 
-    private CompletableFuture<Void> send() {
+    private CompletableFuture<Void> send(Invocation call) {
         return mq.core.loop.repeat(() -> reports.isEmpty() ? Futures.of(false)
-            : mq.servers.call(MeteringGrpc.getRecordUsageMethod(), reports.peek().build(), mq.deadline())
+            : mq.servers.call(MeteringGrpc.getRecordUsageMethod(), reports.peek().build(), mq.deadline(), call)
                 .thenRun(reports::poll).thenApply(done -> true));
     }
 }
