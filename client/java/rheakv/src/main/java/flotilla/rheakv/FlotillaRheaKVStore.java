@@ -25,6 +25,7 @@ import flotilla.client.Op;
 import flotilla.client.Scan;
 import flotilla.client.Txn;
 import flotilla.client.TxnResult;
+import flotilla.client.internal.Reply;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
@@ -135,7 +136,7 @@ public final class FlotillaRheaKVStore extends Variants {
 
     @Override
     public CompletableFuture<Map<ByteArray, byte[]>> multiGet(List<byte[]> keys, boolean readOnlySafe) {
-        return client().multiGet(keys).thenApply(records -> {
+        return Reply.map(client().multiGet(keys), records -> {
             Map<ByteArray, byte[]> values = new HashMap<>();
             records.forEach(found -> found.ifPresent(record -> values.put(ByteArray.wrap(record.key()), record.value())));
             return values;
@@ -184,8 +185,8 @@ public final class FlotillaRheaKVStore extends Variants {
     @Override
     public CompletableFuture<Sequence> getSequence(byte[] seqKey, int step) {
         Requires.requireTrue(step >= 0, "the step must not be negative");
-        return (step == 0 ? getLatestSequence(seqKey) : client().nextSequence(seqKey, step))
-            .thenApply(first -> new Sequence(first, first + step));
+        return Reply.map(step == 0 ? getLatestSequence(seqKey) : client().nextSequence(seqKey, step),
+            first -> new Sequence(first, first + step));
     }
 
     @Override
@@ -234,7 +235,7 @@ public final class FlotillaRheaKVStore extends Variants {
             txn.when(entry.getExpect() == null ? Condition.absent(key) : Condition.value(key, entry.getExpect()));
             txn.then(entry.getUpdate() == null ? Op.delete(key) : Op.put(key, entry.getUpdate()));
         }
-        return client().txn(txn).thenApply(TxnResult::succeeded);
+        return Reply.map(client().txn(txn), TxnResult::succeeded);
     }
 
     @Override
@@ -292,8 +293,8 @@ public final class FlotillaRheaKVStore extends Variants {
     }
 
     private static CompletableFuture<List<KVEntry>> entries(Scan scan, boolean values) {
-        return (values ? scan : scan.keysOnly()).toList()
-            .thenApply(records -> data(records, values).collect(Collectors.toList()));
+        return Reply.map((values ? scan : scan.keysOnly()).toList(),
+            records -> data(records, values).collect(Collectors.toList()));
     }
 
     /** RheaKV keeps locks and sequences apart from the data. */
@@ -309,10 +310,10 @@ public final class FlotillaRheaKVStore extends Variants {
     }
 
     private static CompletableFuture<byte[]> valueOf(CompletableFuture<Optional<KeyValue>> record) {
-        return record.thenApply(found -> found.map(KeyValue::value).orElse(null));
+        return Reply.map(record, found -> found.map(KeyValue::value).orElse(null));
     }
 
     private static CompletableFuture<Boolean> done(CompletableFuture<?> write) {
-        return write.thenApply(result -> true);
+        return Reply.map(write, result -> true);
     }
 }

@@ -10,6 +10,9 @@ import flotilla.client.Op;
 import flotilla.client.RefusedException;
 import flotilla.client.SessionExpiredException;
 import flotilla.client.Txn;
+import flotilla.client.internal.Futures;
+import flotilla.client.internal.Loop;
+import flotilla.client.internal.Reply;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.util.Optional;
@@ -54,14 +57,17 @@ final class RheaLock extends DistributedLock<byte[]> {
         try {
             guard = store.await(attempt).orElse(null);
         } finally {
-            attempt.cancel(false);
+            // The lock may have arrived together with an interrupt.
+            if (!attempt.cancel(false) && guard == null) {
+                attempt.thenAccept(late -> late.ifPresent(LockGuard::release));
+            }
         }
         if (guard == null) {
             readOwner();
             return getOwner();
         }
         if (getWatchdog() != null) {
-            renewals = getWatchdog().scheduleAtFixedRate(guard::renew, leaseMs / 3, leaseMs / 3, TimeUnit.MILLISECONDS);
+            startWatchdog(guard);
         }
         return own(1, OwnerBuilder.FIRST_TIME_SUCCESS);
     }
@@ -69,13 +75,39 @@ final class RheaLock extends DistributedLock<byte[]> {
     /** As in RheaKV, a lock that nobody holds can be unlocked, and one that another acquirer holds cannot. */
     @Override
     public synchronized void unlock() {
-        if (acquires > 1 && readOwner() && record.createRevision() == guard.token()) {
-            own(acquires - 1, 0);
+        // The count changes before anything can fail, so the outermost unlock always stops the renewals.
+        acquires--;
+        if (acquires > 0 && (guard.isHeld() || readOwner() && record.createRevision() == guard.token())) {
+            own(acquires, 0);
         } else if (!drop() && readOwner()) {
             throw new InvalidLockAcquirerException(getAcquirer().getId() + " cannot unlock a lock of " + getOwner().getId());
         } else {
             own(0, 0);
         }
+    }
+
+    /** The renewals continue through an outage, and end with the lock. */
+    private void startWatchdog(LockGuard held) {
+        CompletableFuture<Throwable> ended = new CompletableFuture<>();
+        Runnable renew = () -> held.renew().whenComplete((done, error) -> {
+            if (error != null && !Futures.isOutage(error)) {
+                ended.complete(error);
+            }
+        });
+        Future<?> task;
+        try {
+            task = getWatchdog().scheduleAtFixedRate(renew, leaseMs / 3, leaseMs / 3, TimeUnit.MILLISECONDS);
+        } catch (RuntimeException | OutOfMemoryError rejection) {
+            guard = null;
+            held.release();
+            throw rejection;
+        }
+        renewals = task;
+        ended.thenAccept(error -> {
+            if (task.cancel(false)) {
+                Loop.LOG.warning("the lock of " + getAcquirer().getId() + " is no longer renewed: " + error.getMessage());
+            }
+        });
     }
 
     /** Starts the lease again, and replaces the context. */
@@ -97,7 +129,7 @@ final class RheaLock extends DistributedLock<byte[]> {
     }
 
     private boolean succeeds(CompletableFuture<Void> call, Class<? extends RefusedException> refusal) {
-        return store.await(call.handle((done, error) -> {
+        return store.await(Reply.handle(call, (done, error) -> {
             if (error != null && !refusal.isInstance(error)) {
                 throw new CompletionException(error);
             }
