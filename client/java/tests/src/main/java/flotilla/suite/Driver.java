@@ -2,29 +2,32 @@ package flotilla.suite;
 
 import com.google.gson.JsonArray;
 import com.google.gson.JsonElement;
+import com.google.gson.JsonObject;
 import com.google.gson.JsonParser;
 import flotilla.client.BlockingClient;
+import flotilla.client.Cache;
+import flotilla.client.CallEvent;
 import flotilla.client.Client;
-import flotilla.client.CompactedException;
+import flotilla.client.ClientBuilder;
 import flotilla.client.Condition;
 import flotilla.client.ConflictException;
+import flotilla.client.ConnectionState;
 import flotilla.client.Consistency;
-import flotilla.client.CrossRegionException;
-import flotilla.client.DeniedException;
-import flotilla.client.InvalidException;
+import flotilla.client.FlotillaException;
 import flotilla.client.KeyRange;
 import flotilla.client.KeyValue;
 import flotilla.client.Lock;
 import flotilla.client.LockGuard;
-import flotilla.client.NotAppliedException;
 import flotilla.client.Op;
 import flotilla.client.Scan;
 import flotilla.client.Session;
 import flotilla.client.Snapshot;
 import flotilla.client.Txn;
 import flotilla.client.TxnResult;
-import flotilla.client.UnknownOutcomeException;
 import flotilla.client.Watch;
+import flotilla.mq.v1.CatalogGrpc;
+import flotilla.mq.v1.CatalogOuterClass.ListConfigsRequest;
+import flotilla.mq.v1.CatalogOuterClass.PutTopicRequest;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
@@ -32,12 +35,22 @@ import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.net.Socket;
 import java.nio.charset.StandardCharsets;
+import java.nio.file.Paths;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Deque;
 import java.util.List;
+import java.util.Locale;
 import java.util.Optional;
+import java.util.Queue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
+import java.util.stream.Collectors;
+import java.util.stream.IntStream;
 
 /** The Java driver of the clients' suite and of `make faults`. client/python/tests/suite/README.md has the protocol. */
 public final class Driver {
@@ -45,10 +58,14 @@ public final class Driver {
     private final Duration lease;
     private final Duration poll;
     private final Deque<AutoCloseable> opened = new ArrayDeque<>();
+    private final Queue<CallEvent> observed = new ConcurrentLinkedQueue<>();
+    private final List<ConnectionState> states = new CopyOnWriteArrayList<>();
     private Client client;
     private Session session;
     private LockGuard guard;
     private Watch watch;
+    private Cache cache;
+    private String lastError = "";
     private JsonArray request;
     private JsonArray rows;
 
@@ -93,25 +110,17 @@ public final class Driver {
         }
     }
 
-    private JsonArray answer(String line) throws InterruptedException {
+    private JsonArray answer(String line) throws Exception {
         request = JsonParser.parseString(line).getAsJsonArray();
         rows = new JsonArray();
         String outcome = "ok";
         long number = 0;
         try {
             number = dataCall(client.blocking());
-        } catch (InvalidException error) {
-            outcome = "invalid";
-        } catch (CrossRegionException error) {
-            outcome = "cross_region";
-        } catch (DeniedException error) {
-            outcome = "denied";
-        } catch (CompactedException error) {
-            outcome = "compacted";
-        } catch (NotAppliedException error) {
-            outcome = "not_applied";
-        } catch (UnknownOutcomeException error) {
-            outcome = "unknown";
+        } catch (FlotillaException error) {
+            lastError = error.getMessage();
+            outcome = new CallEvent("", Duration.ZERO, 0, error).outcome();
+            outcome = outcome.matches("invalid|cross_region|denied|compacted|unknown") ? outcome : "not_applied";
         }
         JsonArray answer = new JsonArray();
         answer.add(outcome);
@@ -120,7 +129,7 @@ public final class Driver {
         return answer;
     }
 
-    private long dataCall(BlockingClient kv) throws InterruptedException {
+    private long dataCall(BlockingClient kv) throws Exception {
         switch (text(0)) {
             case "get":
                 Consistency level = text(2).equals("lease") ? Consistency.LEASE
@@ -160,11 +169,10 @@ public final class Driver {
         }
     }
 
-    private long statefulCall(BlockingClient kv) throws InterruptedException {
+    private long statefulCall(BlockingClient kv) throws Exception {
         switch (text(0)) {
             case "connect":
-                client = Client.builder(text(1)).timeout(seconds(text(2))).build();
-                opened.push(client);
+                connect(has(3) ? request.get(3).getAsJsonObject() : new JsonObject());
                 return 0;
             case "open_session":
                 session = client.session(seconds(text(1)));
@@ -186,6 +194,16 @@ public final class Driver {
                 return commit(new Txn().when(guard.fence()).then(Op.put(text(1), text(2))));
             case "lock_lost":
                 return guard.lost().isDone() ? 1 : 0;
+            case "abandon_lost":
+                guard.lost().cancel(true);
+                return 0;
+            case "await_lost":
+                try {
+                    guard.lost().get(seconds(text(1)).toMillis(), TimeUnit.MILLISECONDS);
+                    return 1;
+                } catch (TimeoutException stillHeld) {
+                    return 0;
+                }
             case "release":
                 guard.close();
                 return 0;
@@ -203,8 +221,85 @@ public final class Driver {
                 row("", watch.token(), 0);
                 return 0;
             default:
+                return clientCall(kv);
+        }
+    }
+
+    private long clientCall(BlockingClient kv) {
+        switch (text(0)) {
+            case "last_error":
+                row("", lastError, 0);
+                return 0;
+            case "chains":
+                return chains(text(1), request.get(2).getAsInt());
+            case "connection_state":
+                row(client.connectionState());
+                return 0;
+            case "listen":
+                listen(kv, has(1) ? text(1) : null);
+                return 0;
+            case "states":
+                states.forEach(this::row);
+                return 0;
+            case "observed":
+                long micros = 0;
+                for (CallEvent call = observed.poll(); call != null; call = observed.poll()) {
+                    row(call.operation(), call.outcome(), call.attempts());
+                    micros += call.duration().toNanos() / 1_000;
+                }
+                return micros;
+            case "mq_create_topic":
+                PutTopicRequest.Builder topic = PutTopicRequest.newBuilder().setCluster(text(1)).setName(text(2));
+                topic.setBroker("broker").getConfigBuilder().setReadQueues(1).setWriteQueues(1);
+                BlockingClient.await(client.mq().call(CatalogGrpc.getPutTopicMethod(), topic.build()));
+                return 0;
+            case "mq_topics":
+                ListConfigsRequest topics = ListConfigsRequest.newBuilder().setCluster(text(1)).setKind("topic").build();
+                client.mq().stream(CatalogGrpc.getListConfigsMethod(), topics)
+                    .forEachRemaining(page -> page.getConfigsList().forEach(config -> row(config.getName(), "", 0)));
+                return 0;
+            case "cache":
+                cache = kv.cache(KeyRange.prefix(text(1)));
+                opened.push(cache);
+                return 0;
+            case "cache_get":
+                cache.get(text(1)).ifPresent(this::row);
+                return cache.age().toMillis();
+            default:
                 throw new IllegalArgumentException("unknown method " + text(0));
         }
+    }
+
+    private void connect(JsonObject security) {
+        ClientBuilder builder = Client.builder(text(1)).timeout(seconds(text(2))).observer(observed::add);
+        if (security.has("cert")) {
+            // The three files are in one directory, under their usual names.
+            builder.tlsDir(Paths.get(security.get("cert").getAsString()).getParent());
+        } else if (security.has("ca")) {
+            builder.tlsCa(Paths.get(security.get("ca").getAsString()));
+        }
+        if (security.has("token")) {
+            builder.token(security.get("token").getAsString());
+        }
+        client = builder.build();
+        opened.push(client);
+    }
+
+    private long chains(String prefix, int count) {
+        List<CompletableFuture<Boolean>> chains = IntStream.range(0, count).mapToObj(number -> prefix + number)
+            .map(key -> client.get(key).thenCompose(found -> client.put(key, "x")).handle((done, error) -> error == null))
+            .collect(Collectors.toList());
+        return chains.stream().filter(CompletableFuture::join).count();
+    }
+
+    private void listen(BlockingClient kv, String key) {
+        opened.push(client.onConnectionState(state -> {
+            if (key != null && state == ConnectionState.CONNECTED) {
+                kv.put(key, "x");
+            }
+            states.add(state);
+            throw new IllegalStateException("the suite's listener always throws");
+        }));
     }
 
     private long watch(String token) {
@@ -221,6 +316,10 @@ public final class Driver {
         }
         result.records(0).forEach(this::row);
         return result.revision();
+    }
+
+    private void row(ConnectionState state) {
+        row("", state.name().toLowerCase(Locale.ROOT), 0);
     }
 
     private void row(KeyValue record) {

@@ -22,7 +22,7 @@ import java.util.stream.IntStream;
 
 /**
  * Placement and three stores, which most tests share. The stores advertise "localhost". scripts/java-tests makes that
- * 127.0.0.2 in the tests' JVM, so only the clients reach the stores through relays.
+ * 127.0.0.2 in the tests' JVM, so only the clients reach the servers through relays. Placement's is the last.
  */
 final class Cluster implements Closeable {
     static final int STORES = 3;
@@ -47,6 +47,7 @@ final class Cluster implements Closeable {
             configure(store, settings);
             start(store);
         }
+        relays.add(new Relay(processes.port(STORES)));
         Processes.until(() -> client.blocking().routes().getFeatureLevel() >= 5);
         for (int store = 0; store < STORES; store++) {
             awaitStore(store);
@@ -65,7 +66,7 @@ final class Cluster implements Closeable {
     }
 
     ClientBuilder builder() {
-        return Client.builder(placement).timeout(Processes.PATIENCE);
+        return Client.builder(address(STORES)).timeout(Processes.PATIENCE);
     }
 
     void start(int store) throws IOException {

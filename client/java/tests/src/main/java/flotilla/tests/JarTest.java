@@ -75,6 +75,7 @@ class JarTest {
                     assertTrue(name.startsWith("flotilla/") && header[7] <= 52, name);
                 }
                 assertFalse(name.matches("META-INF/(services|native)/(?!(lib)?flotilla).+"), name);
+                assertFalse(name.contains("epoll"), name);
             }
         }
         assertTrue(flotilla.shaded.io.grpc.netty.shaded.io.netty.handler.ssl.OpenSsl.isAvailable());

@@ -1,0 +1,91 @@
+package flotilla.tests;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.alipay.sofa.jraft.rhea.util.concurrent.DistributedLock;
+import flotilla.client.ConnectionState;
+import flotilla.client.internal.Futures;
+import flotilla.client.internal.Limits;
+import flotilla.rheakv.FlotillaRheaKVStore;
+import java.util.Arrays;
+import java.util.Collections;
+import java.util.List;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.Executors;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.RejectedExecutionException;
+import java.util.concurrent.ScheduledExecutorService;
+import java.util.concurrent.TimeUnit;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+
+/** RheaKV's interface with interrupts, outages and blocked callbacks. */
+class RheaFaultsTest {
+    private final Cluster cluster = Cluster.shared();
+    private final ScheduledExecutorService oneThread = Executors.newSingleThreadScheduledExecutor();
+    private final List<String> observed = new CopyOnWriteArrayList<>();
+    private final FlotillaRheaKVStore store = new FlotillaRheaKVStore(builder ->
+        builder.executor(oneThread).pendingBytesMax(64 << 10).observer(call -> observed.add(call.operation())));
+
+    @BeforeEach
+    void start() {
+        store.init(RheaNode.options(cluster.processes.address(0), 1));
+    }
+
+    @AfterEach
+    void stop() {
+        store.shutdown();
+        oneThread.shutdownNow();
+    }
+
+    @Test
+    void chainsAndBlockingCallsWorkWithOneThreadAndOneAddress() throws Exception {
+        cluster.cutClients(true);
+        try {
+            CallbacksTest.await(Futures.each(Collections.nCopies(200, "adapter/chain"),
+                key -> store.get(key).thenCompose(found -> store.put(key, new byte[1]))));
+            assertEquals(200, Collections.frequency(observed, "get"));
+            assertEquals(200, Collections.frequency(observed, "put"));
+            assertTrue(CallbacksTest.inCallback(store.client(), () -> {
+                DistributedLock<byte[]> lock = store.getDistributedLock("adapter/callback", 1, TimeUnit.DAYS);
+                assertTrue(lock.tryLock());
+                lock.unlock();
+                return store.bPut("adapter/copy", store.bGet("adapter/chain"));
+            }));
+            assertEquals(ConnectionState.CONNECTED, store.client().connectionState());
+        } finally {
+            cluster.cutClients(false);
+        }
+    }
+
+    @Test
+    void interruptedUnlocksFreeTheLock() throws Exception {
+        DistributedLock<byte[]> lock = store.getDistributedLock("adapter/nested", 1, TimeUnit.DAYS, oneThread);
+        assertTrue(lock.tryLock() && lock.tryLock());
+        for (int depth = 2; depth > 0; depth--) {
+            assertTrue(store.bContainsKey("adapter/nested#lock"));
+            Thread.currentThread().interrupt();
+            new FutureTask<>(lock::unlock, null).run();
+            Thread.interrupted();
+        }
+        Processes.until(() -> !store.bContainsKey("adapter/nested#lock"));
+    }
+
+    @Test
+    void aLockWhoseWatchdogCannotStartIsReleased() throws Exception {
+        oneThread.shutdown();
+        DistributedLock<byte[]> lock = store.getDistributedLock("adapter/unwatched", 1, TimeUnit.DAYS, oneThread);
+        assertThrows(RejectedExecutionException.class, lock::tryLock);
+        Processes.until(() -> !store.bContainsKey("adapter/unwatched#lock"));
+    }
+
+    @Test
+    void aBlockingCallsExceptionHasItsCaller() {
+        store.bPut("adapter/text#seq", Limits.utf8("text"));
+        Throwable error = assertThrows(Exception.class, () -> store.bGetSequence("adapter/text", 1));
+        assertTrue(Arrays.toString(error.getStackTrace()).contains(getClass().getName()));
+    }
+}
