@@ -65,6 +65,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from .._mq_calls import Calls, Effect, Method, Stream
+from .._observer import observed
 from . import mq_pb2 as pb
 
 
@@ -73,6 +74,7 @@ class Methods(Calls):
 '''
 
 MQ_METHOD = """
+    @observed
     def {name}(self, *, {parameters}timeout: float | None = None) -> {result}:
         {doc!r}
         return self.{call}(
@@ -84,10 +86,10 @@ AIO_HEAD = '''"""Generated from mq.proto by hatch_build.py."""
 
 from ..mq import MqClient
 from ._streams import streamed
-from ._threads import Handle, in_pool
+from ._runner import ClientHandle, in_pool
 
 
-class Methods(Handle[MqClient]):
+class Methods(ClientHandle[MqClient]):
     """The asyncio form of each method of the metadata services."""
 
 '''

@@ -179,6 +179,13 @@ class Cluster:
         yield
         reload("")
 
+    def replacement(self, folder: Path) -> "Cluster":
+        """A new cluster with the same addresses."""
+        folder.mkdir()
+        other = Cluster(folder, stores=0)
+        other.placement, other.stores = self.placement, self.stores
+        return other
+
     def move(self, store: str) -> str:
         """Restarts a store with its data at a new address, which it returns."""
         self._kill(store)

@@ -9,11 +9,11 @@ from contextlib import suppress
 class Relay:
     """Listens at `address`, and passes each connection on to `target`."""
 
-    def __init__(self, address: str, target: str) -> None:
+    def __init__(self, address: str, target: str, listener: socket.socket | None = None) -> None:
         self.address = address
         self.target = target
         self.packet_max = math.inf  # a larger write of a client stops its direction for ever
-        self._listener = socket.create_server(host_and_port(address))
+        self._listener = listener or socket.create_server(host_and_port(address))
         self._sockets = [self._listener]
         self._dropping: set[socket.socket] = set()
         self._spared: set[socket.socket] = set()

@@ -106,7 +106,7 @@ async def test_a_task_that_is_cancelled_at_any_request_leaves_nothing(
         await asyncio.wait([task])
         network.loses_answer = lambda _: False
         assert task.cancelled() or not task.exception()
-        await asyncio.to_thread(until, lambda: not kv._threads._running)
+        await asyncio.to_thread(until, lambda: not kv._runner._running)
         await has_records(kv, "aio/cancel/", 1)
         return task.cancelled()
 
@@ -170,11 +170,11 @@ async def test_a_cancelled_arrival_counts_once(kv: aio.Client, network: Network)
 
 
 @in_loop
-async def test_the_timeout_includes_the_wait_for_a_thread(kv: aio.Client, network: Network) -> None:
+async def test_the_timeout_includes_the_wait_for_a_turn(kv: aio.Client, network: Network) -> None:
     proceed = threading.Event()
     await kv.get("aio/busy")
     network.loses_request = lambda _: not proceed.wait(PATIENCE)
-    reads = asyncio.gather(*(kv.get("aio/busy") for _ in range(40)))
+    reads = asyncio.gather(*(kv.get("aio/busy") for _ in range(600)))
     await asyncio.sleep(0)
     with pytest.raises(UnavailableError, match="busy"):
         await kv.put("aio/busy", "", timeout=0.05)

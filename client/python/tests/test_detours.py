@@ -27,7 +27,7 @@ def without_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only a probe can end the wait for a silent store."""
     monkeypatch.setattr("flotilla._deadline._ATTEMPT_FIRST", 10 * PATIENCE)
     monkeypatch.setattr("flotilla._watch._SILENCE_SECONDS", 10 * PATIENCE)
-    monkeypatch.setattr("flotilla._router._CHANNEL_OPTIONS", [("grpc.enable_http_proxy", 0)])
+    monkeypatch.setattr("flotilla._channels._CHANNEL_OPTIONS", [("grpc.enable_http_proxy", 0)])
 
 
 @pytest.fixture
@@ -169,3 +169,14 @@ def test_a_path_that_drops_large_packets_keeps_its_detour(
     )
     until(lambda: kv.get("path/large") and ended.call_count >= 3)
     assert call(path.target, path.target) not in ended.call_args_list
+
+
+def test_a_name_that_did_not_resolve_gets_a_new_channel(
+    kv: Client, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        # Nothing listens at this name server.
+        divert(patch, cluster.placement, f"dns://{cluster.reserve()}/placement.test:1")
+        with pytest.raises(UnavailableError):
+            kv.get("named", timeout=0.2)
+    assert kv.get("named") is None

@@ -20,6 +20,7 @@ from flotilla import (
 )
 from flotilla._deadline import Deadline
 from flotilla._retry import call
+from flotilla._tasks import block
 from flotilla.proto import kv_pb2 as pb
 
 
@@ -46,7 +47,7 @@ def test_a_put_that_arrives_after_its_repetition_is_refused(kv: Client, network:
     kv.put("lost/late", "old")
     kv.put("lost/late", "new")
     with pytest.raises(UnavailableError):
-        call(kv._router, b"lost/late", late, Deadline(1))
+        block(call(kv._router, b"lost/late", late, Deadline(1)))
     assert read(kv, "lost/late") == b"new"
 
 
@@ -83,7 +84,7 @@ def test_a_forgotten_answer_is_unknown(kv: Client, network: Network) -> None:
     def expire(request: pb.Request) -> None:
         session = pb.Session(id=request.txns[0].once.session)
         end = pb.Txn(session=session, then=[pb.Op(kind=pb.Op.END_SESSION, key=b"lost/once")])
-        call(kv._router, b"lost/once", pb.Request(txns=[end]), Deadline(PATIENCE))
+        block(call(kv._router, b"lost/once", pb.Request(txns=[end]), Deadline(PATIENCE)))
 
     network.lose_next_answer(expire)
     with pytest.raises(UnknownOutcomeError, match="expired"):

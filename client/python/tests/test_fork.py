@@ -144,7 +144,7 @@ def test_forks_while_other_threads_are_in_calls(kv: Client) -> None:
 
 
 def test_a_child_can_use_a_client_whose_mutexes_were_locked(kv: Client) -> None:
-    with kv._router._lock, kv._executor._lock:
+    with kv._router._lock, kv._router._channels._lock, kv._executor._lock:
         assert in_child(lambda: kv.add("mutexes")) == 1
         in_child(kv.close)
 

@@ -1,8 +1,11 @@
 """When the client probes a store, changes its way, and abandons a connection."""
 
+import json
 import math
 import threading
 from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 from unittest.mock import MagicMock, Mock
 
 import pytest
@@ -15,6 +18,7 @@ from flotilla._retry import Repeat, _send
 from flotilla._router import STAMP_LEVEL, Router
 from flotilla.proto import kv_pb2 as pb
 
+CASES = json.loads((Path(__file__).parent / "suite/detector_cases.json").read_text())
 DEAF_ANSWERS = [pb.Error(kind=pb.Error.NOT_LEADER), pb.Error(kind=pb.Error.UNKNOWN)]
 
 
@@ -56,6 +60,35 @@ def answer(
 
     connection.kv = Mock(Call=respond)
     _send(MagicMock(health=health), connection, pb.Request(), Deadline(60), Repeat.FREELY)
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"].replace(" ", "_"))
+def test_the_table_of_all_clients(clock: Clock, case: Any) -> None:
+    health, start = Health(), clock.now
+    ways = {server: Connection("direct", server, Mock()) for server in ("direct", "relay")}
+    for step in case["steps"]:
+        clock.now = start + step["at"] / 1000
+        connection = ways[health.way_to("direct")]
+        seen = step | {"probe": False, "give_up": False}
+        match step["event"]:
+            case "send":
+                health.add(waiter := Waiter(connection, is_request=True, leader=1))
+            case "answer":
+                health.remove(waiter)
+                health.answered(connection)
+            case "fail":
+                health.failed(connection)
+            case "tick":
+                verdict = health.check() or Verdict(set(), set(), math.inf)
+                seen["probe"] = bool(verdict.probes) or health.start_probe("direct")
+                seen["give_up"] = bool(verdict.abandoned)
+            case "probe_none":
+                health.end_probe("direct", None)
+            case event:
+                health.probe_answered(found := ways[event.removeprefix("probe_")])
+                health.end_probe("direct", found.server)
+        seen |= {"way": health.way_to("direct"), "suspect": health.is_suspect("direct")}
+        assert {field: seen[field] for field in step} == step
 
 
 def test_silence_starts_a_probe_and_then_ends_the_connection(clock: Clock) -> None:

@@ -1,5 +1,6 @@
 """TLS, tokens and denials, against a secure playground."""
 
+import asyncio
 import os
 import shutil
 import subprocess
@@ -11,7 +12,7 @@ import pytest
 from cluster import PATIENCE, Cluster, program, read, write
 from test_fork import in_child
 
-from flotilla import Client, DeniedError, InvalidError, UnavailableError, op, prefix
+from flotilla import Client, DeniedError, InvalidError, UnavailableError, aio, op, prefix
 from flotilla.mq import MqClient
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
@@ -94,6 +95,20 @@ def test_a_token_has_only_its_grants(secure: Playground) -> None:
             secure.auth("revoke", "billing", "read:billing/")
             with pytest.raises(DeniedError):
                 watch.poll(PATIENCE)
+
+
+def test_a_denied_key_fails_no_other_call_of_a_shared_request(secure: Playground) -> None:
+    token = secure.add_user("shop", "read:shop/", "write:shop/")
+
+    async def run() -> list[type]:
+        async with aio.Client(
+            secure.address, tls_ca=secure.ca, token=token, timeout=PATIENCE
+        ) as kv:
+            keys = ["bank/a", "shop/a"] * 20
+            calls = [*(kv.put(key, "1") for key in keys), *map(kv.add, keys)]
+            return list(map(type, await asyncio.gather(*calls, return_exceptions=True)))
+
+    assert asyncio.run(run()) == [DeniedError, int] * 40
 
 
 def test_a_caller_without_a_valid_identity_is_denied(secure: Playground) -> None:

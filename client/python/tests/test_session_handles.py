@@ -10,6 +10,7 @@ from cluster import PATIENCE, Cluster
 
 from flotilla import Client
 from flotilla._deadline import Deadline
+from flotilla._tasks import block
 from flotilla._txn import join
 
 
@@ -37,7 +38,7 @@ def test_a_late_join_does_not_hide_an_expiry(kv: Client, cluster: Cluster) -> No
         assert renew(handle) == (0, 200)
         assert renew(handle[:-4]) == (2, 400)
         cluster.kv("session", "end", handle, "--prefix", "handle/z")
-        join(kv._router, record.session, 600_000, b"handle/z", Deadline(PATIENCE))
+        block(join(kv._router, record.session, 600_000, b"handle/z", Deadline(PATIENCE)))
         assert renew(str(record.session)) == (0, 200)
         assert renew(handle) == (3, 410)
         cluster.kv("session", "end", handle)

@@ -17,6 +17,7 @@ from flotilla._deadline import Deadline
 from flotilla._health import Waiter
 from flotilla._retry import Repeat, call
 from flotilla._router import Router
+from flotilla._tasks import block
 from flotilla._write import write_once
 from flotilla.proto import kv_pb2 as pb
 from flotilla.proto.kv_pb2_grpc import KvServicer, add_KvServicer_to_server
@@ -108,18 +109,18 @@ def pool(stores: Stores) -> Iterator[ThreadPoolExecutor]:
 
 def put(router: Router) -> int:
     """Each of these calls returns the store that has served it."""
-    return write_once(router, pb.Write(key=b"key"), Deadline(PATIENCE))
+    return block(write_once(router, pb.Write(key=b"key"), Deadline(PATIENCE)))
 
 
 def txn(router: Router) -> int:
     request = pb.Request(txns=[pb.Txn()])
-    return call(router, b"key", request, Deadline(PATIENCE), Repeat.REMEMBERED)[1].revision
+    return block(call(router, b"key", request, Deadline(PATIENCE), Repeat.REMEMBERED))[1].revision
 
 
 def get(router: Router, key: bytes = b"key") -> int:
     request = pb.Request()
     request.gets.keys.append(key)
-    return call(router, key, request, Deadline(PATIENCE))[1].revision
+    return block(call(router, key, request, Deadline(PATIENCE)))[1].revision
 
 
 Operation = Callable[[Router], int]
@@ -164,7 +165,7 @@ def test_the_second_sick_store_of_five_is_passed_over(fault: str) -> None:
         closing(Stores(5)) as stores,
         closing(Router([stores.addresses[OTHER]], CLUSTER, Credentials())) as router,
     ):
-        route = router.route(b"key", Deadline(PATIENCE))
+        route = block(router.route(b"key", Deadline(PATIENCE)))
         stores.sick.add(5)  # the replica that is next in turn
         stores.is_silent, stores.leader = fault != "hung", OTHER
         if fault == "silent under a watch":
@@ -181,11 +182,11 @@ def test_the_second_sick_store_of_five_is_passed_over(fault: str) -> None:
 
 def test_a_call_leaves_a_silent_way_a_second_time(stores: Stores, router: Router) -> None:
     deadline = Deadline(PATIENCE)
-    router.route(b"key", deadline)
+    block(router.route(b"key", deadline))
     deadline.abandoned_ways.add((stores.addresses[SICK],) * 2)
     stores.is_silent, stores.leader = True, OTHER
     start = time.monotonic()
-    assert call(router, b"key", pb.Request(), deadline)[1].revision == OTHER
+    assert block(call(router, b"key", pb.Request(), deadline))[1].revision == OTHER
     assert 1 <= time.monotonic() - start < WAIT_MAX
 
 
@@ -196,7 +197,7 @@ def test_a_follower_read_leaves_a_hung_follower_and_keeps_the_connection(
     with router.way_to(stores.addresses[SICK]) as connection:
         pass
     start, request = time.monotonic(), pb.Request(consistency=pb.Request.FOLLOWER)
-    assert call(router, b"key", request, Deadline(PATIENCE))[1].revision == OTHER
+    assert block(call(router, b"key", request, Deadline(PATIENCE)))[1].revision == OTHER
     assert time.monotonic() - start < WAIT_MAX
     assert (len(stores.held), connection.is_abandoned) == (1, False)
 
@@ -218,7 +219,7 @@ def test_without_a_monitor_a_call_leaves_a_silent_store(
 ) -> None:
     monkeypatch.setattr("flotilla._green.calls_block_threads", lambda: True)
     monkeypatch.setattr(router, "_start_monitor", lambda: None)
-    router.route(b"key", Deadline(PATIENCE))
+    block(router.route(b"key", Deadline(PATIENCE)))
     stores.is_silent, stores.leader = True, OTHER
     assert pool.submit(get, router).result(WAIT_MAX) == OTHER
 

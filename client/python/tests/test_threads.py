@@ -90,6 +90,10 @@ def count(lock):
 
 with flotilla.Client(sys.argv[1], timeout=60) as kv:
     kv.put("green", "0")
+    with kv.session(ttl=60) as session:
+        session.put("green/session", "")
+    assert kv.get("green/session") is None
+    assert kv.connection_state() == "connected"
     with kv.watch("green", after=kv.snapshot("green").token) as watch:
         locks = [kv.lock("green", ttl=60) for _ in range(2)]
         joinall([spawn(count, lock) for lock in locks * 2], raise_error=True)
@@ -109,3 +113,29 @@ def test_streams_are_rejected_with_eventlet(kv: Client, monkeypatch: pytest.Monk
     with pytest.raises(InvalidError, match="eventlet"):
         kv.watch("eventlet")
     assert kv.lock("eventlet").holder() is None
+
+
+LATE_CLOSE = """
+import atexit, sys, threading
+
+def stop_inside_the_mutex():
+    thread = threading.Thread(target=kv._executor.streams.lock.acquire)
+    thread.start()
+    thread.join()
+
+atexit.register(stop_inside_the_mutex)
+import flotilla
+
+def hold():
+    with kv.watch("late"), kv.session():
+        yield
+
+kv = flotilla.Client(sys.argv[1], timeout=60)
+held = hold()
+next(held)
+"""
+
+
+def test_a_close_at_the_exit_waits_for_no_stopped_thread(cluster: Cluster) -> None:
+    command = [sys.executable, "-c", LATE_CLOSE, cluster.placement]
+    subprocess.run(command, timeout=PATIENCE, check=True)

@@ -2,8 +2,10 @@
 
 from . import op, when
 from ._client import ABSENT, Client
+from ._connectivity import ConnectionState
 from ._key_groups import KeyGroup
 from ._lock import Lock
+from ._observer import CallReport
 from ._queue import Queue, Taken
 from ._reads import Consistency, Stale
 from ._recipes import Barrier, Election, Leader
@@ -35,9 +37,11 @@ __all__ = [
     "ABSENT",
     "Barrier",
     "BusyError",
+    "CallReport",
     "Client",
     "CompactedError",
     "ConflictError",
+    "ConnectionState",
     "Consistency",
     "CrossRegionError",
     "DeniedError",

@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from itertools import islice
 
 from . import op, when
+from ._connectivity import ConnectionState, Listener
 from ._credentials import Credentials, FilePath
 from ._delete import delete_range
 from ._key_groups import KeyGroup, KeyGroups
 from ._lock import Lock
+from ._observer import Observation, Observer, blocking, observed
 from ._queue import Queue
 from ._reads import Consistency, multi_get, read_request
 from ._recipes import Barrier, Election
 from ._retry import call
 from ._router import Router, split_addresses
-from ._scan import scan
+from ._scan import Scan
 from ._session import Session
 from ._snapshot import Snapshot, now, snapshot
+from ._tasks import block
 from ._token import Token
 from ._txn import Executor, TxnResult, new_session_id
 from ._watch import Watch
@@ -54,6 +56,7 @@ class Client:
         token_file: A file with the token. By default $FLOTILLA_TOKEN_FILE.
         tls_node_name: The name in the servers' certificates. By default $FLOTILLA_TLS_NODE_NAME,
             or node.flotilla.
+        observer: Gets a `CallReport` at the end of each call, in the caller's thread or task.
     """
 
     def __init__(
@@ -67,10 +70,11 @@ class Client:
         token: str | None = None,
         token_file: FilePath | None = None,
         tls_node_name: str | None = None,
+        observer: Observer | None = None,
     ) -> None:
         credentials = Credentials(tls_dir, tls_ca, token, token_file, tls_node_name)
         self._router = Router(split_addresses(addresses), cluster_id, credentials)
-        self._executor = Executor(self._router, timeout)
+        self._executor = Executor(self._router, timeout, observer)
         self._key_groups = KeyGroups(self._router, timeout)
 
     def __enter__(self) -> Client:
@@ -88,7 +92,19 @@ class Client:
         """The cluster's id, once it is known."""
         return self._router.cluster
 
-    def get(
+    def connection_state(self) -> ConnectionState:
+        """Whether the cluster answers. It does not wait, and is "disconnected" at first."""
+        return self._router.connectivity.state()
+
+    def add_connection_listener(self, listener: Listener) -> Callable[[], None]:
+        """Calls `listener` with each new state, in order. Returns a function that removes it.
+
+        The listener has its own thread, so it may block and use the client.
+        """
+        return self._router.connectivity.listen(listener)
+
+    @blocking
+    async def get(
         self,
         key: Data,
         *,
@@ -98,15 +114,13 @@ class Client:
     ) -> Record | None:
         """The key's record, if it has one."""
         key = to_key(key)
-        request = read_request(consistency)
-        request.gets.keys.append(key)
-        (found,) = call(self._router, key, request, self._executor.deadline(timeout))[1].records
-        record = to_record(found) if found.found else None
+        record = await self._get(key, consistency, timeout)
         if if_revision not in (None, record.mod_revision if record else ABSENT):
             raise _conflict(key, if_revision, record)
         return record
 
-    def multi_get(
+    @blocking
+    async def multi_get(
         self,
         keys: Iterable[Data],
         *,
@@ -117,9 +131,10 @@ class Client:
         if isinstance(keys, str | bytes):
             raise TypeError(f"keys: {keys!r}, must be a list of keys")
         request, deadline = read_request(consistency), self._executor.deadline(timeout)
-        return multi_get(self._router, [to_key(key) for key in keys], request, deadline)
+        return await multi_get(self._router, [to_key(key) for key in keys], request, deadline)
 
-    def put(
+    @blocking
+    async def put(
         self,
         key: Data,
         value: Data,
@@ -138,7 +153,7 @@ class Client:
             raise ValueError("keep_lifetime: set together with ttl; give only one of them")
         put = op.put(key, value, ephemeral=ttl is not None, keep_lifetime=keep_lifetime)
         if if_revision is None and ttl is None and not keep_lifetime:
-            return self._write(pb.Write(key=put.key, value=put.value), timeout)
+            return await self._write(pb.Write(key=put.key, value=put.value), timeout)
         session = None
         if ttl is not None:
             session = pb.Session(
@@ -148,18 +163,20 @@ class Client:
                 end=put.key + b"\0",
                 transient=True,
             )
-        return self._write_if(pb.Txn(then=[put], session=session), if_revision, timeout)
+        return await self._write_if(pb.Txn(then=[put], session=session), if_revision, timeout)
 
-    def delete(
+    @blocking
+    async def delete(
         self, key: Data, *, if_revision: int | None = None, timeout: float | None = None
     ) -> int:
         """Deletes a key, and returns the region's revision. It is repeated like `put`."""
         key = to_key(key)
         if if_revision is None:
-            return self._write(pb.Write(key=key), timeout)
-        return self._write_if(pb.Txn(then=[op.delete(key)]), if_revision, timeout)
+            return await self._write(pb.Write(key=key), timeout)
+        return await self._write_if(pb.Txn(then=[op.delete(key)]), if_revision, timeout)
 
-    def delete_range(
+    @blocking
+    async def delete_range(
         self,
         keys: Range,
         *,
@@ -171,8 +188,8 @@ class Client:
 
         Locks and sequences are records too. They are deleted unless you ask to keep them.
         """
-        return delete_range(
-            lambda ops: self.txn(then=ops, timeout=timeout),
+        return await delete_range(
+            lambda ops: self._run(ops, timeout),
             _range(keys),
             keep_locks=keep_locks,
             keep_sequences=keep_sequences,
@@ -190,15 +207,13 @@ class Client:
         timeout: float | None = None,
     ) -> Iterator[Record]:
         """The records of a range in key order. Each page is of one moment and has the timeout."""
-        check_number("limit", limit or 0, 0, sys.maxsize)
-        check_number("page_size", page_size, 1, 2**32 - 1)
-        size = min(page_size, limit or page_size)
-        page = read_request(consistency)
-        page.scan.CopyFrom(pb.Scan(limit=size, reverse=reverse, keys_only=keys_only))
-        records = scan(self._router, _range(keys), page, lambda: self._executor.deadline(timeout))
-        return islice(records, limit)
+        observation = Observation(self._executor.observer, "scan")
+        with observation.part():
+            scan = self._scan(keys, reverse, keys_only, limit, page_size, consistency, timeout)
+        return _records(scan, observation)
 
-    def txn(
+    @blocking
+    async def txn(
         self,
         when: Iterable[pb.Condition] = (),
         then: Iterable[pb.Op] = (),
@@ -213,30 +228,35 @@ class Client:
         Only a transaction that writes nothing can have another `consistency`.
         """
         txn = pb.Txn(conditions=when, then=then, otherwise=otherwise)
-        return self._executor.run(txn, self._executor.deadline(timeout), consistency)
+        return await self._executor.run(txn, self._executor.deadline(timeout), consistency)
 
-    def add(self, key: Data, amount: int = 1, *, timeout: float | None = None) -> int:
+    @blocking
+    async def add(self, key: Data, amount: int = 1, *, timeout: float | None = None) -> int:
         """Adds to a counter, which begins at 0, and returns the sum."""
-        (result,) = self.txn(then=[op.add(key, amount)], timeout=timeout).results
-        return int(result.records[0].value)
+        return await self._add(key, amount, timeout)
 
-    def next_sequence(self, name: Data, step: int = 1, *, timeout: float | None = None) -> range:
+    @blocking
+    async def next_sequence(
+        self, name: Data, step: int = 1, *, timeout: float | None = None
+    ) -> range:
         """The next `step` numbers of a sequence, which nobody else gets. It begins at 0."""
         check_number("step", step, 1, 2**63 - 1)
-        end = self.add(_sequence_key(name), step, timeout=timeout)
+        end = await self._add(_sequence_key(name), step, timeout)
         return range(end - step, end)
 
-    def latest_sequence(self, name: Data, *, timeout: float | None = None) -> int:
+    @blocking
+    async def latest_sequence(self, name: Data, *, timeout: float | None = None) -> int:
         """Where the next step of a sequence begins."""
-        record = self.get(_sequence_key(name), timeout=timeout)
+        record = await self._get(to_key(_sequence_key(name)), "linearizable", timeout)
         try:
             return int(record.value) if record else 0
         except ValueError:
             raise RefusedError(f"the value of sequence {name!r} is no number: reset it") from None
 
-    def reset_sequence(self, name: Data, *, timeout: float | None = None) -> None:
+    @blocking
+    async def reset_sequence(self, name: Data, *, timeout: float | None = None) -> None:
         """Lets a sequence begin at 0 again."""
-        self.txn(then=[op.delete(_sequence_key(name))], timeout=timeout)
+        await self._run([op.delete(_sequence_key(name))], timeout)
 
     def session(self, ttl: float = 10.0) -> Session:
         """Opens a session, whose records outlive this process by about `ttl` seconds."""
@@ -260,6 +280,7 @@ class Client:
         """One party at the barrier with this name. All parties must pass the same number."""
         return Barrier(self._executor, name, parties)
 
+    @observed
     def add_key_group(
         self,
         prefix: Data,
@@ -284,15 +305,18 @@ class Client:
         )
         self._key_groups.add(group, wait, self._executor.deadline(timeout))
 
+    @observed
     def key_groups(self, *, timeout: float | None = None) -> list[KeyGroup]:
         """All declarations. Calls about key groups need the address of a placement member."""
         return self._key_groups.all(self._executor.deadline(timeout))
 
+    @observed
     def remove_key_group(self, prefix: Data, *, timeout: float | None = None) -> None:
         """Removes a declaration, so that its keys may span regions again. No record is deleted."""
         self._key_groups.remove(to_bytes("prefix", prefix), self._executor.deadline(timeout))
 
-    def watch(
+    @blocking
+    async def watch(
         self,
         keys: Data | Range,
         *,
@@ -309,34 +333,82 @@ class Client:
             raise TypeError(f"after: {after!r}, must be the token of a watch or snapshot")
         keys, deadline = Range.of(keys), self._executor.deadline(timeout)
         if after is None:
-            token = now(self._router, keys, deadline)
+            token = await now(self._router, keys, deadline)
         else:
-            self._router.route(keys.start, deadline)  # learns the cluster's id
+            await self._router.route(keys.start, deadline)  # learns the cluster's id
             token = Token.parse(after, keys, self.cluster_id)
         watch = Watch(
-            self._router, replace(token, keys_only=keys_only or token.keys_only), lossy=lossy
+            self._executor, replace(token, keys_only=keys_only or token.keys_only), lossy=lossy
         )
         self._executor.adopt(watch)
+        await watch._start()
         return watch
 
+    @observed
     def snapshot(
         self, keys: Data | Range, *, keys_only: bool = False, timeout: float | None = None
     ) -> Snapshot:
         """All records of a range, those of each region of one moment, and a token to watch from."""
         return snapshot(self._router, Range.of(keys), keys_only, self._executor.deadline(timeout))
 
-    def _write(self, write: pb.Write, timeout: float | None) -> int:
-        return write_once(self._router, write, self._executor.deadline(timeout))
+    async def _get(
+        self, key: bytes, consistency: Consistency, timeout: float | None
+    ) -> Record | None:
+        request, deadline = read_request(consistency), self._executor.deadline(timeout)
+        request.gets.keys.append(key)
+        (found,) = (await call(self._router, key, request, deadline))[1].records
+        return to_record(found) if found.found else None
 
-    def _write_if(self, txn: pb.Txn, revision: int | None, timeout: float | None) -> int:
+    def _scan(
+        self,
+        keys: Range,
+        reverse: bool,
+        keys_only: bool,
+        limit: int | None,
+        page_size: int,
+        consistency: Consistency,
+        timeout: float | None,
+    ) -> Scan:
+        check_number("limit", limit or 0, 0, sys.maxsize)
+        check_number("page_size", page_size, 1, 2**32 - 1)
+        size = min(page_size, limit or page_size)
+        page = read_request(consistency)
+        page.scan.CopyFrom(pb.Scan(limit=size, reverse=reverse, keys_only=keys_only))
+        return Scan(
+            self._router, _range(keys), page, lambda: self._executor.deadline(timeout), limit
+        )
+
+    async def _run(self, ops: list[pb.Op], timeout: float | None) -> TxnResult:
+        return await self._executor.run(pb.Txn(then=ops), self._executor.deadline(timeout))
+
+    async def _add(self, key: Data, amount: int, timeout: float | None) -> int:
+        (result,) = (await self._run([op.add(key, amount)], timeout)).results
+        return int(result.records[0].value)
+
+    async def _write(self, write: pb.Write, timeout: float | None) -> int:
+        return await write_once(self._router, write, self._executor.deadline(timeout))
+
+    async def _write_if(self, txn: pb.Txn, revision: int | None, timeout: float | None) -> int:
         key = txn.then[0].key
         if revision is not None:
             txn.conditions.append(when.mod_revision(key, "==", revision))
             txn.otherwise.append(op.get(key))
-        result = self._executor.run(txn, self._executor.deadline(timeout))
+        result = await self._executor.run(txn, self._executor.deadline(timeout))
         if not result:
             raise _conflict(key, revision, result.results[0].record)
         return result.revision
+
+
+def _records(scan: Scan, observation: Observation) -> Iterator[Record]:
+    try:
+        while True:
+            with observation.part():
+                page = block(scan.page())
+            if not page:
+                return
+            yield from page
+    finally:
+        observation.end()
 
 
 def _range(keys: Range) -> Range:

@@ -1,15 +1,20 @@
 """The time that a call has: for each attempt, for the pauses between them, and in all."""
 
+from __future__ import annotations
+
 import random
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from ._tasks import wait
+
 _ATTEMPT_FIRST = 1.0
 _PAUSE_FIRST = 0.01
 _PAUSE_MAX = 0.3
 _ANSWER_SECONDS = 0.1
+_RESERVE_SECONDS_MAX = 2.5
 
 _thread = threading.local()
 
@@ -25,13 +30,13 @@ def cancelled_by(event: threading.Event) -> Iterator[None]:
 
 
 class Deadline:
-    """Belongs to one call, and so to one thread."""
+    """Belongs to one call, which has already `spent` some of its seconds."""
 
-    def __init__(self, seconds: float) -> None:
-        self._end = time.monotonic() + seconds
+    def __init__(self, seconds: float, spent: float = 0.0) -> None:
+        self.end = time.monotonic() + seconds - spent
         # On a slow link, a large message delays a probe too. So a call is patient on these ways.
         self.abandoned_ways: set[tuple[str, str]] = set()
-        self._answer = min(_ANSWER_SECONDS, seconds / 8)
+        self._seconds = seconds
         self._attempt = _ATTEMPT_FIRST
         self._pause = _PAUSE_FIRST
         self._leaderless_since: float | None = None
@@ -40,11 +45,20 @@ class Deadline:
     def left(self) -> float:
         if self._cancelled and self._cancelled.is_set():
             return 0.0
-        return max(0.0, self._end - time.monotonic())
+        return max(0.0, self.end - time.monotonic())
 
     def allows_retry(self) -> bool:
         """A retry without time for its answer would only turn "not applied" into "unknown"."""
-        return self.left() > self._answer
+        return self.left() > min(_ANSWER_SECONDS, self._seconds / 8)
+
+    def allows_start(self) -> bool:
+        """The same for a call that leaves a queue. Under such load, answers take longer."""
+        return self.left() > min(_RESERVE_SECONDS_MAX, self._seconds / 4)
+
+    def learn_patience(self, other: Deadline) -> None:
+        """A request that this call has shared with the other has failed."""
+        self.abandoned_ways |= other.abandoned_ways
+        self._attempt = max(self._attempt, other._attempt)
 
     def attempt(self) -> float:
         """How long to wait for one server, so that a silent one leaves time for others."""
@@ -54,14 +68,14 @@ class Deadline:
         """The server may only be slow, so the next one gets longer."""
         self._attempt *= 2
 
-    def wait_for_leader(self) -> None:
+    async def wait_for_leader(self) -> None:
         """Pauses for at most a quarter of the outage so far, so a new leader is found soon."""
         now = time.monotonic()
         if self._leaderless_since is None:
             self._leaderless_since = now
         most = min(max((now - self._leaderless_since) / 4, _PAUSE_FIRST), _PAUSE_MAX)
-        time.sleep(min(random.uniform(most / 2, most), self.left()))
+        await wait(min(random.uniform(most / 2, most), self.left()))
 
-    def back_off(self) -> None:
-        time.sleep(min(random.uniform(self._pause / 2, self._pause), self.left()))
+    async def back_off(self) -> None:
+        await wait(min(random.uniform(self._pause / 2, self._pause), self.left()))
         self._pause = min(self._pause * 2, _PAUSE_MAX)

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from . import op
 from ._lock_queue import WAITER
+from ._tasks import Work
 from ._txn import TxnResult
 from .errors import CrossRegionError, NotAppliedError, UnknownOutcomeError
 from .proto import kv_pb2 as pb
@@ -12,10 +13,10 @@ from .records import Range
 _PAGE = 1000
 _KEYS_PAGE = 500  # so that a transaction with the longest keys is within its limit
 
-_Run = Callable[[list[pb.Op]], TxnResult]
+_Run = Callable[[list[pb.Op]], Work[TxnResult]]
 
 
-def delete_range(run: _Run, keys: Range, *, keep_locks: bool, keep_sequences: bool) -> int:
+async def delete_range(run: _Run, keys: Range, *, keep_locks: bool, keep_sequences: bool) -> int:
     """Returns the number of deleted records. `run` runs one transaction."""
 
     def is_kept(key: bytes) -> bool:
@@ -30,14 +31,15 @@ def delete_range(run: _Run, keys: Range, *, keep_locks: bool, keep_sequences: bo
             if keep_locks or keep_sequences:
                 # Only keys that were read: a range could include a lock that was acquired since.
                 page.kind, page.keys_only, page.limit = pb.Op.GET, True, _KEYS_PAGE
-                (result,) = run([page]).results
+                (result,) = (await run([page])).results
                 deletes = [op.delete(each.key) for each in result.records if not is_kept(each.key)]
                 try:
-                    deleted += sum(done.deleted for done in run(deletes).results) if deletes else 0
+                    if deletes:
+                        deleted += sum(done.deleted for done in (await run(deletes)).results)
                 except CrossRegionError:
                     continue  # The region has split since the read.
             else:
-                (result,) = run([page]).results
+                (result,) = (await run([page])).results
                 deleted += result.deleted
         except NotAppliedError as error:
             if deleted:

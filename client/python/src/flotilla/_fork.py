@@ -94,6 +94,11 @@ def detect() -> None:
             _process = _Process(_why_unusable(_process))
 
 
+def keep(inherited: object) -> None:
+    """Keeps the parent's tasks alive in the child, where their clean-up must never run."""
+    _inherited.append(inherited)
+
+
 def set_in_child(event: threading.Event) -> None:
     """Sets an inherited event, whose mutex may be locked. Callers may have a reference to it."""
     type(event).__init__(event)

@@ -13,6 +13,11 @@ def prepare_for_streams() -> None:
         raise InvalidError(
             "locks, watches and streams would hang with eventlet's threads: use gevent or asyncio"
         )
+    prepare_for_background_calls()
+
+
+def prepare_for_background_calls() -> None:
+    """Under gevent, a call in the background then blocks no other thread."""
     if _has_gevent():
         _init_gevent()
 

@@ -1,6 +1,6 @@
 """Which servers answer, and on which way. It does no I/O: the router acts on its decisions.
 
-A way to a store is direct, or a detour through another store. Each way has its own connection.
+A way to a store is direct, or a detour through a relay. Each way has its own connection.
 
 1. A call or stream that hears nothing starts a probe, which risks no write and tries all ways.
 2. If only a relay gets an answer, the store gets that detour. It ends after ten direct answers.
@@ -59,6 +59,7 @@ class Connection:
         self.channel = channel
         # gRPC does not check that a channel is still open when it makes a stub.
         self.kv, self.watch = KvStub(channel), WatchStub(channel)
+        self.opened = time.monotonic()
         self.is_abandoned = False
         self.heard = -math.inf  # the last answer to a request or a probe
         self.requests = 0
@@ -178,6 +179,11 @@ class Health:
             if self._is_current(connection):
                 self._server(connection.address).is_suspect = True
 
+    def suspect(self, address: str) -> None:
+        """A call that nothing monitors has failed."""
+        with self._lock:
+            self._server(address).is_suspect = True
+
     def timed_out(self, waiter: Waiter) -> None:
         """The deadline of a request has passed."""
         with self._lock:
@@ -197,6 +203,10 @@ class Health:
     def is_suspect(self, address: str) -> bool:
         with self._lock:
             return self._server(address).is_suspect
+
+    def is_probed(self, address: str) -> bool:
+        with self._lock:
+            return self._server(address).is_probed
 
     def is_mute(self, address: str) -> bool:
         """Whether the answer to a probe is late. The store need not be suspect yet."""
@@ -260,6 +270,11 @@ class Health:
         with self._lock:
             was_monitored, self._is_monitored, self._was_used = self._is_monitored, True, True
             return not was_monitored
+
+    def monitor_failed(self) -> None:
+        """The thread has failed or could not start, so the next caller starts one."""
+        with self._lock:
+            self._is_monitored = False
 
     def check(self) -> Verdict | None:
         """A new waiter is not due before the verdict's time, so it need not wake the monitor."""

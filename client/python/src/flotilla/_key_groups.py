@@ -9,6 +9,7 @@ from google.protobuf.message import Message
 from ._deadline import Deadline
 from ._mq_calls import Calls, Effect, Method
 from ._router import Router
+from ._tasks import block
 from .errors import (
     FlotillaError,
     InvalidError,
@@ -93,7 +94,7 @@ class KeyGroups(Calls):
                 if found[0].state == "whole":
                     return
                 why = found[0].detail
-            deadline.back_off()
+            block(deadline.back_off())
 
     def remove(self, prefix: bytes, deadline: Deadline) -> None:
         self.all(deadline)  # finds a member that answers, because the removal is sent only once
@@ -108,7 +109,7 @@ class KeyGroups(Calls):
 
     def _call(self, method: Method[_R], fields: dict[str, object], deadline: Deadline) -> _R:
         if not self._router.cluster:
-            self._router.route(b"", deadline)  # rejects addresses of several clusters
+            block(self._router.route(b"", deadline))  # rejects addresses of several clusters
         if (left := deadline.left()) < 0.001:
             raise UnavailableError("no time was left to call placement")
         return self._unary(method, fields, left)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 
-from . import _fork, _green, op, when
+from . import _fork, _green, _tasks, op, when
 from ._deadline import Deadline
 from ._lock_queue import LockQueue
+from ._observer import blocking, observe, observed
 from ._owner import Owner
 from ._session import Session
 from ._signal import Signal
+from ._tasks import Slots, Work, block
 from ._token import Token
 from ._txn import Executor, TxnResult
 from ._wait import Wait
@@ -32,7 +35,6 @@ from .records import Data, Range, Record, to_bytes, to_key, to_ttl_ms
 
 # The holder is told when only this share of the lease is left: before anybody else has the lock.
 _MARGIN = 0.15
-_CHECK_SECONDS = 0.25
 _NOT_HELD = "cannot release a lock that this thread does not hold"
 
 
@@ -63,7 +65,7 @@ class Lock:
         self._ttl = to_ttl_ms(ttl) / 1000
         self._context = to_bytes("context", context)
         self._reentrant = reentrant
-        self._local = threading.Lock()
+        self._local = Slots()
         self._owner: Owner | None = None
         self._holds: list[Session] = []  # the same one, once for each acquisition
         self._telling = threading.Lock()
@@ -73,7 +75,7 @@ class Lock:
     def _after_fork(self) -> None:
         # The token stays: a write with the fence is safe in any process.
         self._held_by_parent |= bool(self._holds)
-        self._local, self._telling = threading.Lock(), threading.Lock()
+        self._local, self._telling = Slots(), threading.Lock()
         self._owner, self._holds = None, []
         _fork.set_in_child(self.lost)
 
@@ -83,7 +85,8 @@ class Lock:
 
     def __exit__(self, raised: object, *_: object) -> None:
         try:
-            self._release()
+            with observe(self._executor.observer, "release"):
+                block(self._release())
         except FlotillaError:
             # The body's exception, such as KeyboardInterrupt, comes first.
             if raised is None:
@@ -96,15 +99,17 @@ class Lock:
             raise RuntimeError("a lock has no fence before it is acquired")
         return when.create_revision(self._key, "==", self.token)
 
-    def holder(self, *, timeout: float | None = None) -> Record | None:
+    @blocking
+    async def holder(self, *, timeout: float | None = None) -> Record | None:
         """The lock's record: `value` is the holder's context, `create_revision` its token."""
-        return self._read(self._key, self._executor.deadline(timeout))[0]
+        return (await self._read(self._key, self._executor.deadline(timeout)))[0]
 
+    @observed
     def acquire(self, *, timeout: float | None = None) -> bool:
         """Takes the lock. False if it is not this caller's turn in `timeout` seconds, or 0."""
         _fork.detect()
         if not ((owner := self._owner) and owner.is_this_thread()):
-            return self._acquire(Wait(None if timeout is None else max(0, timeout)))
+            return block(self._acquire(Wait(None if timeout is None else max(0, timeout))))
         owner.check_reentry(self._key)
         with self._telling:
             if self._owner is not owner or self.lost.is_set():
@@ -112,20 +117,21 @@ class Lock:
             self._holds.append(self._holds[0])
         return True
 
+    @observed
     def release(self) -> None:
         """Undoes one `acquire`. Raises LockLostError if the lock was not held to the end."""
         _fork.detect()
         if (owner := self._owner) and not owner.allows_release():
             raise RuntimeError(f"{_NOT_HELD}: to pass it between threads, use reentrant=False")
-        self._release()
+        block(self._release())
 
-    def _acquire(self, wait: Wait) -> bool:
+    async def _acquire(self, wait: Wait) -> bool:
         _green.prepare_for_streams()
-        if not self._local.acquire(timeout=min(wait.left(), threading.TIMEOUT_MAX)):
+        if not await self._local.acquire(wait.left()):
             return False
         with ExitStack() as undo:
             undo.callback(self._local.release)
-            session = self._wait(wait)
+            session = await self._wait(wait)
             if session is None:
                 return False
             self._owner = Owner() if self._reentrant else None
@@ -133,7 +139,7 @@ class Lock:
             undo.pop_all()
         return True
 
-    def _release(self) -> None:
+    async def _release(self) -> None:
         _fork.detect()
         if self._held_by_parent and not self._holds:
             raise ForkError(
@@ -151,45 +157,51 @@ class Lock:
             self.lost.set()
             mine = [self.fence, when.session(self._key, "==", session.id)]
             txn = pb.Txn(conditions=mine, then=[op.delete(self._key)])
-            with session:
-                if session.ended.is_set() or not self._executor.run(txn, self._executor.deadline()):
+            async with AsyncExitStack() as ending:
+                ending.push_async_callback(session._close)
+                if session.ended.is_set() or not await self._executor.run(
+                    txn, self._executor.deadline()
+                ):
                     raise LockLostError(f"{self._key!r} was lost: others may have held it since")
         finally:
             self._local.release()
 
-    def _wait(self, wait: Wait) -> Session | None:
-        with ExitStack() as undo:
-            with LockQueue(self._executor, self._key, self._ttl) as queue:
-                while (session := self._try_until_answered(queue, wait)) is None:
-                    if not self._await_turn(queue, wait):
+    async def _wait(self, wait: Wait) -> Session | None:
+        async with AsyncExitStack() as undo:
+            async with LockQueue(self._executor, self._key, self._ttl) as queue:
+                while (session := await self._try_until_answered(queue, wait)) is None:
+                    if not await self._await_turn(queue, wait):
                         return None
                 # An interrupt while it leaves the queue must not leave the lock held.
-                undo.enter_context(session)
+                undo.push_async_callback(session._close)
             undo.pop_all()
         return session
 
-    def _take(self, session: Session, queue: LockQueue) -> TxnResult | None:
+    async def _take(self, session: Session, queue: LockQueue) -> TxnResult | None:
         """Writes the lock's record if there is none and no waiter is ahead."""
         free = when.absent(self._key)
         put = op.put(self._key, self._context, ephemeral=True)
         if ahead := queue.ahead():
             # If the queue is in another region, one transaction cannot check both.
             with suppress(CrossRegionError):
-                return session.txn([free, when.absent(ahead)], [put])
-        return None if queue.last_ahead() else session.txn([free], [put])
+                return await session._run(pb.Txn(conditions=[free, when.absent(ahead)], then=[put]))
+        if await queue.last_ahead():
+            return None
+        return await session._run(pb.Txn(conditions=[free], then=[put]))
 
-    def _try_until_answered(self, queue: LockQueue, wait: Wait) -> Session | None:
+    async def _try_until_answered(self, queue: LockQueue, wait: Wait) -> Session | None:
         while True:
             try:
-                return self._try(queue)
+                return await self._try(queue)
             except (UnavailableError, SessionExpiredError, UnknownOutcomeError) as error:
-                wait.outlast(error)
+                await wait.outlast(self._executor, error)
 
-    def _try(self, queue: LockQueue) -> Session | None:
+    async def _try(self, queue: LockQueue) -> Session | None:
         # Whatever goes wrong, the end of the session takes the record along.
-        with ExitStack() as undo:
-            session = undo.enter_context(Session(self._executor, self._ttl, Range.of(self._key)))
-            result = self._take(session, queue)
+        async with AsyncExitStack() as undo:
+            session = Session(self._executor, self._ttl, self._key)
+            undo.push_async_callback(session._close)
+            result = await self._take(session, queue)
             if not result:
                 return None
             # An acquisition that has waited for an election may have used up its lease.
@@ -197,60 +209,71 @@ class Lock:
             while self._safe_for(session) <= 0:
                 if session.ended.is_set() or not deadline.left():
                     raise UnavailableError(f"the lease of {self._key!r} was not renewed in time")
-                deadline.back_off()
+                await deadline.back_off()
             with self._telling:
                 self.token = result.revision
                 self.lost.clear()
-            threading.Thread(
-                target=self._guard, args=(session, self.token), name="flotilla-lock", daemon=True
-            ).start()
+            # The lease has its own task, so that no slow read delays the news of its end.
+            held = Wait(None)
+            for check in (self._await_expiry(session, held), self._await_removal(self.token, held)):
+                self._executor.router.scheduler.spawn(self._guard(check, session, self.token, held))
             undo.pop_all()
         return session
 
-    def _await_turn(self, queue: LockQueue, wait: Wait) -> bool:
+    async def _await_turn(self, queue: LockQueue, wait: Wait) -> bool:
         """Watches only the record directly ahead, so that a release wakes one waiter."""
         while wait.left():
             try:
-                blocker = queue.enter(self._context) or self._key
-                record, revision = self._read(blocker, self._executor.deadline())
+                blocker = await queue.enter(self._context) or self._key
+                record, revision = await self._read(blocker, self._executor.deadline())
                 if record is None and blocker == self._key:
                     return True
                 if record:
                     with self._watch(blocker, revision) as watch:
-                        while wait.left() and not queue.expired():
-                            if wait.poll(watch, _CHECK_SECONDS):
-                                break
+                        await wait.poll(watch, queue.expired)
             except (CompactedError, UnavailableError, SessionExpiredError, UnknownOutcomeError):
-                wait.back_off()
+                await wait.back_off()
+                self._executor.router.connectivity.check_cluster()
         return False
 
-    def _guard(self, session: Session, token: int) -> None:
-        """Runs for as long as the lock is certainly held."""
+    async def _guard(self, check: Work[None], session: Session, token: int, held: Wait) -> None:
+        """The lock is certainly held only while `check` runs."""
         try:
-            while (left := self._safe_for(session)) > 0:
-                # InvalidError: the client was closed, and with it the session.
-                with suppress(CompactedError, UnavailableError, InvalidError):
-                    record, revision = self._read(self._key, Deadline(left))
-                    if record is None or record.create_revision != token:
-                        return
-                    with self._watch(self._key, revision) as watch:
-                        while (left := self._safe_for(session)) > 0:
-                            if watch.poll(min(left, _CHECK_SECONDS)):
-                                break
-        except DeniedError:
-            pass  # the user's rights were revoked, so the lock cannot be watched
-        finally:
-            with self._telling:
-                if self.token == token:
-                    self.lost.set()
+            try:
+                await check
+            finally:
+                held.cancel()
+                with self._telling:
+                    if self.token == token:
+                        self.lost.set()
+        except (DeniedError, InvalidError):
+            pass  # the user's rights were revoked, or the client was closed
+        except Exception:
+            session.ended.set()
+            logging.getLogger("flotilla").exception("%r cannot be watched, and is lost", self._key)
+
+    async def _await_expiry(self, session: Session, held: Wait) -> None:
+        while held.left() and (left := self._safe_for(session)) > 0:
+            await _tasks.wait(left, session.ended, held.stopped)
+
+    async def _await_removal(self, token: int, held: Wait) -> None:
+        while held.left():
+            try:
+                record, revision = await self._read(self._key, self._executor.deadline())
+                if record is None or record.create_revision != token or not held.left():
+                    return
+                with self._watch(self._key, revision) as watch:
+                    await held.poll(watch)
+            except (CompactedError, UnavailableError):
+                await held.back_off()
 
     def _safe_for(self, session: Session) -> float:
         return session.remaining() - self._ttl * _MARGIN
 
-    def _read(self, key: bytes, deadline: Deadline) -> tuple[Record | None, int]:
-        result = self._executor.run(pb.Txn(then=[op.get(key)]), deadline)
+    async def _read(self, key: bytes, deadline: Deadline) -> tuple[Record | None, int]:
+        result = await self._executor.run(pb.Txn(then=[op.get(key)]), deadline)
         return result.results[0].record, result.revision
 
     def _watch(self, key: bytes, revision: int) -> Watch:
         token = Token.at(Range.of(key), revision, keys_only=True)
-        return Watch(self._executor.router, token, lossy=True)
+        return Watch(self._executor, token, lossy=True)

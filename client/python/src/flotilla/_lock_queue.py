@@ -6,11 +6,12 @@ It decides only who tries next. Mutual exclusion depends on the lock's own recor
 from __future__ import annotations
 
 import secrets
-from contextlib import ExitStack
+from contextlib import AsyncExitStack
 
-from . import when
-from ._scan import scan
+from . import op, when
+from ._scan import Scan
 from ._session import Session
+from ._signal import Signal
 from ._txn import Executor
 from .proto import kv_pb2 as pb
 from .records import KEY_BYTES_MAX, Range, prefix
@@ -34,48 +35,50 @@ class LockQueue:
         # The record has its own session, so that a holder never depends on the queue's region.
         self._entry: tuple[bytes, Session] | None = None
 
-    def __enter__(self) -> LockQueue:
+    async def __aenter__(self) -> LockQueue:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._leave()
+    async def __aexit__(self, *_: object) -> None:
+        await self._leave()
 
     def ahead(self) -> Range | None:
         """The keys of the waiters that go first: all of them, until the contender has entered."""
         return Range(self._keys.start, self._entry[0]) if self._keys and self._entry else self._keys
 
-    def last_ahead(self) -> bytes | None:
+    async def last_ahead(self) -> bytes | None:
         """The key of the waiter that is directly ahead."""
         if not (keys := self.ahead()):
             return None
         request = pb.Request(scan=pb.Scan(limit=1, reverse=True, keys_only=True))
-        last = next(scan(self._executor.router, keys, request, self._executor.deadline), None)
-        return last.key if last else None
+        last = await Scan(self._executor.router, keys, request, self._executor.deadline).page()
+        return last[0].key if last else None
 
-    def enter(self, context: bytes) -> bytes | None:
+    async def enter(self, context: bytes) -> bytes | None:
         """Enters at the end, unless the contender's record is there. Returns `last_ahead()`."""
-        if self._entry and (self.expired() or not self._exists(self._entry[0])):
-            self._leave()
+        if self._entry and (self.expired.is_set() or not await self._exists(self._entry[0])):
+            await self._leave()
         if self._keys and not self._entry:
-            last = (self.last_ahead() or b"").removeprefix(self._keys.start)[:_NUMBER_DIGITS]
+            last = (await self.last_ahead() or b"").removeprefix(self._keys.start)[:_NUMBER_DIGITS]
             number = int(last) + 1 if last.isdigit() else 1
             key = self._keys.start + b"%0*d-%016x" % (_NUMBER_DIGITS, number, secrets.randbits(64))
-            with ExitStack() as undo:
-                session = undo.enter_context(Session(self._executor, self._ttl, Range.of(key)))
-                session.put(key, context)
+            async with AsyncExitStack() as undo:
+                session = Session(self._executor, self._ttl, key)
+                undo.push_async_callback(session._close)
+                await session._run(pb.Txn(then=[op.put(key, context, ephemeral=True)]))
                 self._entry = key, session
                 undo.pop_all()
-        return self.last_ahead()
+        return await self.last_ahead()
 
-    def expired(self) -> bool:
-        """Whether the contender's record has expired, as it does after a long pause."""
-        return self._entry is not None and self._entry[1].ended.is_set()
+    @property
+    def expired(self) -> Signal:
+        """Set when the contender's record has expired, as it does after a long pause."""
+        return self._entry[1].ended if self._entry else Signal()
 
-    def _exists(self, key: bytes) -> bool:
+    async def _exists(self, key: bytes) -> bool:
         txn = pb.Txn(conditions=[when.exists(key)])
-        return self._executor.run(txn, self._executor.deadline()).succeeded
+        return (await self._executor.run(txn, self._executor.deadline())).succeeded
 
-    def _leave(self) -> None:
+    async def _leave(self) -> None:
         entry, self._entry = self._entry, None
         if entry:
-            entry[1].close()
+            await entry[1]._close()

@@ -6,6 +6,7 @@ It stands outside of `flotilla.mq`, which imports the generated functions that i
 from __future__ import annotations
 
 import logging
+import math
 import random
 import secrets
 import threading
@@ -17,6 +18,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum, auto
+from itertools import count
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, TypeVar
 
@@ -25,8 +27,11 @@ from google.protobuf.message import Message
 
 from . import _fork, _green, errors
 from ._deadline import Deadline
-from ._retry import not_accepted
-from ._router import Router, trailers
+from ._observer import Observer, count_attempt
+from ._router import Router
+from ._signal import Latch
+from ._status import describe, is_other_cluster, not_accepted, trailers
+from ._tasks import block, wait
 from ._txn import Executor
 from .proto import mq_pb2 as pb
 
@@ -38,6 +43,7 @@ _CALL_ID_TAG = b"\xc1\x3e"  # of `fixed64 call_id = 1000`
 _ATTEMPTS = 4  # a call that can be repeated has time for so many silent servers
 _PAUSE_SECONDS = 0.1  # after each server has failed once
 _DISCOVERY_SECONDS = 1.0
+_REACH_SECONDS = 1.0  # for the probe of a store, before the next one is tried
 _UNREAD_MAX = 2  # responses of a stream
 
 # True while a caller opens a stream that it resumes by itself. A fork may interrupt such a stream.
@@ -94,7 +100,7 @@ class Method(Generic[_R]):
         return encoded
 
     def error(self, failure: grpc.RpcError) -> errors.FlotillaError:
-        told, message = trailers(failure), failure.details() or failure.code().name
+        told, message = trailers(failure), describe(failure)
         if kind := _KINDS.get(told.get("flotilla-kind", "")):
             return kind(message)
         if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
@@ -107,6 +113,18 @@ class Method(Generic[_R]):
     def lost(self, message: str) -> errors.FlotillaError:
         read = self.effect is Effect.READ
         return errors.UnavailableError(message) if read else errors.UnknownOutcomeError(message)
+
+
+class _Inbox(Generic[_R]):
+    """The unread responses of a stream, and then its error or None."""
+
+    def __init__(self) -> None:
+        self.items: deque[_R | errors.FlotillaError | None] = deque()
+        self.changed = Latch()
+
+    def put(self, item: _R | errors.FlotillaError | None) -> None:
+        self.items.append(item)
+        self.changed.set()
 
 
 class Stream(Generic[_R]):
@@ -124,8 +142,7 @@ class Stream(Generic[_R]):
             call.cancel()
 
         _fork.track(call, interrupt if RESUMABLE.get() else None)
-        self._inbox: SimpleQueue[_R | errors.FlotillaError | None] = SimpleQueue()
-        self._next: list[_R | errors.FlotillaError | None] = []
+        self._inbox: _Inbox[_R] = _Inbox()
         self._room = threading.Semaphore(_UNREAD_MAX)
         self._headers: SimpleQueue[object] = SimpleQueue()
         # Neither this nor the thread refers to the stream, which could else never be collected.
@@ -149,11 +166,11 @@ class Stream(Generic[_R]):
 
     def __next__(self) -> _R:
         self.wait(None)
-        if not self._cancel.alive or self._next[0] is None:
+        if not self._cancel.alive or self._inbox.items[0] is None:
             raise StopIteration
-        if isinstance(received := self._next[0], errors.FlotillaError):
+        if isinstance(received := self._inbox.items[0], errors.FlotillaError):
             raise received
-        self._next.clear()
+        self._inbox.items.popleft()
         self._room.release()
         return received
 
@@ -165,15 +182,20 @@ class Stream(Generic[_R]):
 
     def wait(self, timeout: float | None) -> bool:
         """Waits up to `timeout` seconds until `next` would not block, and says whether it is so."""
+        return block(self._wait(math.inf if timeout is None else timeout))
+
+    async def _wait(self, timeout: float) -> bool:
         _fork.detect()
         if self._inherited:
             raise errors.ForkError("the stream belongs to the parent process: open it after a fork")
-        if not self._next and self._cancel.alive:
-            try:
-                self._next.append(self._inbox.get(timeout=timeout))
-            except Empty:
+        deadline = Deadline(timeout)
+        while True:
+            self._inbox.changed.clear()
+            if self._inbox.items or not self._cancel.alive:
+                return True
+            if not deadline.left():
                 return False
-        return True
+            await wait(deadline.left(), self._inbox.changed)
 
     def _open(self, method: Method[_R], patience: float) -> None:
         """Returns once the server has taken the call, which may be long before a response."""
@@ -186,8 +208,8 @@ class Stream(Generic[_R]):
         # gRPC shows a call that has failed as one with no headers, and its status only after that.
         if headers or not self.wait(deadline.left()):
             return
-        if isinstance(self._next[0], errors.FlotillaError):
-            raise self._next[0]
+        if isinstance(self._inbox.items[0], errors.FlotillaError):
+            raise self._inbox.items[0]
 
 
 def _cancel(call: Any, room: threading.Semaphore) -> None:
@@ -200,7 +222,7 @@ def _receive(
     call: Any,
     headers: SimpleQueue[object],
     room: threading.Semaphore,
-    inbox: SimpleQueue[_R | errors.FlotillaError | None],
+    inbox: _Inbox[_R],
 ) -> None:
     try:
         headers.put(call.initial_metadata())
@@ -210,6 +232,9 @@ def _receive(
         inbox.put(None)
     except grpc.RpcError as failure:
         inbox.put(method.error(failure))
+    except Exception as error:
+        call.cancel()
+        inbox.put(method.lost(f"the thread of the stream has failed: {error!r}"))
 
 
 def _warn_of_failed_masters(path: str, response: Message) -> None:
@@ -225,11 +250,12 @@ def _warn_of_failed_masters(path: str, response: Message) -> None:
 class Calls:
     """Stays with one server while that answers, and then tries the others."""
 
-    def __init__(self, router: Router, timeout: float) -> None:
+    def __init__(self, router: Router, timeout: float, observer: Observer | None = None) -> None:
         self._router = router
-        self._executor = Executor(router, timeout)
+        self._executor = Executor(router, timeout, observer)
         self._servers: deque[str] = deque()  # the first is in use; one that fails goes to the back
         self._fixed = False
+        self._reached = ""  # the server that has answered a probe, and has not failed since
         self._lock = threading.Lock()
         _fork.register(self)
 
@@ -245,10 +271,12 @@ class Calls:
         def attempt(server: str, patience: float) -> _R:
             send: grpc.UnaryUnaryMultiCallable[bytes, _R]
             try:
-                with self._router.rpc(server) as channel:
+                with self._router.rpc(server) as (channel, metadata):
                     send = channel.unary_unary(method.path, None, method.response.FromString)
-                    return send(request, timeout=patience, metadata=self._router.metadata())
+                    return send(request, timeout=patience, metadata=metadata)
             except grpc.RpcError as failure:
+                if "flotilla-kind" in trailers(failure) and not is_other_cluster(failure):
+                    self._router.connectivity.heard()
                 if "flotilla-transient" in trailers(failure):
                     raise _TransientRefusalError(str(method.error(failure))) from None
                 raise method.error(failure) from None
@@ -265,9 +293,9 @@ class Calls:
 
         def attempt(server: str, patience: float) -> Stream[_R]:
             send: grpc.UnaryStreamMultiCallable[bytes, _R]
-            with self._router.rpc(server) as channel:
+            with self._router.rpc(server) as (channel, metadata):
                 send = channel.unary_stream(method.path, None, method.response.FromString)
-                stream = Stream(method, send(request, metadata=self._router.metadata()))
+                stream = Stream(method, send(request, metadata=metadata))
             stream._open(method, patience)
             self._executor.adopt(stream)
             return stream
@@ -282,14 +310,22 @@ class Calls:
         while not self._servers:
             why = self._discover(deadline)
             if not self._servers:
-                deadline.back_off()
+                self._router.connectivity.doubt()
+                block(deadline.back_off())
+                self._router.connectivity.check_cluster()
                 if not deadline.left():
                     raise errors.UnavailableError(f"found no store in time: {why}")
-        failures, in_doubt = 0, False
+        failures, in_doubt, attempts = 0, False, count()
         while True:
             server = self._servers[0]
             try:
-                return attempt(server, min(patience, deadline.left()))
+                count_attempt(is_retry=next(attempts) > 0)
+                # If no store answers its probe, they get the call anyway.
+                if not self._has_way(server, deadline) and failures < len(self._servers) - 1:
+                    raise errors.UnavailableError("it does not answer")
+                answer = attempt(server, min(patience, deadline.left()))
+                self._router.connectivity.heard()
+                return answer
             except _TransientRefusalError as error:
                 # A shortened attempt could turn the refusal into an unknown outcome.
                 if deadline.left() > _PAUSE_SECONDS + patience:
@@ -316,13 +352,27 @@ class Calls:
                     with suppress(errors.DeniedError):
                         self._discover(Deadline(min(_DISCOVERY_SECONDS, deadline.left())))
                 time.sleep(min(_PAUSE_SECONDS, deadline.left()))
+                if not in_doubt:
+                    self._router.connectivity.check_cluster()
             # An attempt without time for its answer would only make the outcome unknown.
             if not repeatable or deadline.left() <= _PAUSE_SECONDS:
                 kind = errors.UnknownOutcomeError if in_doubt else errors.UnavailableError
                 raise kind(f"{server}: {self._router.credentials.explain(why)}")
 
+    def _has_way(self, server: str, deadline: Deadline) -> bool:
+        """Probes a store before its first call. The probe risks no write, and finds a relay."""
+        if self._fixed or (server == self._reached and not self._router.is_suspect(server)):
+            return True
+        patience = Deadline(min(_REACH_SECONDS, deadline.left() / _ATTEMPTS))
+        if is_reached := block(self._router.reach(server, patience)):
+            self._reached = server
+        return is_reached
+
     def _pass_over(self, server: str) -> int:
         """Turns to the next server, unless another caller has. Returns how many there are."""
+        self._router.connectivity.doubt()
+        if not self._fixed:
+            self._router.health.suspect(server)
         with self._lock:
             if self._servers[0] == server:
                 self._servers.rotate(-1)
@@ -330,7 +380,7 @@ class Calls:
 
     def _discover(self, deadline: Deadline) -> str:
         """Asks the cluster for its stores. Returns why, should there be none."""
-        failures = self._router.look_up(b"", deadline)
+        failures = block(self._router.look_up(b"", deadline))
         stores = [store for store in self._router.stores if store.address]
         # In random order, so that clients spread over them; those that are down last.
         stores.sort(key=lambda store: (store.state == "down", random.random()))

@@ -58,4 +58,4 @@ class Owner:
             raise RuntimeError(message)
         # This can be one caller, for example with a pool of one thread.
         if not same_context or self._job is not _pool_job():
-            warnings.warn(message, RuntimeWarning, stacklevel=3)
+            warnings.warn(message, RuntimeWarning, stacklevel=4)

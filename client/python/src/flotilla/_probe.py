@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Sequence
 from queue import Empty, SimpleQueue
 
+from ._tasks import may_block
 from .proto.kv_pb2 import RoutesRequest
 
 _HEAD_START = 0.15  # of the direct way before the first relay, and of each relay before the next
@@ -15,11 +16,15 @@ _PROBE_SECONDS = 2.0
 REQUEST = RoutesRequest(end=b"\xff" * 1500, limit=1)
 
 
-def in_background(job: Callable[..., object], *arguments: object) -> None:
+def in_background(job: Callable[..., object], *arguments: object) -> bool:
+    """False if no thread can start, and the caller must not block."""
     try:
         threading.Thread(target=job, args=arguments, name="flotilla-routes", daemon=True).start()
     except RuntimeError:  # the interpreter is exiting, and an atexit handler still makes calls
+        if not may_block():
+            return False
         job(*arguments)
+    return True
 
 
 def find_way(
@@ -36,7 +41,8 @@ def find_way(
 
     def start(server: str) -> float:
         running.add(server)
-        in_background(lambda: results.put((server, reaches(server))))
+        if not in_background(lambda: results.put((server, reaches(server)))):
+            results.put((server, reaches(server)))
         return time.monotonic() + _HEAD_START
 
     found: str | None = None

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import AsyncExitStack, suppress
 
 from . import op
 from ._lock import Lock
-from ._scan import scan
+from ._observer import blocking
+from ._scan import Scan
 from ._txn import Executor
 from ._wait import Wait, wait_for
 from .errors import FlotillaError, SessionExpiredError, UnavailableError, UnknownOutcomeError
@@ -41,26 +41,35 @@ class Taken:
     def __exit__(self, raised: object, *_: object) -> None:
         if raised is None and not self._released:
             self.acknowledge()
-        self.release()
-
-    def acknowledge(self) -> bool:
-        """Deletes the item. False if it was deleted before."""
-        try:
-            txn = pb.Txn(then=[op.delete(self._key)])
-            return self._executor.run(txn, self._executor.deadline()).results[0].deleted > 0
-        finally:
+        elif not self._released:
             self.release()
 
-    def release(self) -> None:
+    @blocking
+    async def acknowledge(self) -> bool:
+        """Deletes the item. False if it was deleted before."""
+        return await self._acknowledge()
+
+    async def _acknowledge(self) -> bool:
+        try:
+            txn = pb.Txn(then=[op.delete(self._key)])
+            return (await self._executor.run(txn, self._executor.deadline())).results[0].deleted > 0
+        finally:
+            await self._release()
+
+    @blocking
+    async def release(self) -> None:
         """Lets the next consumer take the item. It keeps its place in the queue."""
+        await self._release()
+
+    async def _release(self) -> None:
         if not self._released:
             self._released = True
-            _unlock(self._lock)
+            await _unlock(self._lock)
 
 
-def _unlock(lock: Lock) -> None:
+async def _unlock(lock: Lock) -> None:
     with suppress(FlotillaError):  # the lock is no longer renewed, so it expires
-        lock.release()
+        await lock._release()
 
 
 class Queue:
@@ -72,60 +81,72 @@ class Queue:
         self._items = prefix(to_key(self._stem + b"/"))
         self._locks = prefix(self._stem + b"-")
 
-    def push(self, item: Data, *, timeout: float | None = None) -> int:
+    @blocking
+    async def push(self, item: Data, *, timeout: float | None = None) -> int:
         """Adds an item at the end, exactly once, and returns its revision."""
         txn = pb.Txn(then=[op.put_sequential(self._items.start, item)])
-        return self._executor.run(txn, self._executor.deadline(timeout)).revision
+        return (await self._executor.run(txn, self._executor.deadline(timeout))).revision
 
-    def take(self, *, ttl: float = 10.0, timeout: float | None = None) -> Taken | None:
+    @blocking
+    async def take(self, *, ttl: float = 10.0, timeout: float | None = None) -> Taken | None:
         """Waits for the oldest item that nobody has taken. None after `timeout` seconds, or 0.
 
         If this process dies, another consumer gets the item after `ttl` seconds.
         """
-        return self._take(ttl, Wait(timeout))
+        return await self._take(ttl, Wait(timeout))
 
-    def pop(self, *, timeout: float | None = None) -> bytes | None:
+    @blocking
+    async def pop(self, *, timeout: float | None = None) -> bytes | None:
         """Waits for the oldest item and deletes it. None after `timeout` seconds, which may be 0.
 
         The item is lost if the caller dies or gets UnknownOutcomeError. `take` loses none.
         """
         wait = Wait(timeout)
-        return wait_for(self._executor, self._items, lambda: self._try_pop(wait), wait)
+        return await wait_for(self._executor, self._items, lambda: self._try_pop(wait), wait)
 
-    def _take(self, ttl: float, wait: Wait) -> Taken | None:
+    async def _take(self, ttl: float, wait: Wait) -> Taken | None:
         to_ttl_ms(ttl)
         keys = prefix(self._stem)
-        return wait_for(self._executor, keys, lambda: self._try_take(ttl), wait, deletes=True)
+        return await wait_for(self._executor, keys, lambda: self._try_take(ttl), wait, deletes=True)
 
-    def _try_take(self, ttl: float) -> Taken | None:
-        held = set(self._keys(self._locks))
-        for key in self._keys(self._items):
-            name = self._locks.start + key.removeprefix(self._items.start)
-            lock = Lock(self._executor, name, ttl, b"", reentrant=False)
-            try:
-                if lock._key in held or not lock.acquire(timeout=0):
-                    continue
-            except (SessionExpiredError, UnknownOutcomeError) as error:
-                raise UnavailableError(f"{key!r} was not taken: {error}") from error
-            with ExitStack() as undo:
-                undo.callback(_unlock, lock)
-                # Another consumer may have acknowledged the item since the scan.
-                read = self._executor.run(pb.Txn(then=[op.get(key)]), self._executor.deadline())
-                if record := read.results[0].record:
-                    undo.pop_all()
-                    return Taken(self._executor, key, record.value, lock)
+    async def _try_take(self, ttl: float) -> Taken | None:
+        held: set[bytes] = set()
+        locks, items = self._keys(self._locks), self._keys(self._items)
+        while page := await locks.page():
+            held.update(record.key for record in page)
+        while page := await items.page():
+            for item in page:
+                name = self._locks.start + item.key.removeprefix(self._items.start)
+                lock = Lock(self._executor, name, ttl, b"", reentrant=False)
+                if lock._key not in held and (taken := await self._try_item(item.key, lock)):
+                    return taken
         return None
 
-    def _try_pop(self, wait: Wait) -> bytes | None:
+    async def _try_item(self, key: bytes, lock: Lock) -> Taken | None:
+        try:
+            if not await lock._acquire(Wait(0)):
+                return None
+        except (SessionExpiredError, UnknownOutcomeError) as error:
+            raise UnavailableError(f"{key!r} was not taken: {error}") from error
+        async with AsyncExitStack() as undo:
+            undo.push_async_callback(_unlock, lock)
+            # Another consumer may have acknowledged the item since the scan.
+            read = await self._executor.run(pb.Txn(then=[op.get(key)]), self._executor.deadline())
+            if record := read.results[0].record:
+                undo.pop_all()
+                return Taken(self._executor, key, record.value, lock)
+        return None
+
+    async def _try_pop(self, wait: Wait) -> bytes | None:
         # It reads first, so that an outage does not leave the outcome of a delete in doubt.
-        while key := next(self._keys(self._items, 1), None):
+        while page := await self._keys(self._items, 1).page():
+            key = page[0].key
             first = pb.Op(kind=pb.Op.DELETE, key=key, end=self._items.end, limit=1, previous=True)
-            result = self._executor.run(pb.Txn(then=[first]), wait.for_write(self._executor))
+            result = await self._executor.run(pb.Txn(then=[first]), wait.for_write(self._executor))
             if record := result.results[0].record:
                 return record.value
         return None
 
-    def _keys(self, keys: Range, page: int = _PAGE) -> Iterator[bytes]:
+    def _keys(self, keys: Range, page: int = _PAGE) -> Scan:
         request = pb.Request(scan=pb.Scan(limit=page, keys_only=True))
-        records = scan(self._executor.router, keys, request, self._executor.deadline)
-        return (record.key for record in records)
+        return Scan(self._executor.router, keys, request, self._executor.deadline)

@@ -51,7 +51,7 @@ def read_request(consistency: Consistency) -> pb.Request:
     return pb.Request(consistency=_LEVELS[consistency])
 
 
-def multi_get(
+async def multi_get(
     router: Router, keys: Sequence[bytes], request: pb.Request, deadline: Deadline
 ) -> list[Record | None]:
     """Reads the keys in key order, with as few requests as their regions and sizes allow."""
@@ -64,7 +64,7 @@ def multi_get(
         return request
 
     while len(found) < len(ordered):
-        response = call(router, ordered[len(found)], for_region, deadline)[1]
+        response = (await call(router, ordered[len(found)], for_region, deadline))[1]
         # A full response leaves out the last keys.
         for key, record in zip(request.gets.keys, response.records, strict=not response.more):
             found[key] = to_record(record, key) if record.found else None

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from . import _fork, op
 from ._deadline import Deadline
 from ._lock import Lock
+from ._observer import blocking
 from ._txn import Executor, OpResult
 from ._wait import Wait, wait_for
 from .errors import NotAppliedError, RefusedError, UnknownOutcomeError
@@ -42,21 +43,28 @@ class Election:
         """
         return Lock(self._executor, self._name, ttl, context)
 
-    def leader(self, *, timeout: float | None = None) -> Leader | None:
+    @blocking
+    async def leader(self, *, timeout: float | None = None) -> Leader | None:
         """The current leader, if there is one."""
-        record = _run(self._executor, op.get(self._key), self._executor.deadline(timeout)).record
+        return await self._leader(timeout)
+
+    async def _leader(self, timeout: float | None = None) -> Leader | None:
+        record = (
+            await _run(self._executor, op.get(self._key), self._executor.deadline(timeout))
+        ).record
         return Leader(record.value, record.create_revision) if record else None
 
-    def leader_after(self, token: int = 0, *, timeout: float | None = None) -> Leader | None:
+    @blocking
+    async def leader_after(self, token: int = 0, *, timeout: float | None = None) -> Leader | None:
         """Waits for a leader with a greater token. None after `timeout` seconds, which may be 0."""
-        return self._leader_after(token, Wait(timeout))
+        return await self._leader_after(token, Wait(timeout))
 
-    def _leader_after(self, token: int, wait: Wait) -> Leader | None:
-        def newer() -> Leader | None:
-            leader = self.leader()
+    async def _leader_after(self, token: int, wait: Wait) -> Leader | None:
+        async def newer() -> Leader | None:
+            leader = await self._leader()
             return leader if leader and leader.token > token else None
 
-        return wait_for(self._executor, Range.of(self._key), newer, wait)
+        return await wait_for(self._executor, Range.of(self._key), newer, wait)
 
 
 class Barrier:
@@ -77,40 +85,42 @@ class Barrier:
     def _after_fork(self) -> None:
         self._goal, self._in_doubt = None, False
 
-    def wait(self, *, timeout: float | None = None) -> bool:
+    @blocking
+    async def wait(self, *, timeout: float | None = None) -> bool:
         """Arrives, and returns whether all parties have arrived within `timeout` seconds.
 
         If not, the arrival still counts, and the next call continues to wait. After an arrival
         with an unknown outcome, every call raises UnknownOutcomeError.
         """
         _fork.detect()
-        wait = Wait(timeout)
+        return await self._wait(Wait(timeout))
 
-        def complete() -> bool | None:
-            self._goal = self._goal or self._arrive(wait)
-            return self._count(op.get(self._key)) >= self._goal or None
+    async def _wait(self, wait: Wait) -> bool:
+        async def complete() -> bool | None:
+            self._goal = self._goal or await self._arrive(wait)
+            return await self._count(op.get(self._key)) >= self._goal or None
 
-        if not wait_for(self._executor, Range.of(self._key), complete, wait):
+        if not await wait_for(self._executor, Range.of(self._key), complete, wait):
             return False
         self._goal = None
         return True
 
-    def _arrive(self, wait: Wait) -> int:
+    async def _arrive(self, wait: Wait) -> int:
         if self._in_doubt:
             raise UnknownOutcomeError(f"an arrival at {self._key!r} may or may not have counted")
         # It reads first, so that an outage does not leave the arrival in doubt.
-        self._count(op.get(self._key))
+        await self._count(op.get(self._key))
         self._in_doubt = True
         try:
-            count = self._count(op.add(self._key), wait.for_write(self._executor))
+            count = await self._count(op.add(self._key), wait.for_write(self._executor))
         except NotAppliedError:
             self._in_doubt = False
             raise
         self._in_doubt = False
         return ((count - 1) // self._parties + 1) * self._parties
 
-    def _count(self, operation: pb.Op, deadline: Deadline | None = None) -> int:
-        record = _run(self._executor, operation, deadline).record
+    async def _count(self, operation: pb.Op, deadline: Deadline | None = None) -> int:
+        record = (await _run(self._executor, operation, deadline)).record
         try:
             return int(record.value) if record else 0
         except ValueError:
@@ -121,5 +131,7 @@ def _record_key(name: Data, suffix: bytes) -> bytes:
     return to_key(to_bytes("name", name, 1) + suffix)
 
 
-def _run(executor: Executor, operation: pb.Op, deadline: Deadline | None = None) -> OpResult:
-    return executor.run(pb.Txn(then=[operation]), deadline or executor.deadline()).results[0]
+async def _run(executor: Executor, operation: pb.Op, deadline: Deadline | None = None) -> OpResult:
+    return (await executor.run(pb.Txn(then=[operation]), deadline or executor.deadline())).results[
+        0
+    ]

@@ -4,13 +4,19 @@ import math
 import time
 from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
 
 import grpc
 
 from . import errors
 from ._deadline import Deadline
-from ._health import AbandonedError, Connection, Waiter
-from ._router import Route, Router, is_denial, trailers
+from ._health import Connection, Waiter
+from ._observer import count_attempt
+from ._outbox import Attempt, OnShared
+from ._route import Route
+from ._router import Router
+from ._status import describe, failed, is_denial, not_accepted
+from ._tasks import may_block
 from .proto import kv_pb2 as pb
 from .records import Range
 
@@ -36,25 +42,27 @@ class TicketExpiredError(errors.UnavailableError):
     """The session of a Once is gone, and no attempt was applied."""
 
 
-def call(
+async def call(
     router: Router,
     key: bytes,
     request: pb.Request | Callable[[Range], pb.Request],
     deadline: Deadline,
     repeat: Repeat = Repeat.FREELY,
     before_attempt: Callable[[Route], None] = lambda _: None,
+    on_shared: OnShared | None = None,
 ) -> tuple[Range, pb.Response]:
     """Has the key's region serve a request, and returns the region's keys with the response.
 
     A request that depends on the region's keys is passed as a function of them.
+    A thread sends its attempts itself. A task passes them to the outbox of the store.
     """
     in_doubt = False
     failures = 0
-    hinted = False
+    hinted = alone = False
     why = "no time was left"
     try:
         while deadline.allows_retry() if failures else deadline.left():
-            route = router.route(key, deadline)
+            route = router.cached(key) or await router.route(key, deadline)
             before_attempt(route)
             message = request(route.keys) if callable(request) else request
             # A leader that is slow to answer still lets sessions expire, so renewals follow hints.
@@ -64,7 +72,21 @@ def call(
             store = route.store if insist else router.pick(route, follower=follower)
             message.region = route.region.region
             message.epoch.CopyFrom(route.region.epoch)
-            response = _attempt(router, store, message, deadline, repeat, None if follower else key)
+            count_attempt(is_retry=failures > 0)
+            send = partial(_attempt, router, store, repeat, None if follower else key)
+            if may_block():
+                response = send(message, deadline)
+            else:
+                risks_outcome = repeat is not Repeat.FREELY and not in_doubt
+                if risks_outcome and failures and not deadline.allows_start():
+                    break
+                group = None if alone else (repeat is Repeat.NEVER, follower)
+                outbox = router.outbox(store, renewals=message.HasField("renew"))
+                attempt = Attempt(message, deadline, send, group, risks_outcome, on_shared)
+                if (own := await outbox.send(attempt)) is None:
+                    alone = True
+                    continue
+                response = own
             route.learn_basis(message, response)
             answer = response.results[0] if response.results else response
             if not answer.HasField("error"):
@@ -84,11 +106,12 @@ def call(
             failures += 1
             if not redirected or failures > _REDIRECTS_MAX:
                 if error.kind in _LEADER_MISSING:
-                    deadline.wait_for_leader()
+                    await deadline.wait_for_leader()
                 else:
-                    deadline.back_off()
+                    await deadline.back_off()
             if failures % _FAILURES_PER_LOOK_UP == 0 and error.kind != pb.Error.BUSY:
-                router.look_up(key, deadline)
+                await router.look_up(key, deadline)
+                router.connectivity.check_cluster()
     except errors.NotAppliedError as refusal:
         if not in_doubt:
             raise
@@ -116,10 +139,10 @@ def redirect(router: Router, route: Route, store: int, error: pb.Error) -> bool:
 def _attempt(
     router: Router,
     store: int,
-    request: pb.Request,
-    deadline: Deadline,
     repeat: Repeat,
     key: bytes | None,
+    request: pb.Request,
+    deadline: Deadline,
 ) -> pb.Response:
     """Sends once. A failed call comes back as the error that asks for the same treatment.
 
@@ -127,7 +150,7 @@ def _attempt(
     """
     address = router.addresses.get(store)
     if address is None:
-        return _failed(pb.Error.CLOSED, f"the address of store {store} is not known")
+        return failed(pb.Error.CLOSED, f"the address of store {store} is not known")
     try:
         with router.way_to(address) as connection:
             leads = None if key is None else (store, key)
@@ -135,14 +158,16 @@ def _attempt(
     except grpc.RpcError as failure:
         if is_denial(failure):
             raise errors.DeniedError(failure.details()) from None
+        router.connectivity.doubt()
         kind = pb.Error.CLOSED if not_accepted(failure) else pb.Error.UNKNOWN
         if connection.is_abandoned:
             deadline.abandoned_ways.add(connection.way)
-            return _failed(kind, f"{address} does not answer")
-        return _failed(kind, f"{address}: {router.credentials.explain(failure.details())}")
+            return failed(kind, f"{address} does not answer")
+        return failed(kind, f"{address}: {router.credentials.explain(describe(failure))}")
+    router.connectivity.heard()
     skipped = len(response.results) != len(request.txns) or response.reverse != request.scan.reverse
     if skipped and not response.HasField("error"):
-        return _failed(pb.Error.REFUSED, f"the store at {address} is too old for this: upgrade it")
+        return failed(pb.Error.REFUSED, f"the store at {address} is too old for this: upgrade it")
     return response
 
 
@@ -193,21 +218,6 @@ def _send(
     else:
         router.health.answered(connection)
     return response
-
-
-def _failed(kind: "pb.Error.Kind.ValueType", message: str) -> pb.Response:
-    return pb.Response(error=pb.Error(kind=kind, message=message))
-
-
-def not_accepted(failure: grpc.RpcError) -> bool:
-    return (
-        isinstance(failure, AbandonedError)
-        or "flotilla-settled" in trailers(failure)
-        or failure.code() in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.UNIMPLEMENTED)
-        # Only this text tells that gRPC had no connection. Should it change, such a write counts
-        # as unknown, which is safe.
-        or (failure.details() or "").startswith("failed to connect to all addresses")
-    )
 
 
 def raise_if_final(error: pb.Error) -> None:

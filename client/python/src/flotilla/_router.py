@@ -1,5 +1,7 @@
-"""Which store to ask for a key: the cluster's id, the cached routes, a channel for each way."""
+"""Which store to ask for a key: the cluster's id, the cached routes, the way to each store."""
 
+import copy
+import logging
 import random
 import re
 import threading
@@ -7,19 +9,23 @@ import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
-from queue import Empty, SimpleQueue
-from weakref import WeakSet
 
 import grpc
 
 from . import _fork, _green
+from ._channels import Channels
+from ._connectivity import Connectivity
 from ._credentials import Credentials
 from ._deadline import Deadline
-from ._health import AbandonedError, Connection, Health, Waiter
+from ._health import Connection, Health, Waiter
+from ._outbox import Outbox
 from ._probe import REQUEST, find_way, in_background
+from ._route import Route
+from ._signal import Latch, Promise
+from ._status import describe, is_denial, is_other_cluster, other_cluster, trailers
+from ._tasks import Scheduler, block, wait
 from .errors import DeniedError, InvalidError, UnavailableError
 from .proto import kv_pb2 as pb
 from .records import Range
@@ -34,62 +40,7 @@ _LEADER_CHECK_REGIONS = 1024
 _SECOND_OPINION_SECONDS = 0.3
 _HEDGE_SECONDS = 0.15  # the next server is asked for routes if this one has not answered by then
 _ROUTES_SECONDS = 2.0
-_CHANNEL_OPTIONS = [
-    ("grpc.max_receive_message_length", 64 << 20),
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.use_local_subchannel_pool", 1),
-    # By default a store that has come back would stay unused for up to two minutes.
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 500),
-    # Despite its name, this is the timeout for opening a connection. The default is 20 s.
-    ("grpc.min_reconnect_backoff_ms", 2000),
-    # A silent connection is closed after 4 s, also an idle one: it would lose the next plain put.
-    ("grpc.keepalive_time_ms", 1000),
-    ("grpc.keepalive_timeout_ms", 3000),
-    ("grpc.http2.ping_timeout_ms", 3000),
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.max_pings_without_data", 0),
-]
-
-
-@dataclass
-class Route:
-    """A region as last heard of. `store` is the one to ask next."""
-
-    keys: Range
-    region: pb.Region
-    store: int
-    # The basis for stamps (see _write.py), and when the region has told it.
-    revision: int = 0
-    fences: int | None = None
-    heard: float = float("-inf")
-
-    @property
-    def is_wide(self) -> bool:
-        """Whether the region has so many replicas that a second one may be sick."""
-        return len(self.region.replicas) > 3
-
-    def learn_basis(self, request: pb.Request, response: pb.Response) -> None:
-        if response.HasField("fences"):
-            self.fences = response.fences
-        tells_basis = response.HasField("fences") or request.HasField("settle")
-        if tells_basis and not response.HasField("error"):
-            self.revision, self.heard = response.revision, time.monotonic()
-
-    def pass_over(self, store: int) -> None:
-        """Turns to the replica after one that has failed, unless another caller has."""
-        stores = [replica.store for replica in self.region.replicas]
-        if self.store == store:
-            self.store = stores[stores.index(store) - 1 if store in stores else 0]
-
-
-def trailers(failure: grpc.RpcError) -> dict[str, str]:
-    return {entry.key: str(entry.value) for entry in failure.trailing_metadata() or ()}
-
-
-def is_denial(failure: grpc.RpcError) -> bool:
-    """Whether the server has rejected the caller's identity or grants. Nothing was applied."""
-    return trailers(failure).get("flotilla-kind") == "denied"
+_LAST_REGION = b"\xff" * 8  # the routes from this key on are a short answer
 
 
 def split_addresses(addresses: str | Sequence[str]) -> list[str]:
@@ -101,22 +52,30 @@ def _start(route: Route) -> bytes:
     return route.keys.start
 
 
+def _spans(regions: Sequence[pb.Region], key: bytes) -> bool:
+    return bool(regions) and key in Range(regions[0].start, regions[-1].end)
+
+
 def _epoch(region: pb.Region) -> tuple[int, int]:
     return region.epoch.version, region.epoch.members
 
 
-# A server's address, with its routes, why it gave none, or the error for the caller.
-_Answers = SimpleQueue[tuple[str, pb.RoutesResponse | str | Exception]]
+class _Fetch(Promise[pb.RoutesResponse | str]):
+    """A server's routes from a key on, or why it gave none."""
+
+    def __init__(self, address: str, key: bytes) -> None:
+        super().__init__()
+        self.address, self.key = address, key
 
 
-def _receive(answers: _Answers, seconds: float) -> tuple[str, pb.RoutesResponse | str] | None:
-    try:
-        address, answer = answers.get(timeout=seconds)
-    except Empty:
-        return None
-    if isinstance(answer, Exception):
-        raise answer
-    return address, answer
+async def _next_ended(running: list[_Fetch], seconds: float) -> _Fetch | None:
+    await wait(seconds, *running)
+    fetch = next((fetch for fetch in running if fetch.is_set()), None)
+    if fetch:
+        running.remove(fetch)
+        if fetch.error:
+            raise copy.copy(fetch.error)  # each caller needs its own stack trace
+    return fetch
 
 
 class Router:
@@ -133,71 +92,55 @@ class Router:
         self.stores: Sequence[pb.Store] = ()  # as the last server has named them
         self.seeds = seeds
         self.credentials = credentials
-        self.health = Health()
+        self.connectivity = Connectivity(self._ping)
+        self.is_fixed = False  # it uses only the seeds, which may be mqgates or of any cluster
         self.level = 0  # the highest feature level that routes have named
         self._referrals: list[str] = []
         self._routes: list[Route] = []  # sorted and disjoint
-        # By address and server. The calls of `rpc` have no address, so none of them is abandoned.
-        self._connections: dict[tuple[str, str], Connection] = {}
-        self._tls = credentials.tls  # of these channels
-        # These take no new calls. gRPC closes each when its last call has ended.
-        self._retired: WeakSet[grpc.Channel] = WeakSet()
-        self._check_now = threading.Event()
-        self._closed = False
-        self._lock = threading.Lock()
+        self._channels = Channels(credentials, self._discard)
+        self._has_relayed = False
+        self._reset()
         _fork.register(self)
 
     def _after_fork(self) -> None:
-        self.health, self._check_now = Health(), threading.Event()
-        self._connections, self._retired = {}, WeakSet()
+        _fork.keep(self.scheduler)
+        self._reset()
+
+    def _reset(self) -> None:
+        """Creates the state that belongs to one process."""
+        self.health = Health()
+        self.scheduler = Scheduler()
+        self.orphans: set[Latch] = set()  # the ends of writes in flight whose tasks were cancelled
+        self._outboxes: dict[tuple[int, bool], Outbox] = {}
+        self._fetches: dict[str, _Fetch] = {}  # the last one at each server
+        self._check_now = threading.Event()
         self._lock = threading.Lock()
 
     def close(self) -> None:
-        with self._lock:
-            self._closed = True
-            channels = [*(each.channel for each in self._connections.values()), *self._retired]
-        for channel in channels:
-            with _fork.rpc():
-                channel.close()
+        self.connectivity.close()
+        self._channels.close()
 
     def check_open(self) -> None:
-        if self._closed:
-            raise InvalidError("the client is closed")
+        self._channels.check_open()
+
+    def outbox(self, store: int, *, renewals: bool) -> Outbox:
+        """Renewals have their own, so that they never wait behind other requests."""
+        key = store, renewals
+        return self._outboxes.get(key) or self._outboxes.setdefault(key, Outbox(self.orphans))
 
     @contextmanager
-    def rpc(self, server: str) -> Iterator[grpc.Channel]:
-        """The channel to a server, for one call or for opening one stream. Nothing monitors it."""
-        with self._connect("", server) as connection:
-            yield connection.channel
+    def rpc(self, address: str) -> Iterator[tuple[grpc.Channel, tuple[tuple[str, str], ...]]]:
+        """The channel and metadata for one call or for opening one stream. Nothing monitors it."""
+        server = self.health.way_to(address)
+        with self._channels.connect("", server) as connection:
+            forward = () if server == address else ((_FORWARD, address),)
+            yield connection.channel, self.metadata() + forward
 
     @contextmanager
     def way_to(self, address: str) -> Iterator[Connection]:
         """The current way to a store, for one call or for opening one stream."""
-        with self._connect(address, self.health.way_to(address)) as connection:
+        with self._channels.connect(address, self.health.way_to(address)) as connection:
             yield connection
-
-    @contextmanager
-    def _connect(self, address: str, server: str) -> Iterator[Connection]:
-        with _fork.rpc():
-            self.credentials.refresh()
-            with self._lock:
-                self.check_open()
-                if self._tls != self.credentials.tls:
-                    self._retired.update(each.channel for each in self._connections.values())
-                    self._tls, self._connections = self.credentials.tls, {}
-                connection = self._connections.get((address, server))
-                if connection is None or connection.is_abandoned:
-                    channel = self.credentials.channel(server, _CHANNEL_OPTIONS)
-                    _fork.register_channel(channel)
-                    connection = Connection(address, server, channel)
-                    self._connections[connection.way] = connection
-            try:
-                yield connection
-            except ValueError:
-                self.check_open()  # gRPC raises this if another thread has closed the channel
-                if connection.is_abandoned:
-                    raise AbandonedError from None
-                raise
 
     def metadata(self, connection: Connection | None = None) -> tuple[tuple[str, str], ...]:
         metadata = (((_CLUSTER, self.cluster),) if self.cluster else ()) + self.credentials.metadata
@@ -230,8 +173,16 @@ class Router:
     def is_suspect(self, address: str) -> bool:
         """Whether a server should be avoided. Starts a probe if one is due."""
         if self.health.start_probe(address):
-            in_background(self._probe, address)
+            self._start_probe(address)
         return self.health.is_suspect(address)
+
+    async def reach(self, address: str, deadline: Deadline) -> bool:
+        """Looks for a way to a store now, and returns whether there is one."""
+        if self.health.start_probe(address, doubted=True):
+            self._start_probe(address)
+        while self.health.is_probed(address) and deadline.left():
+            await deadline.wait_for_leader()
+        return not (self.health.is_probed(address) or self.health.is_suspect(address))
 
     def is_usable(self, store: int) -> bool:
         """Whether a store answers, directly or through another."""
@@ -272,14 +223,16 @@ class Router:
             inner = [max(keys.start, _start(route)) for route in self._routes[self._overlap(keys)]]
         return [Range(*ends) for ends in pairwise([*sorted({keys.start, *inner}), keys.end])]
 
-    def route(self, key: bytes, deadline: Deadline) -> Route:
+    async def route(self, key: bytes, deadline: Deadline) -> Route:
         why = "no time was left"
         while (route := self.cached(key)) is None:
             if not deadline.left():
                 raise UnavailableError(f"found no route to {key!r} in time: {why}")
-            if failures := self.look_up(key, deadline):
+            if failures := await self.look_up(key, deadline):
                 why = "; ".join(failures)
-                deadline.back_off()
+                self.connectivity.doubt()
+                await deadline.back_off()
+                self.connectivity.check_cluster()
         return route
 
     def learn(self, regions: Iterable[pb.Region]) -> None:
@@ -293,50 +246,49 @@ class Router:
                     store = region.leader_store or region.replicas[0].store
                     self._routes[old] = [Route(keys, region, store)]
 
-    def look_up(self, key: bytes, deadline: Deadline) -> list[str]:
+    async def look_up(self, key: bytes, deadline: Deadline) -> list[str]:
         """Asks servers for the key's region, each shortly after the last. Returns why it failed."""
-        if not self.cluster and (unidentified := self._identify(deadline)):
-            return unidentified
-        # At random, so that one server with an old view cannot mislead the client for ever.
-        waiting = list({*self.seeds, *self._referrals, *self.addresses.copy().values()})
-        waiting.sort(key=lambda address: (self._is_direct(address), random.random()))
-        answers: _Answers = SimpleQueue()
+        if not (self.cluster or self.is_fixed) and (unknown := await self._identify(deadline)):
+            return unknown
+        waiting = list(self.seeds)
+        if not self.is_fixed:
+            # At random, so that one server with an old view cannot mislead the client for ever.
+            waiting = list({*waiting, *self._referrals, *self.addresses.copy().values()})
+            waiting.sort(key=lambda address: (self._is_direct(address), random.random()))
+            # The stores' own addresses may all be silent, so a given address is asked second.
+            if seed := next((it for it in reversed(waiting[:-1]) if it in self.seeds), None):
+                waiting.remove(seed)
+                waiting.insert(-1, seed)
         failures: dict[str, str] = {}
-        running = 0
+        running: list[_Fetch] = []
         while waiting or running:
             if waiting:
                 address = waiting.pop()
                 failures[address] = f"{address} does not answer"
-                in_background(self._fetch, address, key, answers)
-                running += 1
-            wait = min(deadline.left(), _HEDGE_SECONDS if waiting else _ROUTES_SECONDS)
-            if received := _receive(answers, wait):
-                address, answer = received
-                running -= 1
-                if isinstance(answer, pb.RoutesResponse):
-                    if answer.regions and answer.regions[0].start <= key and self.cached(key):
+                running.append(self._fetch(address, key))
+            seconds = min(deadline.left(), _HEDGE_SECONDS if waiting else _ROUTES_SECONDS)
+            if fetch := await _next_ended(running, seconds):
+                if isinstance(answer := fetch.result(), pb.RoutesResponse):
+                    if _spans(answer.regions, key) and self.cached(key):
                         return []
-                    answer = f"{address} knows no such region"
-                failures[address] = answer
+                    if fetch.key != key:
+                        waiting.append(fetch.address)
+                    answer = f"{fetch.address} knows no such region"
+                failures[fetch.address] = answer
             if not deadline.left():
                 break
         return list(failures.values())
 
-    def _identify(self, deadline: Deadline) -> list[str]:
+    async def _identify(self, deadline: Deadline) -> list[str]:
         """Asks all first addresses at once, since another cluster may have taken one over."""
-        answers: _Answers = SimpleQueue()
         failures = {address: f"{address} does not answer" for address in self.seeds}
-        for address in failures:
-            in_background(self._fetch, address, b"", answers)
+        running = [self._fetch(address, b"") for address in failures]
         clusters: dict[str, str] = {}
-        for _ in range(len(failures)):
-            if not (received := _receive(answers, deadline.left())):
-                break
-            address, answer = received
-            if isinstance(answer, str):
-                failures[address] = answer
+        while running and (fetch := await _next_ended(running, deadline.left())):
+            if isinstance(answer := fetch.result(), str):
+                failures[fetch.address] = answer
             else:
-                clusters[answer.cluster] = address
+                clusters[answer.cluster] = fetch.address
                 deadline = Deadline(min(_SECOND_OPINION_SECONDS, deadline.left()))
         if len(clusters) > 1:
             raise InvalidError(f"addresses: of several clusters, {clusters}; pass a cluster_id")
@@ -344,18 +296,28 @@ class Router:
             self.cluster = self.cluster or next(iter(clusters), None)
         return [] if self.cluster else list(failures.values())
 
-    def _fetch(self, address: str, key: bytes, answers: _Answers) -> None:
-        """Caches a server's routes, even if the caller has stopped waiting for them."""
-        try:
-            answer = self._ask(address, pb.RoutesRequest(start=key, limit=_ROUTES_PAGE))
-            if isinstance(answer, pb.RoutesResponse) and answer.cluster == self.cluster:
-                self.addresses.update({s.store: s.address for s in answer.stores if s.address})
-                self.level = max(self.level, answer.feature_level)
-                self.stores = answer.stores or self.stores
-                self.learn(answer.regions)
-            answers.put((address, answer))
-        except Exception as error:
-            answers.put((address, error))
+    def _fetch(self, address: str, key: bytes) -> _Fetch:
+        """A server gets one request at a time, so the result may be that for another key."""
+        with self._lock:
+            if (fetch := self._fetches.get(address)) and not fetch.is_set():
+                return fetch
+            fetch = self._fetches[address] = _Fetch(address, key)
+        if not in_background(fetch.fulfil, partial(self._load, address, key)):
+            fetch.succeed(f"no thread could be started to ask {address}")
+        return fetch
+
+    def _load(self, address: str, key: bytes) -> pb.RoutesResponse | str:
+        """Caches a server's routes, even if the callers have stopped waiting for them."""
+        answer = self._ask(address, pb.RoutesRequest(start=key, limit=_ROUTES_PAGE))
+        if isinstance(answer, pb.RoutesResponse) and answer.cluster == self.cluster:
+            self.addresses.update({s.store: s.address for s in answer.stores if s.address})
+            self.level = max(self.level, answer.feature_level)
+            self.stores = answer.stores or self.stores
+            self.learn(answer.regions)
+        return answer
+
+    def _ping(self) -> str:
+        return "; ".join(block(self.look_up(_LAST_REGION, Deadline(_ROUTES_SECONDS))))
 
     def _is_direct(self, address: str) -> bool:
         return not self.is_suspect(address) and self.health.way_to(address) == address
@@ -363,18 +325,28 @@ class Router:
     def _start_monitor(self) -> None:
         if self.health.start_monitor():
             # While the interpreter exits no thread starts, and calls have only their timeouts.
-            with suppress(RuntimeError):
+            try:
                 threading.Thread(target=self._monitor, name="flotilla-health", daemon=True).start()
+            except RuntimeError:
+                self.health.monitor_failed()
 
     def _monitor(self) -> None:
+        try:
+            self._act_on_verdicts()
+        except Exception:
+            self.health.monitor_failed()
+            logging.getLogger("flotilla").exception("the monitor of the stores has failed")
+
+    def _act_on_verdicts(self) -> None:
         while verdict := self.health.check():
             for connection in verdict.abandoned:
                 with _fork.rpc(ends_calls=True):
                     connection.channel.close()
             for connection, waiters in verdict.leader_checks.items():
-                in_background(self._check_leaders, connection, waiters)
+                if not in_background(self._check_leaders, connection, waiters):
+                    self.health.end_leader_check(connection, ())
             for address in verdict.probes:
-                in_background(self._probe, address)
+                self._start_probe(address)
             if verdict.late:
                 with self._lock:
                     led = [r for r in self._routes if self.addresses.get(r.store) in verdict.late]
@@ -388,7 +360,7 @@ class Router:
         for store in {r.store for w in wide for r in w.region.replicas if r.store != w.store}:
             address = self.addresses.get(store)
             if address and self.health.start_probe(address, doubted=True):
-                in_background(self._probe, address)
+                self._start_probe(address)
 
     def _check_leaders(self, connection: Connection, waiters: Sequence[Waiter]) -> None:
         """Asks on the connection of the requests, so their refusals arrive before the routes."""
@@ -416,45 +388,58 @@ class Router:
         self.health.end_leader_check(connection, deposed)
         self._check_now.set()
 
-    def _probe(self, address: str) -> None:
+    def _relays(self, address: str) -> list[str]:
+        """Stores that have answered come first, and then the addresses that the user gave."""
         # A set, because a new store can have the address of a removed one.
         stores = set(self.addresses.copy().values())
-        relays = []
-        if self.level >= _FORWARD_LEVEL and address in stores:
-            relays = [
-                store
-                for store in stores
-                if address != store == self.health.way_to(store)
-                and not self.health.is_suspect(store)
-            ]
-        relays = random.sample(relays, min(len(relays), _RELAYS_MAX))
-        current = self.health.way_to(address)
+        if self.level < _FORWARD_LEVEL or address not in stores:
+            return []
+        health = self.health
+
+        def rank(server: str) -> tuple[bool, bool, bool, float]:
+            has_answered = server in stores and self._channels.has_answered(server)
+            is_seed = server in self.seeds
+            return health.is_suspect(server), not has_answered, not is_seed, random.random()
+
+        direct = {it for it in stores if it == health.way_to(it) and not health.is_suspect(it)}
+        best = (sorted(it - {address}, key=rank)[:_RELAYS_MAX] for it in (direct, set(self.seeds)))
+        return sorted({server for servers in best for server in servers}, key=rank)
+
+    def _start_probe(self, address: str) -> None:
+        if not in_background(self._probe, address):
+            self.health.end_probe(address, self.health.way_to(address))
+
+    def _probe(self, address: str) -> None:
+        relays, current = self._relays(address), self.health.way_to(address)
         way = None
         try:
             way = find_way(address, current, relays, partial(self._reaches, address))
         finally:  # or the store would never get another probe
             self.health.end_probe(address, way)
         if way == address == self.health.way_to(address):
-            self._discard_detours(address)
+            self._channels.discard_detours(address)
         self._check_now.set()
-
-    def _discard_detours(self, address: str) -> None:
         with self._lock:
-            for to, server in list(self._connections):
-                if to == address != server:
-                    connection = self._connections.pop((to, server))
-                    self._retired.add(connection.channel)
-                    self.health.discard(connection)
+            is_first = way not in (None, address) and not self._has_relayed
+            self._has_relayed |= is_first
+        if is_first:
+            text = "%s cannot be reached directly, so the client relays through %s"
+            logging.getLogger("flotilla").info(text, address, way)
+
+    def _discard(self, connection: Connection) -> None:
+        self.health.discard(connection)
         self._start_monitor()
 
     def _reaches(self, address: str, server: str) -> bool:
         """A store gives routes only while it serves, and only to clients of its cluster."""
         try:
-            with self._connect(address, server) as connection:
+            with self._channels.connect(address, server) as connection:
                 metadata = self.metadata(connection)
                 routes = connection.kv.Routes(REQUEST, timeout=_ROUTES_SECONDS, metadata=metadata)
             # A relay of version 0.3 drops the fields that it does not know: this one, and stamps.
-            answered = server == address or routes.feature_level != 0
+            # Placement of version 0.4 does not relay. It answers itself, and so has no cache age.
+            is_store = routes.HasField("cache_age_ms") or server in self.addresses.copy().values()
+            answered = server == address or (routes.feature_level != 0 and is_store)
         except grpc.RpcError as failure:
             if connection.is_abandoned and server == address:
                 return self._reaches(address, server)  # a new connection may work
@@ -466,24 +451,36 @@ class Router:
             return False
         if answered:
             self.health.probe_answered(connection)
+            self.connectivity.heard()
         return answered
 
     def _ask(self, address: str, request: pb.RoutesRequest) -> pb.RoutesResponse | str:
         try:
-            with self._connect(address, address) as connection:
+            with self._channels.connect(address, address) as connection:
                 metadata = self.metadata()
                 answer = connection.kv.Routes(request, timeout=_ROUTES_SECONDS, metadata=metadata)
         except grpc.RpcError as failure:
+            is_gate = self.is_fixed and failure.code() is grpc.StatusCode.UNIMPLEMENTED
+            if is_gate or is_denial(failure):
+                self.connectivity.heard()
             if is_denial(failure):
                 raise DeniedError(failure.details()) from None
             self.health.failed(connection)
             told = trailers(failure)
             if not told.get("flotilla-stores"):
-                return f"{address}: {self.credentials.explain(failure.details())}"
+                why = f"{address}: {self.credentials.explain(describe(failure))}"
+                if is_other_cluster(failure):
+                    self.connectivity.heard_other_cluster(why)
+                return why
             self._referrals = told["flotilla-stores"].split(",")
             answer = pb.RoutesResponse(cluster=told.get(_CLUSTER, ""))
-        if not answer.cluster or self.cluster not in (None, answer.cluster):
-            return f"{address} is of cluster {answer.cluster or 'none'}"
+        if not answer.cluster:
+            return f"{address} is of no cluster yet"
+        if self.cluster not in (None, answer.cluster):
+            why = f"{address}: " + other_cluster(f"{answer.cluster}, not {self.cluster}")
+            self.connectivity.heard_other_cluster(why)
+            return why
+        self.connectivity.heard()
         return answer
 
     def _overlap(self, keys: Range) -> slice:

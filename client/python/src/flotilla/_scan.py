@@ -1,6 +1,7 @@
 """Scans, page by page. Each page is routed anew, so splits and merges do not matter."""
 
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable
 
 from ._deadline import Deadline
 from ._retry import call
@@ -9,29 +10,47 @@ from .proto import kv_pb2 as pb
 from .records import Range, Record, to_record
 
 
-def scan(
-    router: Router, keys: Range, request: pb.Request, deadline: Callable[[], Deadline]
-) -> Iterator[Record]:
+class Scan:
     """The records of a range, in pages like that of `request`."""
-    page = request.scan
-    todo = [keys]  # the part to read next is the last
-    while todo:
-        part = todo.pop()
-        time = deadline()
+
+    def __init__(
+        self,
+        router: Router,
+        keys: Range,
+        request: pb.Request,
+        deadline: Callable[[], Deadline],
+        limit: int | None = None,
+    ) -> None:
+        self._router = router
+        self._request = request
+        self._deadline = deadline
+        self._left = sys.maxsize if limit is None else limit
+        self._todo = [keys]  # the part to read next is the last
+
+    async def page(self) -> list[Record]:
+        """The next records. Empty only at the end."""
+        records: list[Record] = []
+        while self._todo and self._left and not records:
+            records = await self._read(self._todo.pop())
+        self._left -= len(records)
+        return records
+
+    async def _read(self, part: Range) -> list[Record]:
+        page, deadline = self._request.scan, self._deadline()
         if page.reverse:
-            router.route(part.start, time)
-            *before, part = router.cut(part)
-            todo += before
+            await self._router.route(part.start, deadline)
+            *before, part = self._router.cut(part)
+            self._todo += before
         page.start, page.end = part.start, part.end
-        region, response = call(router, part.start, request, time)
+        region, response = await call(self._router, part.start, self._request, deadline)
         rest = part.after(region.end)
         if rest and page.reverse:
             # Another region has the end of this part, so this page came too early.
-            todo += [Range(part.start, rest.start), rest]
-            continue
-        yield from map(to_record, response.records)
+            self._todo += [Range(part.start, rest.start), rest]
+            return []
         if response.more:
             last = response.records[-1].key
             rest = part & Range(b"", last) if page.reverse else part.after(last + b"\0")
         if rest:
-            todo.append(rest)
+            self._todo.append(rest)
+        return [to_record(record) for record in response.records[: self._left]]

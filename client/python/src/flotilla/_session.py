@@ -1,16 +1,19 @@
-"""A session, and the thread that keeps it alive."""
+"""A session, and the background task that keeps it alive."""
 
 from __future__ import annotations
 
-import threading
+import logging
+import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from . import _fork, op
 from ._deadline import Deadline
+from ._observer import blocking
 from ._retry import call
 from ._signal import Signal
+from ._tasks import Work, block, result, wait
 from ._txn import Claim, Executor, TxnResult, first_key, join, new_session_id, routing_key
 from .errors import FlotillaError, ForkError, SessionExpiredError
 from .proto import kv_pb2 as pb
@@ -19,7 +22,7 @@ from .records import Data, Range, to_ttl_ms
 _INTERVAL_MAX = 30.0  # so that the owner of a long-lived session learns of its end, too
 
 # Does something in the first region of a range, and returns what is left of the range.
-_Step = Callable[[Claim, Range, Deadline], Range | None]
+_Step = Callable[[Claim, Range, Deadline], Work[Range | None]]
 
 
 class Session:
@@ -31,19 +34,19 @@ class Session:
             In a forked child it is set too, but the session continues in the parent.
     """
 
-    def __init__(self, executor: Executor, ttl: float, only: Range | None = None) -> None:
+    def __init__(self, executor: Executor, ttl: float, only_key: bytes | None = None) -> None:
         self.id = new_session_id()
         self.ended = Signal()
         self._executor = executor
         self._ttl_ms = to_ttl_ms(ttl)
         self._ttl = self._ttl_ms / 1000
-        self._only = only
+        self._only = Range.of(only_key) if only_key else None
         self._claims: list[Claim] = []  # only ever appended to, so threads need no lock
-        self._keeper = threading.Thread(target=self._keep, name="flotilla-session", daemon=True)
         self._inherited = False
         _fork.register(self)
+        executor.router.check_open()
+        self._keeper = executor.router.scheduler.spawn(self._keep())
         executor.adopt(self)
-        self._keeper.start()
 
     def _after_fork(self) -> None:
         self._inherited = True
@@ -57,10 +60,14 @@ class Session:
 
     def close(self) -> None:
         """Ends it and deletes its records. In regions that do not answer in time they expire."""
+        block(self._close())
+
+    async def _close(self) -> None:
         _fork.detect()
-        if not self._inherited:
+        # At the end of the interpreter the scheduler has stopped, so the session expires.
+        if not (self._inherited or sys.is_finalizing()):
             self.ended.set()
-            self._keeper.join()
+            await result(self._keeper)
 
     def remaining(self) -> float:
         """For how many seconds it cannot expire. 0 while renewals fail, and once it has ended."""
@@ -69,11 +76,14 @@ class Session:
         until = min((claim.until for claim in self._claims), default=now + self._ttl)
         return 0.0 if self.ended.is_set() else max(0.0, until - now)
 
-    def put(self, key: Data, value: Data, *, timeout: float | None = None) -> int:
+    @blocking
+    async def put(self, key: Data, value: Data, *, timeout: float | None = None) -> int:
         """Writes a record that ends with the session, and returns its revision."""
-        return self.txn(then=[op.put(key, value, ephemeral=True)], timeout=timeout).revision
+        txn = pb.Txn(then=[op.put(key, value, ephemeral=True)])
+        return (await self._run(txn, timeout)).revision
 
-    def txn(
+    @blocking
+    async def txn(
         self,
         when: Iterable[pb.Condition] = (),
         then: Iterable[pb.Op] = (),
@@ -82,6 +92,9 @@ class Session:
         timeout: float | None = None,
     ) -> TxnResult:
         """Like `Client.txn`, with ephemeral puts. Raises SessionExpiredError after its end."""
+        return await self._run(pb.Txn(conditions=when, then=then, otherwise=otherwise), timeout)
+
+    async def _run(self, txn: pb.Txn, timeout: float | None = None) -> TxnResult:
         deadline = self._executor.deadline(timeout)
         if self._inherited:
             raise ForkError(
@@ -89,81 +102,101 @@ class Session:
             )
         if self.ended.is_set():
             raise SessionExpiredError(f"session {self.id} has ended: open a new one")
-        txn = pb.Txn(conditions=when, then=then, otherwise=otherwise)
-        txn.session.ticket = self._claim(first_key(txn), deadline).ticket
+        txn.session.ticket = (await self._claim(first_key(txn), deadline)).ticket
         txn.session.id = self.id
         for operation in (*txn.then, *txn.otherwise):
             if operation.ephemeral:
-                self._claim(routing_key(operation), deadline)
+                await self._claim(routing_key(operation), deadline)
         try:
-            return self._executor.run(txn, deadline)
+            return await self._executor.run(txn, deadline)
         except SessionExpiredError:
             self.ended.set()
             raise
 
-    def _claim(self, key: bytes, deadline: Deadline) -> Claim:
+    async def _claim(self, key: bytes, deadline: Deadline) -> Claim:
         # The oldest one: the ticket of a later join would hide an expiry before it.
         claim = next((claim for claim in self._claims if key in claim.keys), None)
         if claim is None:
-            claim = join(self._executor.router, self.id, self._ttl_ms, key, deadline, self._only)
+            claim = await join(
+                self._executor.router, self.id, self._ttl_ms, key, deadline, self._only
+            )
+            # Concurrent calls join the same keys, and one claim is enough for them.
+            if same := next((it for it in self._claims if it.keys == claim.keys), None):
+                return same
             self._claims.append(claim)
             if self.ended.is_set():  # it was closed meanwhile, and nobody would end it here
                 raise SessionExpiredError(f"session {self.id} has ended: open a new one")
         return claim
 
-    def _keep(self) -> None:
+    async def _keep(self) -> None:
+        connectivity = self._executor.router.connectivity
+        try:
+            connectivity.add_dependent(self)
+            await self._renew_until_ended()
+        except Exception:
+            self.ended.set()
+            logging.getLogger("flotilla").exception("session %d has failed, and ends", self.id)
+        finally:
+            self.ended.set()
+            connectivity.dependents.discard(self)
+        await self._in_all_regions(
+            self._claims.copy(), self._end, min(self._ttl, self._executor.timeout)
+        )
+
+    async def _renew_until_ended(self) -> None:
         interval = min(self._ttl / 3, _INTERVAL_MAX)
         # Closing waits for the round under way, so that is no longer than any other call.
         patience = min(interval, self._executor.timeout)
         due = time.monotonic() + interval
-        while not self.ended.wait(due - time.monotonic()):
+        while True:
+            await wait(due - time.monotonic(), self.ended, self._executor.closing)
+            if self.ended.is_set() or self._executor.closing.is_set():
+                return
             sent = time.monotonic()
             claims = self._claims.copy()
-            failed = self._in_all_regions(claims, self._renew, patience)
+            failed = await self._in_all_regions(claims, self._renew, patience)
             for claim in claims:
                 if claim not in failed:
                     claim.until = sent + self._ttl
             due = sent + (patience if failed else interval)
-        self._in_all_regions(self._claims.copy(), self._end, min(self._ttl, self._executor.timeout))
 
-    def _in_all_regions(self, claims: list[Claim], step: _Step, seconds: float) -> list[Claim]:
+    async def _in_all_regions(
+        self, claims: list[Claim], step: _Step, seconds: float
+    ) -> list[Claim]:
         """Returns the claims that failed. In parallel, so that a dead region starves no other."""
-        parts = [
-            (claim, part) for claim in claims for part in self._executor.router.cut(claim.keys)
-        ]
-        unfinished = dict(enumerate(claim for claim, _ in parts))
 
-        def walk(index: int, claim: Claim, rest: Range | None) -> None:
+        async def walk(claim: Claim, rest: Range | None) -> bool:
             deadline = Deadline(seconds)
             with suppress(FlotillaError):
                 while rest:
-                    rest = step(claim, rest, deadline)
-                del unfinished[index]
+                    rest = await step(claim, rest, deadline)
+            return rest is None
 
-        threads = [
-            threading.Thread(target=walk, args=(index, *part), daemon=True)
-            for index, part in enumerate(parts)
+        router = self._executor.router
+        walks = [
+            (claim, router.scheduler.spawn(walk(claim, part)))
+            for claim in claims
+            for part in router.cut(claim.keys)
         ]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        return list(unfinished.values())
+        return [claim for claim, finished in walks if not await result(finished)]
 
-    def _renew(self, claim: Claim, keys: Range, deadline: Deadline) -> Range | None:
-        renew = pb.Renew(sessions=[self.id], tickets=[claim.ticket], start=keys.start, end=keys.end)
-        region, response = call(
+    async def _renew(self, claim: Claim, keys: Range, deadline: Deadline) -> Range | None:
+        # A ticket reveals an expiry that a later join hides. A session of one key needs none while
+        # it cannot have expired, and then shares its request with the sessions of other keys.
+        tickets = [] if self._only and deadline.end < claim.until else [claim.ticket]
+        renew = pb.Renew(sessions=[self.id], tickets=tickets, start=keys.start, end=keys.end)
+        region, response = await call(
             self._executor.router, keys.start, pb.Request(renew=renew), deadline
         )
-        if response.renewed.missing:
+        if self.id in response.renewed.missing:
             self.ended.set()
             return None
-        if response.renewed.expiring:
-            deadline.back_off()
+        if self.id in response.renewed.expiring:
+            await deadline.back_off()
             return keys
         return keys.after(region.end)
 
-    def _end(self, _: Claim, keys: Range, deadline: Deadline) -> Range | None:
+    async def _end(self, _: Claim, keys: Range, deadline: Deadline) -> Range | None:
         end = pb.Op(kind=pb.Op.END_SESSION, key=keys.start)
         request = pb.Request(txns=[pb.Txn(then=[end], session=pb.Session(id=self.id))])
-        return keys.after(call(self._executor.router, keys.start, request, deadline)[0].end)
+        return keys.after((await call(self._executor.router, keys.start, request, deadline))[0].end)

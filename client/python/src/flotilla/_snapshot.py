@@ -10,8 +10,11 @@ import grpc
 from . import _fork, _green
 from ._deadline import Deadline
 from ._health import Waiter
+from ._observer import count_attempt
 from ._retry import call, raise_if_final, redirect
-from ._router import Router, is_denial
+from ._router import Router
+from ._status import describe, is_denial
+from ._tasks import block
 from ._token import Token
 from .errors import DeniedError, UnavailableError
 from .proto import kv_pb2 as pb
@@ -26,13 +29,13 @@ class Snapshot(NamedTuple):
     token: str
 
 
-def now(router: Router, keys: Range, deadline: Deadline) -> Token:
+async def now(router: Router, keys: Range, deadline: Deadline) -> Token:
     """The present revision of each region."""
     revisions = {}
     rest: Range | None = keys
     while rest:
         scan = pb.Scan(start=rest.start, end=rest.end, limit=1, keys_only=True)
-        region, response = call(router, rest.start, pb.Request(scan=scan), deadline)
+        region, response = await call(router, rest.start, pb.Request(scan=scan), deadline)
         revisions[rest.start] = response.revision
         rest = rest.after(region.end)
     return Token(keys, revisions)
@@ -41,9 +44,10 @@ def now(router: Router, keys: Range, deadline: Deadline) -> Token:
 def snapshot(router: Router, keys: Range, keys_only: bool, deadline: Deadline) -> Snapshot:
     _green.prepare_for_streams()
     records, revisions = [], {}
+    has_failed = False
     rest: Range | None = keys
     while rest:
-        route = router.route(rest.start, deadline)
+        route = block(router.route(rest.start, deadline))
         store = router.pick(route)
         request = RangeSnapshotRequest(
             region=route.region.region,
@@ -52,15 +56,18 @@ def snapshot(router: Router, keys: Range, keys_only: bool, deadline: Deadline) -
             end=rest.end,
             keys_only=keys_only,
         )
+        count_attempt(is_retry=has_failed)
         answer = _read(router, store, request, deadline)
+        has_failed = isinstance(answer, pb.Error)
         if isinstance(answer, pb.Error):
             raise_if_final(answer)
             redirected = redirect(router, route, store, answer)
-            deadline.back_off()
+            block(deadline.back_off())
             if not deadline.left():
                 raise UnavailableError(f"no snapshot of {rest} in time: {answer.message}")
             if not redirected:
-                router.look_up(rest.start, deadline)
+                block(router.look_up(rest.start, deadline))
+                router.connectivity.check_cluster()
         else:
             revisions[rest.start], found = answer
             records += found
@@ -87,6 +94,7 @@ def _read(
                 _fork.track(pages, pages.cancel)
             for page in pages:
                 waiter.heard = time.monotonic()
+                router.connectivity.heard()
                 if page.HasField("error"):
                     return page.error
                 records += map(to_record, page.records)
@@ -98,5 +106,6 @@ def _read(
         if connection.is_abandoned:
             deadline.abandoned_ways.add(connection.way)
         router.health.failed(connection)
-        return pb.Error(message=f"{address}: {failure.code().name} {failure.details()}")
+        router.connectivity.doubt()
+        return pb.Error(message=f"{address}: {failure.code().name} {describe(failure)}")
     return pb.Error(message=f"store {store} has sent no whole snapshot")

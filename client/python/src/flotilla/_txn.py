@@ -5,15 +5,19 @@ import threading
 import time
 from collections import deque
 from contextlib import ExitStack
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Protocol
 from weakref import WeakSet
 
 from . import _fork
 from ._deadline import Deadline
+from ._observer import Observer
 from ._reads import Consistency, read_request
 from ._retry import Repeat, TicketExpiredError, call
 from ._router import Router
+from ._signal import Latch
+from ._watch_stream import WatchStreams
 from .errors import InvalidError
 from .proto import kv_pb2 as pb
 from .records import SECONDS_MAX, Range, Record, check_number, to_record
@@ -21,6 +25,9 @@ from .records import SECONDS_MAX, Range, Record, check_number, to_record
 _PARTS_MAX = 1024
 _BYTES_MAX = 4 << 20
 _ONCE_TTL_SECONDS = 60
+
+# How long the running asyncio call has waited for its turn. Its timeout includes that time.
+QUEUED_SECONDS = ContextVar("flotilla_queued", default=0.0)
 
 
 @dataclass(frozen=True)
@@ -86,7 +93,7 @@ def first_key(txn: pb.Txn) -> bytes:
     return txn.conditions[0].key if txn.conditions else routing_key(ops[0])
 
 
-def join(
+async def join(
     router: Router,
     session: int,
     ttl_ms: int,
@@ -102,7 +109,7 @@ def join(
         return pb.Request(txns=[pb.Txn(session=joining)])
 
     until = time.monotonic() + ttl_ms / 1000
-    joined = call(router, key, request, deadline)[1].results[0].joined
+    joined = (await call(router, key, request, deadline))[1].results[0].joined
     return Claim(Range(joined.start, joined.end), joined.ticket, until)
 
 
@@ -114,13 +121,13 @@ class _OnceSession:
     sequence: int = 0
     claims: list[Claim] = field(default_factory=list)
 
-    def next(self, router: Router, key: bytes, deadline: Deadline) -> pb.Once:
+    async def next(self, router: Router, key: bytes, deadline: Deadline) -> pb.Once:
         # Joining again at half time spares a thread that renews.
         soon = time.monotonic() + _ONCE_TTL_SECONDS / 2
         self.claims = [claim for claim in self.claims if claim.until > soon]
         claim = next((claim for claim in self.claims if key in claim.keys), None)
         if claim is None:
-            claim = join(router, self.id, _ONCE_TTL_SECONDS * 1000, key, deadline)
+            claim = await join(router, self.id, _ONCE_TTL_SECONDS * 1000, key, deadline)
             self.claims.append(claim)
         self.sequence += 1
         return pb.Once(
@@ -135,10 +142,13 @@ class _Closable(Protocol):
 class Executor:
     """What a client shares with its sessions, locks and watches."""
 
-    def __init__(self, router: Router, timeout: float) -> None:
+    def __init__(self, router: Router, timeout: float, observer: Observer | None = None) -> None:
         check_number("timeout in seconds", timeout, 0.001, SECONDS_MAX)
         self.router = router
         self.timeout = timeout
+        self.observer = observer
+        self.streams = WatchStreams(router)
+        self.closing = Latch()  # ends all sessions at the same time
         self._idle: deque[_OnceSession] = deque(maxlen=1024)
         self._children: WeakSet[_Closable] = WeakSet()
         self._lock = threading.Lock()
@@ -147,6 +157,7 @@ class Executor:
     def _after_fork(self) -> None:
         # With the parent's session and sequence, the child would get the parent's results.
         self._idle.clear()
+        self.streams, self.closing = WatchStreams(self.router), Latch()
         self._lock = threading.Lock()
 
     def adopt(self, child: _Closable) -> None:
@@ -159,6 +170,7 @@ class Executor:
         _fork.detect()
         with self._lock:
             children = list(self._children)
+        self.closing.set()
         # All are closed even if one raises, and the connections last.
         with ExitStack() as closing:
             closing.callback(self.router.close)
@@ -169,22 +181,22 @@ class Executor:
         """Starts a call."""
         _fork.detect()
         if timeout is None:
-            return Deadline(self.timeout)
+            return Deadline(self.timeout, QUEUED_SECONDS.get())
         check_number("timeout in seconds", timeout, 0.001, SECONDS_MAX)
-        return Deadline(timeout)
+        return Deadline(timeout, QUEUED_SECONDS.get())
 
-    def run(
+    async def run(
         self, txn: pb.Txn, deadline: Deadline, consistency: Consistency = "linearizable"
     ) -> TxnResult:
         key = first_key(txn)
         request = read_request(consistency)
         request.txns.append(txn)
         if all(op.kind == pb.Op.GET for op in (*txn.then, *txn.otherwise)):
-            result = call(self.router, key, request, deadline)[1].results[0]
+            result = (await call(self.router, key, request, deadline))[1].results[0]
         elif consistency != "linearizable":
             raise InvalidError(f"consistency: {consistency!r}, needs a transaction that only reads")
         else:
-            result = self._once(key, request, deadline).results[0]
+            result = (await self._once(key, request, deadline)).results[0]
         ops = txn.then if result.succeeded else txn.otherwise
         results = [
             OpResult([to_record(record, op.key) for record in one.records], one.deleted, one.next)
@@ -192,16 +204,16 @@ class Executor:
         ]
         return TxnResult(result.succeeded, result.revision, results)
 
-    def _once(self, key: bytes, request: pb.Request, deadline: Deadline) -> pb.Response:
+    async def _once(self, key: bytes, request: pb.Request, deadline: Deadline) -> pb.Response:
         try:
             session = self._idle.pop()
         except IndexError:
             session = _OnceSession()
         try:
             while True:
-                request.txns[0].once.CopyFrom(session.next(self.router, key, deadline))
+                request.txns[0].once.CopyFrom(await session.next(self.router, key, deadline))
                 try:
-                    return call(self.router, key, request, deadline, Repeat.REMEMBERED)[1]
+                    return (await call(self.router, key, request, deadline, Repeat.REMEMBERED))[1]
                 except TicketExpiredError:
                     session = _OnceSession()
         finally:

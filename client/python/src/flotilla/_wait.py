@@ -7,7 +7,9 @@ from dataclasses import replace
 from typing import TypeVar
 
 from ._deadline import Deadline
+from ._signal import Latch, Signal
 from ._snapshot import now
+from ._tasks import Work
 from ._txn import Executor
 from ._watch import Event, Watch
 from .errors import CompactedError, FlotillaError, UnavailableError
@@ -19,28 +21,32 @@ _BACKLOG_MAX = 1000  # revisions that a waiter skips before it reads again
 _WRITE_SECONDS_MAX = 3600.0
 
 
+def seconds_of(timeout: float | None) -> float:
+    """Checks the timeout of a call that may wait without a limit."""
+    check_number("timeout in seconds", timeout or 0, 0, math.inf)
+    return math.inf if timeout is None else timeout
+
+
 class Wait(Deadline):
     """The time of one call that waits. Any thread may cancel it."""
 
     def __init__(self, timeout: float | None) -> None:
-        check_number("timeout in seconds", timeout or 0, 0, math.inf)
-        super().__init__(math.inf if timeout is None else timeout)
-        self._watch: Watch | None = None
+        super().__init__(seconds_of(timeout))
+        self.stopped = Latch()
         self._warned = False
 
     def cancel(self) -> None:
         """Ends the time now. It does not block."""
-        self._end = -math.inf
-        if self._watch:
-            self._watch._stop()
+        self.end = -math.inf
+        self.stopped.set()
 
-    def poll(self, watch: Watch, most: float = math.inf) -> list[Event]:
-        self._watch = watch
-        return watch.poll(min(self.left(), most))
+    async def poll(self, watch: Watch, *stops: Signal) -> list[Event]:
+        return await watch._poll(self.left(), self.stopped, *stops)
 
-    def outlast(self, error: FlotillaError) -> None:
+    async def outlast(self, executor: Executor, error: FlotillaError) -> None:
         """Pauses before the next attempt, or raises the error if no time is left."""
-        self.back_off()
+        await self.back_off()
+        executor.router.connectivity.check_cluster()
         if not self.left():
             raise error
         if not self._warned:
@@ -52,10 +58,10 @@ class Wait(Deadline):
         return executor.deadline(max(executor.timeout, min(self.left(), _WRITE_SECONDS_MAX)))
 
 
-def wait_for(
+async def wait_for(
     executor: Executor,
     keys: Range,
-    look: Callable[[], _T | None],
+    look: Callable[[], Work[_T | None]],
     wait: Wait,
     *,
     deletes: bool = False,
@@ -63,26 +69,28 @@ def wait_for(
     """Calls `look` at once, and after puts (or `deletes`) in `keys`, until it has a result."""
     while True:
         try:
-            if (result := look()) is not None or not wait.left():
+            if (result := await look()) is not None or not wait.left():
                 return result
-            token = replace(now(executor.router, keys, executor.deadline()), keys_only=True)
-            with Watch(executor.router, token, lossy=True) as watch:
+            token = replace(await now(executor.router, keys, executor.deadline()), keys_only=True)
+            with Watch(executor, token, lossy=True) as watch:
                 # The first look here sees what was changed before the watch started.
-                while (result := look()) is None and _wait_for_change(watch, wait, deletes):
+                while (result := await look()) is None and await _wait_for_change(
+                    watch, wait, deletes
+                ):
                     pass
                 return result
         except CompactedError:
             continue
         except UnavailableError as error:
-            wait.outlast(error)
+            await wait.outlast(executor, error)
 
 
-def _wait_for_change(watch: Watch, wait: Wait, deletes: bool) -> bool:
+async def _wait_for_change(watch: Watch, wait: Wait, deletes: bool) -> bool:
     while wait.left():
-        if any(deletes or event.record for event in wait.poll(watch)):
+        if any(deletes or event.record for event in await wait.poll(watch)):
             # The next look also sees the changes that have arrived meanwhile.
             for _ in range(_BACKLOG_MAX):
-                if not watch.poll(0):
+                if not await watch._poll(0):
                     break
             return True
     return False

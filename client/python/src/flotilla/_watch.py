@@ -1,42 +1,38 @@
 """A watch: a subscription for each region, on a stream for each store.
 
-A thread for each stream only receives. The caller's thread does all else, so a caller that does not
-read holds the stores back, and nothing piles up here.
+A watch has no thread. Its reader takes the updates from the inbox, and subscribes again after a
+failure. The streams are in `_watch_stream`.
 """
 
 from __future__ import annotations
 
+import copy
 import math
 import random
-import threading
+import sys
 import time
 import weakref
 from collections import deque
 from dataclasses import dataclass
-from itertools import count, groupby
-from queue import Empty, SimpleQueue
-
-import grpc
+from itertools import groupby
 
 from . import _fork, _green
 from ._deadline import Deadline
-from ._health import AbandonedError, Waiter
 from ._retry import redirect
-from ._router import Route, Router, is_denial
+from ._route import Route
+from ._signal import Latch, Signal
+from ._tasks import Slots, block, wait
 from ._token import Token
+from ._txn import Executor
+from ._watch_stream import Inbox, Overflow, WatchStream
 from .errors import CompactedError, DeniedError, InvalidError, RefusedError, UnavailableError
 from .proto import kv_pb2 as pb
-from .proto.watch_pb2 import Subscribe, WatchRequest, WatchResponse, WatchUpdate
+from .proto.watch_pb2 import Subscribe, WatchUpdate
 from .records import Range, Record, to_record
 
 _SILENCE_SECONDS = 4.0  # for a store that answers probes
-_QUICK_HEARTBEAT_LEVEL = 5  # from this feature level on, a store sends something every 400 ms
-_QUIET_SECONDS = 0.5  # so long after such a message, the store gets a probe
-# On a slow link, a large message delays a probe too. So the next stream on an abandoned way stays.
-_PATIENT_SECONDS = 10.0
-_HEALTHY_MESSAGES = 5  # so many messages end that time
 _TICK_SECONDS = 0.1
-_UNREAD_MAX = 16  # messages of a stream
+_PAUSE_SECONDS_MAX = 1.0  # between two attempts to subscribe, in a long outage
 _RESTART_SECONDS = 30.0  # how long an unreachable replica is awaited, if another lacks the changes
 
 
@@ -49,57 +45,6 @@ class Event:
     record: Record | None
 
 
-class _Stream:
-    """Puts a store's messages into the inbox, and at last how the stream has ended."""
-
-    def __init__(
-        self, router: Router, store: int, inbox: _Inbox, patience: dict[tuple[str, str], float]
-    ) -> None:
-        self.store = store
-        self.room = threading.Semaphore(_UNREAD_MAX)
-        self.requests: SimpleQueue[WatchRequest | None] = SimpleQueue()
-        self.interrupted = False  # by a fork
-        self.denial: DeniedError | None = None
-        quiet = _QUIET_SECONDS if router.level >= _QUICK_HEARTBEAT_LEVEL else math.inf
-        with router.way_to(router.addresses[store]) as connection:
-            patient_until = patience.get(connection.way, -math.inf)
-            self.waiter = Waiter(connection, patient_until, quiet, is_endless=True)
-            requests = iter(self.requests.get, None)
-            self._call = connection.watch.Changes(requests, metadata=router.metadata(connection))
-            _fork.track(self._call, self._interrupt)
-        threading.Thread(
-            target=self._read, args=[router, inbox], name="flotilla-watch", daemon=True
-        ).start()
-
-    def close(self) -> None:
-        self._call.cancel()
-        self.requests.put(None)
-        self.room.release(_UNREAD_MAX)
-
-    def _interrupt(self) -> None:
-        self.interrupted = True
-        self._call.cancel()
-
-    def _read(self, router: Router, inbox: _Inbox) -> None:
-        try:
-            with router.monitored(self.waiter):
-                for number, response in enumerate(self._call, 1):
-                    if response.updates:
-                        self.waiter.heard = math.inf  # waiting for the caller is no silence
-                        self.room.acquire()
-                        inbox.put((self, response))
-                    self.waiter.heard = time.monotonic()
-                    if number == _HEALTHY_MESSAGES:
-                        self.waiter.patient_until = -math.inf
-        except grpc.RpcError as failure:
-            if is_denial(failure):
-                self.denial = DeniedError(failure.details())
-        inbox.put((self, self._call.code()))
-
-
-_Inbox = SimpleQueue[tuple[_Stream, WatchResponse | grpc.StatusCode] | None]
-
-
 @dataclass
 class _Subscription:
     keys: Range
@@ -108,9 +53,13 @@ class _Subscription:
     confirmed: bool = False
 
 
-def _close_all(streams: dict[int, _Stream]) -> None:
-    for stream in streams.values():
-        stream.close()
+def _leave(streams: dict[int, WatchStream], ids: dict[int, _Subscription], inbox: Inbox) -> None:
+    if sys.is_finalizing():
+        return  # the other threads have stopped, perhaps inside a mutex
+    for stream in streams.copy().values():
+        for number in ids.copy():
+            stream.cancel(number)
+        stream.leave(inbox)
 
 
 class Watch:
@@ -118,38 +67,45 @@ class Watch:
 
     It outlasts any outage, and ends when it is closed, which any thread may do. It raises
     CompactedError if the next changes are gone, and DeniedError if the user may not read the keys.
+    While only another cluster answers, reads raise UnavailableError, and the watch stays open.
     After a fork each process gets all later events.
     """
 
-    def __init__(self, router: Router, token: Token, *, lossy: bool = False) -> None:
+    def __init__(self, executor: Executor, token: Token, *, lossy: bool = False) -> None:
         _green.prepare_for_streams()
-        self._router = router
+        self._executor = executor
+        self._router = executor.router
         # A caller that only reads again after CompactedError need not wait for a dead replica.
         self._lossy = lossy
         self._token = token
-        self._inbox: _Inbox = SimpleQueue()
-        self._streams: dict[int, _Stream] = {}
+        self._streams: dict[int, WatchStream] = {}
         self._subscriptions: dict[int, _Subscription] = {}
-        self._ids = count(1)
-        self._patient_until: dict[tuple[str, str], float] = {}  # by way
         self._ready: deque[tuple[Range, int, list[Event]]] = deque()
         self._subscribe_at = 0.0  # infinite while all keys have a subscription
+        self._failing_since = math.inf
         self._doubted: bytes | None = None  # a key whose route may be out of date
         # By region: why it is not served, and the stores that were tried since.
         self._refusals: dict[int, tuple[RefusedError, set[int], float]] = {}
         self._error: Exception | None = None
         self._closed = False
-        self._lock = threading.RLock()
-        self._close_streams = weakref.finalize(self, _close_all, self._streams)
+        self._open_inbox()
         _fork.register(self)
-        self._subscribe_all(Deadline(_TICK_SECONDS))
+        self._router.connectivity.add_dependent(self)
 
     def _after_fork(self) -> None:
         self._streams.clear()
         self._subscriptions.clear()
         self._ready.clear()
-        self._inbox, self._lock = SimpleQueue(), threading.RLock()
         self._subscribe_at = 0.0
+        self._open_inbox()
+
+    def _open_inbox(self) -> None:
+        self._inbox, self._reading = Inbox(), Slots()
+        weakref.finalize(self, _leave, self._streams, self._subscriptions, self._inbox)
+
+    async def _start(self) -> None:
+        """Subscribes now, instead of at the first read."""
+        await self._subscribe_all(Deadline(_TICK_SECONDS))
 
     def __enter__(self) -> Watch:
         return self
@@ -168,14 +124,10 @@ class Watch:
     def close(self) -> None:
         """Ends it, also for a thread that waits."""
         _fork.detect()
-        self._stop()
-        with self._lock:
-            self._close_streams()
-
-    def _stop(self) -> None:
-        """Makes `poll` return. It does not block."""
         self._closed = True
-        self._inbox.put(None)
+        self._inbox.changed.set()
+        self._router.connectivity.dependents.discard(self)
+        _leave(self._streams, self._subscriptions, self._inbox)
 
     @property
     def token(self) -> str:
@@ -190,9 +142,13 @@ class Watch:
 
     def poll(self, timeout: float) -> list[Event]:
         """The events of the next revision. Empty after `timeout` seconds, or if it is closed."""
+        return block(self._poll(timeout))
+
+    async def _poll(self, timeout: float, *stops: Latch | Signal) -> list[Event]:
+        """Also returns when one of `stops` is set. A cancellation loses no event."""
         _fork.detect()
-        deadline = Deadline(timeout)
-        if not self._lock.acquire(timeout=min(deadline.left(), threading.TIMEOUT_MAX)):
+        deadline, reading = Deadline(timeout), self._reading
+        if not await reading.acquire(timeout):
             return []
         try:
             while not self._closed:
@@ -203,32 +159,35 @@ class Watch:
                         return events
                 elif self._error:
                     raise self._error
-                elif not self._receive(deadline) and not deadline.left():
-                    break
+                elif not await self._receive(deadline):
+                    if self._closed or not deadline.left() or any(it.is_set() for it in stops):
+                        break
+                    silent = (it.heard + _SILENCE_SECONDS for it in self._streams.values())
+                    due = min(deadline.end, self._subscribe_at, *silent)
+                    await wait(due - time.monotonic(), self._inbox.changed, *stops)
             return []
         finally:
-            self._lock.release()
+            reading.release()
+            if self._closed:
+                self.close()  # also leaves a stream that was joined meanwhile
 
-    def _receive(self, deadline: Deadline) -> bool:
-        """Takes a message, if one comes. Only with nothing ready, so that the token is current."""
-        for stream in list(self._streams.values()):
-            if time.monotonic() > stream.waiter.heard + _SILENCE_SECONDS:
-                self._lose(stream, grpc.StatusCode.DEADLINE_EXCEEDED)
+    async def _receive(self, deadline: Deadline) -> bool:
+        """Takes a message, if there is one. Only with nothing ready, so the token is current."""
+        for stream in self._streams.values():
+            if time.monotonic() > stream.heard + _SILENCE_SECONDS:
+                stream.give_up()
         if time.monotonic() >= self._subscribe_at:
-            self._subscribe_all(Deadline(max(deadline.attempt(), _TICK_SECONDS)))
-        wait = min(deadline.attempt(), max(0.0, self._subscribe_at - time.monotonic()))
-        try:
-            received = self._inbox.get(timeout=wait)
-        except Empty:
-            return False
-        match received:
-            case stream, WatchResponse() as response:
-                stream.room.release()
-                for update in response.updates:
-                    self._take(update)
-            case stream, grpc.StatusCode() as code if stream in self._streams.values():
-                self._lose(stream, code)
-        return True
+            await self._subscribe_all(Deadline(max(deadline.attempt(), _TICK_SECONDS)))
+            self._router.connectivity.check_cluster()
+        match received := self._inbox.take():
+            case WatchUpdate():
+                self._take(received)
+            case Overflow():
+                self._subscriptions.pop(received.id, None)
+                self._subscribe_at = 0.0
+            case WatchStream():
+                self._lose(received)
+        return received is not None
 
     def _take(self, update: WatchUpdate) -> None:
         subscription = self._subscriptions.get(update.id)
@@ -239,7 +198,7 @@ class Watch:
             self._ready.append((subscription.keys, revision, events))
         self._ready.append((subscription.keys, update.revision, []))
         if not update.HasField("error"):
-            subscription.confirmed = True
+            subscription.confirmed, self._failing_since = True, math.inf
             self._refusals.pop(subscription.route.region.region, None)
             return
         if update.compacted:
@@ -250,28 +209,20 @@ class Watch:
             self._error = DeniedError(update.error.message)
         self._end(update.id, update.error)
 
-    def _lose(self, stream: _Stream, code: grpc.StatusCode) -> None:
-        self._streams.pop(stream.store).close()
-        self._error = self._error or stream.denial
-        connection = stream.waiter.connection
-        if connection.is_abandoned or code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            self._patient_until[connection.way] = time.monotonic() + _PATIENT_SECONDS
+    def _lose(self, stream: WatchStream) -> None:
+        del self._streams[stream.store]
+        self._error = self._error or copy.copy(stream.error)
+        if stream.was_silent:
             self._subscribe_at = 0.0  # the silence was pause enough
-        if stream.interrupted or (connection.is_abandoned and self._router.is_usable(stream.store)):
-            self._subscriptions = {
-                number: subscription
-                for number, subscription in self._subscriptions.items()
-                if subscription.store != stream.store
-            }
-            self._subscribe_soon()
-            return
-        self._router.health.failed(connection)
         too_old = RefusedError(f"store {stream.store} is too old for watches: upgrade it")
         for number, subscription in list(self._subscriptions.items()):
-            if subscription.store == stream.store:
-                self._note_refusal(
-                    subscription, too_old if code is grpc.StatusCode.UNIMPLEMENTED else None
-                )
+            if subscription.store != stream.store:
+                continue
+            if stream.is_blameless:
+                del self._subscriptions[number]
+                self._subscribe_soon()
+            else:
+                self._note_refusal(subscription, too_old if stream.is_too_old else None)
                 self._end(number, pb.Error())
 
     def _note_refusal(self, subscription: _Subscription, error: RefusedError | None) -> None:
@@ -297,28 +248,34 @@ class Watch:
         self._subscribe_soon()
 
     def _subscribe_soon(self) -> None:
-        soon = time.monotonic() + random.uniform(0.5, 1.5) * _TICK_SECONDS
+        now = time.monotonic()
+        self._failing_since = min(self._failing_since, now)
+        pause = min(max((now - self._failing_since) / 15, _TICK_SECONDS), _PAUSE_SECONDS_MAX)
+        soon = now + random.uniform(0.5, 1.5) * pause
         self._subscribe_at = min(self._subscribe_at, soon)
 
-    def _subscribe_all(self, deadline: Deadline) -> None:
+    async def _subscribe_all(self, deadline: Deadline) -> None:
         """Subscribes to all keys that have no subscription."""
         self._subscribe_at = math.inf
         ends = {each.keys.start: each.keys.end for each in self._subscriptions.values()}
         rest: Range | None = self._token.keys
         try:
             if self._doubted is not None:
-                self._router.look_up(self._doubted, deadline)
+                await self._router.look_up(self._doubted, deadline)
                 self._doubted = None
             while rest:
                 if rest.start not in ends:
-                    route = self._router.route(rest.start, deadline)
+                    route = await self._router.route(rest.start, deadline)
                     self._subscribe(route)
                     ends[rest.start] = route.keys.end
                 rest = rest.after(ends[rest.start])
-        except (UnavailableError, AbandonedError):
+        except UnavailableError:
             self._subscribe_soon()
         except DeniedError as denial:
             self._error = denial
+        except BaseException:
+            self._subscribe_at = 0.0  # the next read continues
+            raise
 
     def _subscribe(self, route: Route) -> None:
         keys = route.keys & self._token.keys
@@ -326,7 +283,7 @@ class Watch:
         for number, other in list(self._subscriptions.items()):
             if other.keys & keys:
                 del self._subscriptions[number]
-                self._streams[other.store].requests.put(WatchRequest(cancel=[number]))
+                self._streams[other.store].cancel(number)
                 self._subscribe_soon()  # it may have had keys beyond this region
         store, region = self._router.pick(route), route.region
         if refusal := self._refusals.get(region.region):
@@ -334,8 +291,8 @@ class Watch:
                 [r.store for r in region.replicas if r.store not in refusal[1]] or [store]
             )
         if store in self._router.addresses and store not in self._streams:
-            self._streams[store] = _Stream(self._router, store, self._inbox, self._patient_until)
-        number = next(self._ids)
+            self._streams[store] = self._executor.streams.join(store, self._inbox)
+        number = next(self._executor.streams.ids)
         self._subscriptions[number] = _Subscription(keys, route, store)
         if store not in self._streams:
             self._end(number, pb.Error())
@@ -350,4 +307,4 @@ class Watch:
             any_replica=refusal is not None,
             keys_only=self._token.keys_only,
         )
-        self._streams[store].requests.put(WatchRequest(subscribe=[subscribe]))
+        self._streams[store].subscribe(subscribe, self._inbox)

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
-from itertools import islice
 
 from .._client import _ALL
 from .._client import Client as Blocking
 from .._credentials import FilePath
+from .._observer import Observation, Observer
 from .._reads import Consistency
 from ..records import Data, Range, Record
 from ._handles import Session, Watch
 from ._recipes import Barrier, Election, Lock, Queue
-from ._threads import Handle, Threads, in_pool
+from ._runner import ClientHandle, Runner, in_pool, in_task
 
-_SCAN_BYTES = 1 << 20  # of the values that a scan passes to the event loop at a time
+_start_watch = in_task(Blocking.watch)
 
 
-class Client(Handle[Blocking]):
+class Client(ClientHandle[Blocking]):
     """Like `flotilla.Client`, with the same arguments, for the tasks of one event loop.
 
     The outcome of a cancelled write is unknown.
@@ -35,6 +35,7 @@ class Client(Handle[Blocking]):
         token: str | None = None,
         token_file: FilePath | None = None,
         tls_node_name: str | None = None,
+        observer: Observer | None = None,
     ) -> None:
         blocking = Blocking(
             addresses,
@@ -45,19 +46,20 @@ class Client(Handle[Blocking]):
             token=token,
             token_file=token_file,
             tls_node_name=tls_node_name,
+            observer=observer,
         )
-        super().__init__(Threads(blocking._executor), blocking)
+        super().__init__(Runner(blocking._executor), blocking)
 
-    get = in_pool(Blocking.get)
-    multi_get = in_pool(Blocking.multi_get)
-    put = in_pool(Blocking.put)
-    delete = in_pool(Blocking.delete)
-    delete_range = in_pool(Blocking.delete_range)
-    txn = in_pool(Blocking.txn)
-    add = in_pool(Blocking.add)
-    next_sequence = in_pool(Blocking.next_sequence)
-    latest_sequence = in_pool(Blocking.latest_sequence)
-    reset_sequence = in_pool(Blocking.reset_sequence)
+    get = in_task(Blocking.get)
+    multi_get = in_task(Blocking.multi_get)
+    put = in_task(Blocking.put)
+    delete = in_task(Blocking.delete)
+    delete_range = in_task(Blocking.delete_range)
+    txn = in_task(Blocking.txn)
+    add = in_task(Blocking.add)
+    next_sequence = in_task(Blocking.next_sequence)
+    latest_sequence = in_task(Blocking.latest_sequence)
+    reset_sequence = in_task(Blocking.reset_sequence)
     add_key_group = in_pool(Blocking.add_key_group)
     key_groups = in_pool(Blocking.key_groups)
     remove_key_group = in_pool(Blocking.remove_key_group)
@@ -71,7 +73,7 @@ class Client(Handle[Blocking]):
 
     async def close(self) -> None:
         """Ends its sessions, locks and watches. Tasks that wait get InvalidError."""
-        await self._threads.close()
+        await self._runner.close()
 
     @property
     def cluster_id(self) -> str | None:
@@ -90,49 +92,42 @@ class Client(Handle[Blocking]):
         timeout: float | None = None,
     ) -> AsyncIterator[Record]:
         """The records of a range in key order, for `async for`. Each page has the timeout."""
-        records = self._blocking.scan(
-            keys,
-            reverse=reverse,
-            keys_only=keys_only,
-            limit=limit,
-            page_size=page_size,
-            consistency=consistency,
-            timeout=timeout,
-        )
-
-        def read(**_: float) -> list[Record]:
-            page, size = [], 0
-            for record in islice(records, page_size):
-                page.append(record)
-                size += len(record.value)
-                if size >= _SCAN_BYTES:
-                    break
-            return page
-
-        while page := await self._threads.call(read, timeout):
-            for record in page:
-                yield record
+        observation = Observation(self._runner.executor.observer, "scan")
+        with observation.part():
+            scan = self._blocking._scan(
+                keys, reverse, keys_only, limit, page_size, consistency, timeout
+            )
+        try:
+            while True:
+                with observation.part():
+                    page = await self._runner.call(scan.page, timeout)
+                if not page:
+                    return
+                for record in page:
+                    yield record
+        finally:
+            observation.end()
 
     def session(self, ttl: float = 10.0) -> Session:
         """Opens a session, whose records outlive this process by about `ttl` seconds."""
-        return Session(self._threads, self._blocking.session(ttl))
+        return Session(self._runner, self._blocking.session(ttl))
 
     def lock(self, name: Data, *, ttl: float = 10.0, context: Data = b"") -> Lock:
         """A lock, not acquired yet. Others see `context`; a dead holder keeps it `ttl` seconds."""
         new = partial(self._blocking.lock, name, ttl=ttl, context=context, reentrant=False)
-        return Lock(self._threads, new)
+        return Lock(self._runner, new)
 
     def election(self, name: Data) -> Election:
         """The leader election with this name. Nothing is sent yet."""
-        return Election(self._threads, self._blocking.election(name))
+        return Election(self._runner, self._blocking.election(name))
 
     def queue(self, name: Data) -> Queue:
         """The queue with this name. Nothing is sent yet."""
-        return Queue(self._threads, self._blocking.queue(name))
+        return Queue(self._runner, self._blocking.queue(name))
 
     def barrier(self, name: Data, parties: int) -> Barrier:
         """One party at the barrier with this name. All parties must pass the same number."""
-        return Barrier(self._blocking.barrier(name, parties))
+        return Barrier(self._runner, self._blocking.barrier(name, parties))
 
     def watch(
         self,
@@ -144,5 +139,5 @@ class Client(Handle[Blocking]):
         timeout: float | None = None,
     ) -> Watch:
         """The changes of a key or range: from the start of the watch, or after a token."""
-        start = partial(self._blocking.watch, keys, after=after, keys_only=keys_only, lossy=lossy)
-        return Watch(self._threads, lambda: self._threads.call(start, timeout))
+        start = partial(_start_watch, self, keys, after=after, keys_only=keys_only, lossy=lossy)
+        return Watch(self._runner, partial(start, timeout=timeout))

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import suppress
 from typing import Any
 
-from .. import _session, _watch
+from .. import _session, _tasks, _watch
 from .._signal import Signal
-from .._token import Token
-from .._wait import Wait
-from ._threads import Handle, Resumable, Threads, in_pool
-
-_PROGRESS_SECONDS = 5.0  # how often the token of a watch without events advances
+from .._wait import seconds_of
+from ._runner import Handle, Runner, in_task
 
 
 class Flag:
@@ -28,24 +25,15 @@ class Flag:
 
     async def wait(self) -> bool:
         """Waits until it is set, and returns True."""
-        loop, event = asyncio.get_running_loop(), asyncio.Event()
-
-        def wake() -> None:
-            with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(event.set)
-
-        self._signal.listeners.add(wake)
-        try:
-            return self.is_set() or await event.wait()
-        finally:
-            self._signal.listeners.discard(wake)
+        await _tasks.wait(math.inf, self._signal)
+        return True
 
 
 class Session(Handle[_session.Session]):
     """Like `flotilla.Session`. A thread renews it, so a busy event loop does not let it expire."""
 
-    put = in_pool(_session.Session.put)
-    txn = in_pool(_session.Session.txn)
+    put = in_task(_session.Session.put)
+    txn = in_task(_session.Session.txn)
 
     async def __aenter__(self) -> Session:
         return self
@@ -69,7 +57,9 @@ class Session(Handle[_session.Session]):
 
     async def close(self) -> None:
         """Ends it and deletes its records, even if the task is cancelled."""
-        await self._threads.finish(self._blocking.close)
+        # A cancelled write of the session is refused if it arrives after this.
+        self._blocking.ended.set()
+        await self._runner.finish(self._blocking._close)
 
 
 class Watch:
@@ -78,13 +68,11 @@ class Watch:
     A cancelled read loses no event.
     """
 
-    def __init__(self, threads: Threads, start: Callable[[], Awaitable[_watch.Watch]]) -> None:
-        self._threads = threads
+    def __init__(self, runner: Runner, start: Callable[[], Awaitable[_watch.Watch]]) -> None:
+        self._runner = runner
         self._start = start
         self._starting = asyncio.Lock()
         self._blocking: _watch.Watch | None = None
-        self._token: Token | None = None  # that of the blocking watch can be one read ahead
-        self._read: Resumable[tuple[list[_watch.Event], Token]] = Resumable()
         self._closed = False
 
     def __await__(self) -> Generator[Any, None, Watch]:
@@ -108,9 +96,9 @@ class Watch:
     @property
     def token(self) -> str:
         """With this any client resumes after the events that were handed out."""
-        if not (self._blocking and self._token):
+        if not self._blocking:
             raise RuntimeError("a watch has no token before it starts: use `async with`")
-        return self._token.text(self._blocking._router.cluster)
+        return self._blocking.token
 
     @property
     def connected(self) -> bool:
@@ -119,32 +107,21 @@ class Watch:
 
     async def poll(self, timeout: float | None) -> list[_watch.Event]:
         """The events of the next revision. Empty after `timeout` seconds, or if it is closed."""
-        wait, watch = Wait(timeout), await self._started()
-
-        def read() -> tuple[list[_watch.Event], Token]:
-            return wait.poll(watch, _PROGRESS_SECONDS), watch._token
-
-        while not watch._closed:
-            if result := await self._read.step(read, wait):
-                events, self._token = result
-                if events:
-                    return events
-            if not wait.left():
-                break
-        return []
+        seconds, watch = seconds_of(timeout), self._blocking or await self._started()
+        await self._runner.share_loop()
+        return await watch._poll(seconds)
 
     async def close(self) -> None:
         """Ends it, also for a task that waits."""
         self._closed = True
         if self._blocking:
-            await self._threads.finish(self._blocking.close)
+            self._blocking.close()
 
     async def _started(self) -> _watch.Watch:
         async with self._starting:
             if not self._blocking:
                 # After a cancellation nothing refers to the blocking watch, which closes it.
                 self._blocking = await self._start()
-                self._token = self._blocking._token
                 if self._closed:
                     await self.close()
             return self._blocking

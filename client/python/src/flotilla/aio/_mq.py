@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from .. import mq
 from .._credentials import FilePath
+from .._observer import Observer
+from .._pool import in_thread
 from .._router import split_addresses
+from .._tasks import Slots, result
 from .._wait import Wait
 from ..mq._client import _TIMEOUT_SECONDS
 from ._mq_pb2_methods import Methods
-from ._streams import READ_SECONDS
-from ._threads import Handle, Resumable, Threads, in_pool
+from ._runner import Handle, Runner, in_pool
 
 
 class MqClient(Methods):
@@ -32,6 +33,7 @@ class MqClient(Methods):
         token: str | None = None,
         token_file: FilePath | None = None,
         tls_node_name: str | None = None,
+        observer: Observer | None = None,
     ) -> None:
         blocking = mq.MqClient(
             addresses,
@@ -42,8 +44,9 @@ class MqClient(Methods):
             token=token,
             token_file=token_file,
             tls_node_name=tls_node_name,
+            observer=observer,
         )
-        super().__init__(Threads(blocking._executor), blocking)
+        super().__init__(Runner(blocking._executor), blocking)
 
     @classmethod
     def at(
@@ -57,6 +60,7 @@ class MqClient(Methods):
         token: str | None = None,
         token_file: FilePath | None = None,
         tls_node_name: str | None = None,
+        observer: Observer | None = None,
     ) -> MqClient:
         """Uses only these stores or mqgates, the first one first; by default of any cluster."""
         client = cls(
@@ -68,6 +72,7 @@ class MqClient(Methods):
             token=token,
             token_file=token_file,
             tls_node_name=tls_node_name,
+            observer=observer,
         )
         client._blocking._use_only(split_addresses(servers))
         return client
@@ -83,19 +88,19 @@ class MqClient(Methods):
 
     async def close(self) -> None:
         """Closes its streams, readers and recorders. It raises if a recorder cannot report."""
-        await self._threads.close()
+        await self._runner.close()
 
     def log_appender(self, log: str) -> LogAppender:
         """An appender of the log with this name. Nothing is sent yet."""
-        return LogAppender(self._threads, self._blocking.log_appender(log))
+        return LogAppender(self._runner, self._blocking.log_appender(log))
 
     def log_reader(self, log: str, index: int | None = None, *, follow: bool = False) -> LogReader:
         """Reads from `index` or the log's begin, to its end or for ever. Nothing is sent yet."""
-        return LogReader(self._blocking.log_reader(log, index, follow=follow))
+        return LogReader(self._runner, self._blocking.log_reader(log, index, follow=follow))
 
     def usage_recorder(self) -> UsageRecorder:
         """A new recorder. One is enough for a process."""
-        return UsageRecorder(self._threads, self._blocking.usage_recorder())
+        return UsageRecorder(self._runner, self._blocking.usage_recorder())
 
 
 class LogAppender(Handle[mq.LogAppender]):
@@ -105,13 +110,12 @@ class LogAppender(Handle[mq.LogAppender]):
     append_batch = in_pool(mq.LogAppender.append_batch)
 
 
-class LogReader:
+class LogReader(Handle[mq.LogReader]):
     """Like `flotilla.mq.LogReader`. A cancelled read loses no entry."""
 
-    def __init__(self, blocking: mq.LogReader) -> None:
-        self._blocking = blocking
-        self._read: Resumable[list[mq.pb.LogEntry]] = Resumable()
-        self._entries: deque[mq.pb.LogEntry] = deque()
+    def __init__(self, runner: Runner, blocking: mq.LogReader) -> None:
+        super().__init__(runner, blocking)
+        self._reading = Slots()
 
     async def __aenter__(self) -> LogReader:
         return self
@@ -125,29 +129,24 @@ class LogReader:
     async def __anext__(self) -> mq.pb.LogEntry:
         if not await self._fill(Wait(None)):
             raise StopAsyncIteration
-        return self._entries.popleft()
+        return self._blocking._entries.popleft()
 
     async def poll(self, timeout: float | None) -> list[mq.pb.LogEntry]:
         """The next entries. Empty after `timeout` seconds, at the end, or if it is closed."""
-        if not await self._fill(Wait(timeout)):
-            return []
-        entries, self._entries = list(self._entries), deque()
-        return entries
+        return self._blocking.poll(0) if await self._fill(Wait(timeout)) else []
 
     async def close(self) -> None:
         """Ends it, also for a task that waits."""
         self._blocking.close()
 
     async def _fill(self, wait: Wait) -> bool:
-        def read() -> list[mq.pb.LogEntry]:
-            return self._blocking.poll(min(wait.left(), READ_SECONDS))
-
-        while not self._entries and not self._blocking._closed:
-            entries = await self._read.step(read, wait)
-            self._entries.extend(entries or ())
-            if not wait.left():
-                break
-        return bool(self._entries) and not self._blocking._closed
+        await self._runner.share_loop()
+        if not await self._reading.acquire(wait.left()):
+            return False
+        try:
+            return await self._blocking._fill(wait.left())
+        finally:
+            self._reading.release()
 
 
 class UsageRecorder(Handle[mq.UsageRecorder]):
@@ -165,8 +164,12 @@ class UsageRecorder(Handle[mq.UsageRecorder]):
 
     async def flush(self) -> None:
         """Returns when all that was recorded before is durable. An error loses nothing."""
-        await self._threads.wait(self, lambda _: self._blocking.flush(), Wait(None))
+        await self._runner.wait(self, lambda _: _in_thread(self._blocking.flush), Wait(None))
 
     async def close(self) -> None:
         """Takes no more calls, and flushes, even if the task is cancelled."""
-        await self._threads.finish(self._blocking.close)
+        await self._runner.finish(lambda: _in_thread(self._blocking.close))
+
+
+async def _in_thread(job: Callable[[], None]) -> None:
+    await result(in_thread("metering", job))

@@ -2,30 +2,32 @@
 
 from __future__ import annotations
 
-import asyncio
+import math
 from collections.abc import Callable
 from functools import partial
 
-from .. import _lock, _queue, _recipes
+from .. import _lock, _queue, _recipes, _tasks
+from .._signal import Promise
+from .._tasks import Slots
 from .._wait import Wait
 from ..errors import FlotillaError
 from ..proto import kv_pb2 as pb
 from ..records import Data
 from ._handles import Flag
-from ._threads import Handle, Resumable, Threads, enter, in_pool
+from ._runner import Handle, Runner, in_task
 
 
 class Lock(Handle[_lock.Lock]):
     """Used like `asyncio.Lock`: tasks can share it, any task can release it, and none re-enters."""
 
-    def __init__(self, threads: Threads, new: Callable[[], _lock.Lock]) -> None:
-        super().__init__(threads, new())
+    def __init__(self, runner: Runner, new: Callable[[], _lock.Lock]) -> None:
+        super().__init__(runner, new())
         # Each acquisition has its own blocking lock, because a cancelled one may still be running.
         self._new = new
-        self._local = asyncio.Lock()
+        self._local = Slots()
         self._held = False
 
-    holder = in_pool(_lock.Lock.holder)
+    holder = in_task(_lock.Lock.holder)
 
     async def __aenter__(self) -> Lock:
         await self.acquire()
@@ -55,16 +57,18 @@ class Lock(Handle[_lock.Lock]):
 
     async def acquire(self, *, timeout: float | None = None) -> bool:
         """Takes the lock. False after `timeout` seconds, or 0. A cancelled call holds nothing."""
-        wait, lock = Wait(timeout), self._new()
+        with self._runner.observe("acquire"):
+            return await self._acquire(Wait(timeout), self._new())
 
-        def undo(held: bool) -> None:
+    async def _acquire(self, wait: Wait, lock: _lock.Lock) -> bool:
+        async def undo(held: bool) -> None:
             if held:
-                lock.release()
+                await lock._release()
 
-        if not await enter(self._local, wait):
+        if not await self._local.acquire(wait.left()):
             return False
         try:
-            if await self._threads.wait(lock._key, lock._acquire, wait, undo):
+            if await self._runner.wait(lock._key, lock._acquire, wait, undo):
                 self._blocking, self._held = lock, True
             return self._held
         finally:
@@ -76,8 +80,10 @@ class Lock(Handle[_lock.Lock]):
         if not self._held:
             raise RuntimeError("cannot release a lock that is not held")
         self._held = False
+        self._blocking.lost.set()
         try:
-            await self._threads.finish(self._blocking.release)
+            with self._runner.observe("release"):
+                await self._runner.finish(self._blocking._release)
         finally:
             self._local.release()
 
@@ -85,31 +91,33 @@ class Lock(Handle[_lock.Lock]):
 class Election(Handle[_recipes.Election]):
     """Like `flotilla.Election`."""
 
-    leader = in_pool(_recipes.Election.leader)
+    leader = in_task(_recipes.Election.leader)
 
     def candidate(self, context: Data = b"", *, ttl: float = 10.0) -> Lock:
         """A candidate, which campaigns when you acquire it and resigns when you release it."""
         executor, name = self._blocking._executor, self._blocking._name
-        return Lock(
-            self._threads, lambda: _lock.Lock(executor, name, ttl, context, reentrant=False)
-        )
+        return Lock(self._runner, lambda: _lock.Lock(executor, name, ttl, context, reentrant=False))
 
     async def leader_after(
         self, token: int = 0, *, timeout: float | None = None
     ) -> _recipes.Leader | None:
         """Waits for a leader with a greater token. None after `timeout` seconds, which may be 0."""
         work = partial(self._blocking._leader_after, token)
-        return await self._threads.wait((self._blocking._key, token), work, Wait(timeout))
+        with self._runner.observe("leader_after"):
+            return await self._runner.wait((self._blocking._key, token), work, Wait(timeout))
 
 
 class Taken(Handle[_queue.Taken]):
     """Like `flotilla.Taken`. A task that is cancelled in its `async with` releases the item."""
 
+    _is_released = False
+
     async def __aenter__(self) -> Taken:
         return self
 
     async def __aexit__(self, raised: object, *_: object) -> None:
-        await self._threads.finish(lambda: self._blocking.__exit__(raised))
+        if not self._is_released:
+            await (self.acknowledge() if raised is None else self.release())
 
     @property
     def item(self) -> bytes:
@@ -123,44 +131,62 @@ class Taken(Handle[_queue.Taken]):
 
     async def acknowledge(self) -> bool:
         """Deletes the item. False if it was deleted before."""
-        return await self._threads.finish(self._blocking.acknowledge)
+        self._is_released = True
+        with self._runner.observe("acknowledge"):
+            return await self._runner.finish(self._blocking._acknowledge)
 
     async def release(self) -> None:
         """Lets the next consumer take the item."""
-        await self._threads.finish(self._blocking.release)
+        self._is_released = True
+        self._blocking.lost.set()
+        with self._runner.observe("release"):
+            await self._runner.finish(self._blocking._release)
 
 
 class Queue(Handle[_queue.Queue]):
     """Like `flotilla.Queue`. It has no `pop`, because a cancelled one would lose its item."""
 
-    push = in_pool(_queue.Queue.push)
+    push = in_task(_queue.Queue.push)
 
     async def take(self, *, ttl: float = 10.0, timeout: float | None = None) -> Taken | None:
         """Waits for the oldest item that nobody has taken. None after `timeout` seconds, or 0."""
 
-        def undo(taken: _queue.Taken | None) -> None:
+        async def undo(taken: _queue.Taken | None) -> None:
             if taken:
-                taken.release()
+                await taken._release()
 
         work = partial(self._blocking._take, ttl)
-        taken = await self._threads.wait(self._blocking._stem, work, Wait(timeout), undo)
-        return Taken(self._threads, taken) if taken else None
+        with self._runner.observe("take"):
+            taken = await self._runner.wait(self._blocking._stem, work, Wait(timeout), undo)
+        return Taken(self._runner, taken) if taken else None
 
 
-class Barrier:
+class Barrier(Handle[_recipes.Barrier]):
     """Like `flotilla.Barrier`. Each task needs its own."""
 
-    def __init__(self, blocking: _recipes.Barrier) -> None:
-        self._blocking = blocking
-        self._waiting: Resumable[bool] = Resumable()
+    _pending: Promise[bool] | None = None  # the wait of a cancelled task continues
 
     async def wait(self, *, timeout: float | None = None) -> bool:
         """Arrives, and returns whether all parties have arrived within `timeout` seconds.
 
         After a timeout or a cancellation the arrival still counts, and the next call continues.
         """
-        wait = Wait(timeout)
-        while not await self._waiting.step(lambda: self._blocking.wait(timeout=wait.left()), wait):
-            if not wait.left():
-                return False
-        return True
+        with self._runner.observe("wait"):
+            wait = Wait(timeout)
+            while not await self._step(wait):
+                if not wait.left():
+                    return False
+            return True
+
+    async def _step(self, wait: Wait) -> bool:
+        """The result of the earlier wait, or else of a new one."""
+        self._runner.check_open()
+        seconds = wait.left() if self._pending else math.inf
+        pending = self._pending or self._runner.spawn(self._blocking._wait(wait), wait)
+        self._pending = pending
+        await _tasks.wait(seconds, pending)
+        self._runner.check_open()
+        if not pending.is_set() or self._pending is not pending:
+            return False
+        self._pending = None
+        return pending.result()

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Generator
-from functools import partial, wraps
+from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from google.protobuf.message import Message
 
 from .. import _mq_calls
-from .._wait import Wait
-from ._threads import Handle, Resumable
+from ._runner import Handle, in_pool
 
 _R = TypeVar("_R", bound=Message)
 _P = ParamSpec("_P")
-
-READ_SECONDS = 5.0  # the thread of a cancelled read ends after this time
 
 
 class Stream(Generic[_R]):
@@ -29,7 +27,6 @@ class Stream(Generic[_R]):
         self._start = start
         self._turn = asyncio.Lock()
         self._blocking: _mq_calls.Stream[_R] | None = None
-        self._ready: Resumable[bool] = Resumable()
         self._closed = False
 
     def __await__(self) -> Generator[Any, None, Stream[_R]]:
@@ -47,8 +44,8 @@ class Stream(Generic[_R]):
 
     async def __anext__(self) -> _R:
         stream = await self._started()
-        while not await self._ready.step(partial(stream.wait, READ_SECONDS), Wait(None)):
-            pass
+        await asyncio.sleep(0)
+        await stream._wait(math.inf)
         if (response := next(stream, None)) is None:
             raise StopAsyncIteration
         return response
@@ -72,10 +69,10 @@ def streamed(
     method: Callable[Concatenate[Any, _P], _mq_calls.Stream[_R]],
 ) -> Callable[Concatenate[Handle[Any], _P], Stream[_R]]:
     """Makes a method of a `Handle` from a blocking method that opens a stream."""
+    start = in_pool(method)
 
     @wraps(method)
     def call(self: Handle[Any], /, *args: Any, **kwargs: Any) -> Stream[_R]:
-        work = partial(method, self._blocking, *args, **kwargs)
-        return Stream(lambda: self._threads.call(work, kwargs.get("timeout")))
+        return Stream(lambda: start(self, *args, **kwargs))
 
     return call

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
+from .._connectivity import ConnectionState, Listener
 from .._credentials import Credentials, FilePath
+from .._observer import Observer, observed
 from .._router import Router, split_addresses
 from ..errors import DeniedError, FlotillaError, UnknownOutcomeError
 from ..proto import mq_pb2 as pb
@@ -39,6 +41,7 @@ class MqClient(Methods):
         token_file: A file with the token. By default $FLOTILLA_TOKEN_FILE.
         tls_node_name: The name in the servers' certificates. By default $FLOTILLA_TLS_NODE_NAME,
             or node.flotilla.
+        observer: Gets a `CallReport` at the end of each call, in the caller's thread or task.
     """
 
     def __init__(
@@ -52,9 +55,11 @@ class MqClient(Methods):
         token: str | None = None,
         token_file: FilePath | None = None,
         tls_node_name: str | None = None,
+        observer: Observer | None = None,
     ) -> None:
         credentials = Credentials(tls_dir, tls_ca, token, token_file, tls_node_name)
-        super().__init__(Router(split_addresses(addresses), cluster_id, credentials), timeout)
+        router = Router(split_addresses(addresses), cluster_id, credentials)
+        super().__init__(router, timeout, observer)
 
     @classmethod
     def at(
@@ -68,6 +73,7 @@ class MqClient(Methods):
         token: str | None = None,
         token_file: FilePath | None = None,
         tls_node_name: str | None = None,
+        observer: Observer | None = None,
     ) -> MqClient:
         """Uses only these stores or mqgates, the first one first; by default of any cluster."""
         client = cls(
@@ -79,9 +85,14 @@ class MqClient(Methods):
             token=token,
             token_file=token_file,
             tls_node_name=tls_node_name,
+            observer=observer,
         )
         client._use_only(split_addresses(servers))
         return client
+
+    def _use_only(self, servers: Sequence[str]) -> None:
+        super()._use_only(servers)
+        self._router.is_fixed = True
 
     def __enter__(self) -> MqClient:
         return self
@@ -95,6 +106,17 @@ class MqClient(Methods):
         It raises if a recorder cannot report its last calls.
         """
         self._executor.close()
+
+    def connection_state(self) -> ConnectionState:
+        """Whether the cluster answers. It does not wait, and is "disconnected" at first."""
+        return self._router.connectivity.state()
+
+    def add_connection_listener(self, listener: Listener) -> Callable[[], None]:
+        """Calls `listener` with each new state, in order. Returns a function that removes it.
+
+        The listener has its own thread, so it may block and use the client.
+        """
+        return self._router.connectivity.listen(listener)
 
     def log_appender(self, log: str) -> LogAppender:
         """An appender of the log with this name. Nothing is sent yet."""
@@ -112,6 +134,7 @@ class MqClient(Methods):
         self._executor.adopt(recorder)
         return recorder
 
+    @observed
     def authorize(
         self,
         access_key: str,
@@ -144,6 +167,7 @@ class MqClient(Methods):
             raise DeniedError(f"{access_key!r} is denied: {decision.reason}")
         return decision
 
+    @observed
     def apply_user_changes(
         self, changes: Iterable[pb.UserChange], *, timeout: float | None = None
     ) -> None:

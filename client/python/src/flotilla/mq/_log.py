@@ -12,6 +12,10 @@ from collections.abc import Iterable
 from .. import _fork
 from .._deadline import Deadline
 from .._mq_calls import RESUMABLE, Stream
+from .._observer import observed
+from .._pool import in_thread
+from .._signal import Promise
+from .._tasks import block, may_block, wait
 from ..errors import FlotillaError, UnavailableError
 from ..proto import mq_pb2 as pb
 from ..proto.mq_pb2_methods import Methods
@@ -35,6 +39,7 @@ class LogAppender:
 
     def __init__(self, mq: Methods, log: str) -> None:
         self._mq = mq
+        self._executor = mq._executor
         self._log = log
         # Producer ids without an append in flight, with their last sequence.
         self._idle: deque[tuple[str, int]] = deque()
@@ -44,6 +49,7 @@ class LogAppender:
         # With the parent's producer id, the child's entries would be dropped as duplicates.
         self._idle.clear()
 
+    @observed
     def append(
         self, body: Data, *, topic: str = "", queue: int = 0, timeout: float | None = None
     ) -> int:
@@ -51,6 +57,7 @@ class LogAppender:
         entry = pb.LogEntry(body=to_bytes("body", body, 0, sys.maxsize), topic=topic, queue=queue)
         return self.append_batch([entry], timeout=timeout)
 
+    @observed
     def append_batch(self, entries: Iterable[pb.LogEntry], *, timeout: float | None = None) -> int:
         """Appends all entries or none, and returns the index of the first."""
         _fork.detect()
@@ -85,6 +92,7 @@ class LogReader:
         self._id = ""
         self._entries: deque[pb.LogEntry] = deque()
         self._pages: Stream[pb.LogPage] | None = None
+        self._opening: Promise[None] | None = None  # outlives a cancelled read
         self._heard = 0.0
         self._first_page = False
         self._breaks = 0
@@ -92,7 +100,7 @@ class LogReader:
         _fork.register(self)
 
     def _after_fork(self) -> None:
-        self._pages = None
+        self._pages = self._opening = None
 
     def __enter__(self) -> LogReader:
         return self
@@ -104,7 +112,7 @@ class LogReader:
         return self
 
     def __next__(self) -> pb.LogEntry:
-        if not self._fill(math.inf):
+        if not block(self._fill(math.inf)):
             raise StopIteration
         return self._entries.popleft()
 
@@ -119,21 +127,21 @@ class LogReader:
 
         Where it has to find a server first, that may take the client's timeout.
         """
-        if not self._fill(timeout):
+        if not block(self._fill(timeout)):
             return []
         entries, self._entries = list(self._entries), deque()
         return entries
 
-    def _fill(self, timeout: float) -> bool:
+    async def _fill(self, timeout: float) -> bool:
         _fork.detect()
         deadline = Deadline(timeout)
         while not self._closed and not self._entries:
-            if self._pages is None:
-                self._pages = self._open()
-                self._heard, self._first_page = time.monotonic(), True
+            if self._opening or self._pages is None:
+                if not await self._connect(deadline):
+                    return False
                 continue  # it may have been closed meanwhile
             try:
-                if not self._receive(self._pages, deadline):
+                if not await self._receive(self._pages, deadline):
                     return False
             except FlotillaError as error:
                 self._pages.close()
@@ -143,24 +151,39 @@ class LogReader:
                 if type(error) is not UnavailableError or self._breaks > _BREAKS_MAX:
                     self._breaks = 0
                     raise
-        if self._closed:
-            self.close()  # also a stream that was opened meanwhile
         return not self._closed
 
-    def _open(self) -> Stream[pb.LogPage]:
+    async def _connect(self, deadline: Deadline) -> bool:
+        """False if the time of a task is over first."""
+        if may_block():
+            self._open()
+            return True
+        opening = self._opening or in_thread("mq", self._open)
+        seconds = deadline.left() if self._opening else math.inf
+        self._opening = opening
+        await wait(seconds, opening)
+        if opening.is_set():
+            self._opening = None
+            opening.result()
+        return self._opening is None
+
+    def _open(self) -> None:
         before = RESUMABLE.set(True)
         try:
-            return self._mq.read_log(
+            self._pages = self._mq.read_log(
                 log=self._log, index=self._index, follow=self._follow, id=self._id
             )
         finally:
             RESUMABLE.reset(before)
+        self._heard, self._first_page = time.monotonic(), True
+        if self._closed:
+            self.close()  # also the stream that was opened meanwhile
 
-    def _receive(self, pages: Stream[pb.LogPage], deadline: Deadline) -> bool:
+    async def _receive(self, pages: Stream[pb.LogPage], deadline: Deadline) -> bool:
         """Takes a page or the end. False if the caller's time is over first."""
         silent_in = max(0.0, self._heard + _SILENCE_SECONDS - time.monotonic())
         left = deadline.left()
-        if not pages.wait(min(silent_in, left)):
+        if not await pages._wait(min(silent_in, left)):
             if left < silent_in:
                 return False
             raise UnavailableError("the server has stopped sending")

@@ -9,7 +9,7 @@ import threading
 from collections import Counter, deque
 
 from .. import _fork
-from ..errors import BusyError, FlotillaError, InvalidError
+from ..errors import BusyError, InvalidError
 from ..proto import mq_pb2 as pb
 from ..proto.mq_pb2_methods import Methods
 from ..records import check_number
@@ -122,5 +122,5 @@ class UsageRecorder:
         while not self._closed.wait(_FLUSH_SECONDS):
             try:
                 self.flush()
-            except FlotillaError as error:
+            except Exception as error:  # the reports stay, so the next flush repeats them
                 _logger.warning("metered calls are not reported yet: %s", error)

@@ -1,0 +1,65 @@
+"""Threads for work that blocks, such as the gRPC calls of tasks."""
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
+
+from ._signal import Promise
+
+_T = TypeVar("_T")
+
+IDLE_SECONDS = 1.0  # a thread without work exits after this time
+
+
+class Pool:
+    """Starts jobs in order. Unlike `ThreadPoolExecutor`, it shrinks and never delays an exit."""
+
+    def __init__(self, name: str, threads_max: int = 1) -> None:
+        self._name = f"flotilla-{name}"
+        self._threads_max = threads_max
+        self._jobs: deque[Callable[[], None]] = deque()
+        self._threads = 0
+        self._idle = 0
+        self._changed = threading.Condition()
+
+    def submit(self, job: Callable[[], _T]) -> Promise[_T]:
+        """Raises RuntimeError if the pool has no thread, and cannot start one."""
+        promise: Promise[_T] = Promise()
+        with self._changed:
+            if len(self._jobs) >= self._idle and self._threads < self._threads_max:
+                try:
+                    threading.Thread(target=self._run, name=self._name, daemon=True).start()
+                    self._threads += 1
+                except RuntimeError:
+                    if not self._threads:
+                        raise
+            self._jobs.append(partial(promise.fulfil, job))
+            self._changed.notify()
+        return promise
+
+    def _run(self) -> None:
+        while job := self._next():
+            job()
+            del job  # an idle thread must not keep a result, such as a stream, alive
+
+    def _next(self) -> Callable[[], None] | None:
+        with self._changed:
+            if not self._jobs:
+                self._idle += 1
+                self._changed.wait(IDLE_SECONDS)
+                self._idle -= 1
+            if self._jobs:
+                return self._jobs.popleft()
+            self._threads -= 1
+            return None
+
+
+def in_thread(name: str, job: Callable[[], _T]) -> Promise[_T]:
+    """Runs one job in a new thread."""
+    promise: Promise[_T] = Promise()
+    threading.Thread(
+        target=promise.fulfil, args=[job], name=f"flotilla-{name}", daemon=True
+    ).start()
+    return promise
