@@ -3,11 +3,16 @@
 import json
 import socketserver
 import sys
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
 
 import flotilla
 from flotilla import Client, Consistency, Record, TxnResult, op, prefix, when
+from flotilla.mq import MqClient, pb
 
 Row = tuple[str, str, int]
 Reply = tuple[int, list[Row]]
@@ -36,7 +41,11 @@ def committed(result: TxnResult) -> Reply:
 class Worker(socketserver.StreamRequestHandler):
     """Answers the requests of one connection."""
 
+    new_client: Callable[..., Client] = Client
+    new_mq_client: Callable[..., MqClient] = MqClient
     client: Client
+    mq: MqClient
+    error = ""
     timeouts: dict[str, float]
     session: flotilla.Session
     taken: flotilla.Taken
@@ -51,12 +60,15 @@ class Worker(socketserver.StreamRequestHandler):
             try:
                 reply = getattr(self, method)(*arguments)
             except flotilla.FlotillaError as error:
+                self.error = str(error)
                 outcome = next(name for kind, name in OUTCOMES.items() if isinstance(error, kind))
             self.wfile.write(json.dumps([outcome, *reply]).encode() + b"\n")
 
     def setup(self) -> None:
         super().setup()
         self.opened = ExitStack()
+        self.reports: deque[flotilla.CallReport] = deque(maxlen=1000)
+        self.recorded_states: list[str] = []
 
     def finish(self) -> None:
         if self.watcher:
@@ -67,8 +79,16 @@ class Worker(socketserver.StreamRequestHandler):
         self.opened.close()
         super().finish()
 
-    def connect(self, addresses: str, timeout: float) -> Reply:
-        self.client = self.opened.enter_context(Client(addresses, timeout=timeout))
+    def connect(
+        self, addresses: str, timeout: float, security: dict[str, str] | None = None
+    ) -> Reply:
+        settings: dict[str, Any] = {"timeout": timeout, "observer": self.reports.append}
+        if security and "cert" in security:
+            settings["tls_dir"] = Path(security["cert"]).parent
+        elif security:
+            settings |= {"tls_ca": security["ca"], "token": security.get("token")}
+        self.client = self.opened.enter_context(self.new_client(addresses, **settings))
+        self.mq = self.opened.enter_context(self.new_mq_client(addresses, **settings))
         return 0, []
 
     def get(self, key: str, consistency: Consistency) -> Reply:
@@ -172,15 +192,67 @@ class Worker(socketserver.StreamRequestHandler):
             for each in events
         ]
 
+    def last_error(self) -> Reply:
+        return 0, [("", self.error, 0)]
 
-def main(addresses: str, *seconds: str) -> None:
-    Worker.timeouts = dict(zip(("request", "lease", "poll"), map(float, seconds), strict=True))
-    Worker.client = Client(addresses, timeout=Worker.timeouts["request"])
+    def chains(self, start: str, count: int) -> Reply:
+        def chain(number: int) -> None:
+            self.client.get(f"{start}{number}")
+            self.client.put(f"{start}{number}", "x")
+
+        with ThreadPoolExecutor(16) as pool:
+            return len(list(pool.map(chain, range(count)))), []
+
+    def abandon_lost(self) -> Reply:
+        self.await_lost(0.01)
+        return 0, []
+
+    def await_lost(self, wait: float) -> Reply:
+        assert self.lock
+        return int(self.lock.lost.wait(wait)), []
+
+    def connection_state(self) -> Reply:
+        return 0, [("", self.client.connection_state(), 0)]
+
+    def listen(self, key: str | None = None) -> Reply:
+        def listener(state: str) -> None:
+            if key and state == "connected":
+                self.client.put(key, "x")
+            self.record_state(state)
+
+        self.opened.callback(self.client.add_connection_listener(listener))
+        return 0, []
+
+    def record_state(self, state: str) -> None:
+        self.recorded_states.append(state)
+        raise RuntimeError("this listener always fails")
+
+    def states(self) -> Reply:
+        return 0, [("", state, 0) for state in self.recorded_states]
+
+    def observed(self) -> Reply:
+        calls = [self.reports.popleft() for _ in range(len(self.reports))]
+        microseconds = round(sum(call.duration for call in calls) * 1e6)
+        return microseconds, [(call.operation, call.outcome, call.attempts) for call in calls]
+
+    def mq_create_topic(self, cluster: str, topic: str) -> Reply:
+        config = pb.TopicConfig(read_queues=1, write_queues=1)
+        self.mq.put_topic(cluster=cluster, name=topic, config=config)
+        return 0, []
+
+    def mq_topics(self, cluster: str) -> Reply:
+        pages = self.mq.list_configs(cluster=cluster, kind="topic")
+        return 0, [(config.name, "", 0) for page in pages for config in page.configs]
+
+
+def main(worker: type[Worker], addresses: str, *seconds: str) -> None:
+    worker.timeouts = dict(zip(("request", "lease", "poll"), map(float, seconds), strict=True))
+    worker.client = worker.new_client(addresses, timeout=worker.timeouts["request"])
     socketserver.ThreadingTCPServer.request_queue_size = 64
-    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Worker) as server:
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), worker) as server:
         print(server.server_address[1], flush=True)
         server.serve_forever()
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main(Worker, *sys.argv[1:])

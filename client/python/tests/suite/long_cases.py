@@ -2,9 +2,9 @@
 
 import time
 
-from cluster import Cluster, until, write
+from cluster import PATIENCE, Cluster, until, write
 
-from flotilla import Client
+from flotilla import Client, prefix
 
 from .workers import Row, Worker
 
@@ -54,3 +54,20 @@ def test_a_watcher_that_never_reads_has_bounded_memory(
 
     for pair in zip(workers, before, strict=True):
         check(*pair)
+
+
+def test_a_lock_whose_release_has_failed_is_not_renewed(
+    workers: list[Worker], key: str, kv: Client, cluster: Cluster
+) -> None:
+    def acquire(worker: Worker) -> None:
+        worker.connect(cluster.placement, 1.5)
+        until(lambda: worker.attempt("acquire", key + worker.language, PATIENCE, 6).outcome == "ok")
+
+    for worker in workers:
+        acquire(worker)
+    with cluster.killed(*cluster.stores):
+        for worker in workers:
+            worker.send("release")
+        for worker in workers:
+            assert worker.receive().outcome != "ok", worker.language
+    until(lambda: not list(kv.scan(prefix(key))))

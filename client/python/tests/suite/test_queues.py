@@ -10,7 +10,8 @@ from flotilla import Client, prefix
 
 from .workers import LANGUAGES, NewWorker, Row, Worker
 
-WITH_QUEUES = [language for language in LANGUAGES if language in ("python", "rust")]
+WITH_QUEUES = [language for language in LANGUAGES if language in ("python", "asyncio", "rust")]
+WITH_POP = [language for language in WITH_QUEUES if language != "asyncio"]
 
 
 @pytest.mark.parametrize("language", WITH_QUEUES)
@@ -52,7 +53,7 @@ def test_each_item_goes_to_one_consumer(new_worker: NewWorker, key: str, kv: Cli
 def test_a_pop_waits_through_an_outage(
     new_worker: NewWorker, key: str, kv: Client, cluster: Cluster
 ) -> None:
-    workers = [new_worker(language) for language in WITH_QUEUES]
+    workers = [new_worker(language) for language in WITH_POP]
     for worker in workers:
         worker.connect(cluster.placement, 3)
         kv.queue(key).push("item")

@@ -31,10 +31,14 @@ def test_a_lock_has_one_holder(new_worker: NewWorker, key: str) -> None:
     assert tokens == sorted(set(tokens))
 
 
-def test_waiters_get_a_lock_in_order(new_worker: NewWorker, key: str, kv: Client) -> None:
+def test_waiters_get_a_lock_in_order(
+    new_worker: NewWorker, key: str, kv: Client, cluster: Cluster
+) -> None:
     workers = [new_worker(language) for language in LANGUAGES * 2]
     with kv.lock(key, ttl=PATIENCE):
         for count, worker in enumerate(workers, 1):
+            if worker.language == "asyncio":  # the tasks of one client share a place in the queue
+                worker("connect", cluster.placement, PATIENCE)
             worker.send("acquire", key)
             await_waiters(kv, key, count)
     for worker in workers:

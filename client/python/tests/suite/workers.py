@@ -22,6 +22,7 @@ def _java() -> list[str]:
 
 COMMANDS: dict[str, Callable[[], list[str]]] = {
     "python": lambda: [sys.executable, str(Path(__file__).with_name("driver.py"))],
+    "asyncio": lambda: [sys.executable, "-m", "suite.aio_driver"],
     "rust": lambda: [program("examples/suite_driver")],
     "java": _java,
 }
@@ -101,6 +102,9 @@ class Worker:
         rows = self("get", key, "linearizable").rows
         return rows[0].value if rows else None
 
+    def state(self) -> str:
+        return self("connection_state").rows[0].value
+
     def events(self, count: int) -> list[Row]:
         """Polls until at least `count` events have arrived."""
         events: list[Row] = []
@@ -125,7 +129,9 @@ NewWorker = Callable[[str], Worker]
 def driver(language: str, addresses: str) -> Iterator[Driver]:
     """Runs a driver."""
     command = [*COMMANDS[language](), addresses, *map(str, (PATIENCE, LEASE, POLL))]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, cwd=Path(__file__).parents[1]
+    ) as process:
         try:
             assert process.stdout
             port = process.stdout.readline()
