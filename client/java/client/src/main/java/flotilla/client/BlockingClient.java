@@ -239,7 +239,10 @@ public final class BlockingClient {
         return await(client.cache(keys));
     }
 
-    /** Loads a range into memory, and keeps it current. The listener gets the first records, and then each change. */
+    /**
+     * Loads a range into memory, and keeps it current. The listener gets the first records, and then the changes.
+     * If it is 16 MiB behind, or the cache must load the range again, it gets only the last change of each key.
+     */
     public Cache cache(KeyRange keys, WatchListener listener) {
         return await(client.cache(keys, listener));
     }

@@ -3,6 +3,7 @@ package flotilla.client;
 import com.google.protobuf.ByteString;
 import flotilla.client.internal.Futures;
 import flotilla.client.internal.Invocation;
+import flotilla.client.internal.KeyTree;
 import flotilla.client.internal.Limits;
 import flotilla.client.internal.Loop;
 import flotilla.client.internal.Snapshots;
@@ -17,10 +18,8 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
-import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
-import java.util.function.Supplier;
 import java.util.stream.Collectors;
 
 /**
@@ -35,8 +34,8 @@ public final class Cache implements AutoCloseable {
     private final Span keys;
     private final CacheEvents unseen;
     private final Consumer<FlotillaException> otherClusterHandler = this::onOtherCluster;
-    /** Guarded by itself. A reader sees all changes of a revision, or none. */
-    private final Map<ByteString, KeyValue> records = new TreeMap<>(Span.ORDER);
+    /** Only the loop replaces it. A reader sees all changes of a revision, or none. */
+    private volatile KeyTree<KeyValue> records = new KeyTree<>();
     private volatile FlotillaException failure;
     private volatile long currentAt;
     private Watcher watcher;
@@ -50,7 +49,7 @@ public final class Cache implements AutoCloseable {
 
     /** The key's record. Throws if the cache has failed for good, for example with {@link DeniedException}. */
     public Optional<KeyValue> get(byte[] key) {
-        return view(() -> Optional.ofNullable(records.get(ByteString.copyFrom(key))));
+        return Optional.ofNullable(view().get(ByteString.copyFrom(key)));
     }
 
     /** The key's record. Throws if the cache has failed for good, for example with {@link DeniedException}. */
@@ -60,7 +59,9 @@ public final class Cache implements AutoCloseable {
 
     /** All records, in key order. */
     public List<KeyValue> records() {
-        return view(() -> new ArrayList<>(records.values()));
+        List<KeyValue> all = new ArrayList<>();
+        view().forEach((key, record) -> all.add(record));
+        return all;
     }
 
     /** The time since the cache was last known to be current. It stays below a second while the stores serve its range. */
@@ -75,13 +76,11 @@ public final class Cache implements AutoCloseable {
         client.core.end(this::stop);
     }
 
-    private <T> T view(Supplier<T> read) {
+    private KeyTree<KeyValue> view() {
         if (failure != null) {
             throw Futures.forCaller(failure);
         }
-        synchronized (records) {
-            return read.get();
-        }
+        return records;
     }
 
     CompletableFuture<Cache> start(Invocation call) {
@@ -123,7 +122,8 @@ public final class Cache implements AutoCloseable {
     }
 
     private List<Event> differences(List<KvOuterClass.Record> loaded, Token token) {
-        Map<ByteString, KeyValue> gone = view(() -> new LinkedHashMap<>(records));
+        Map<ByteString, KeyValue> gone = new LinkedHashMap<>();
+        records.forEach(gone::put);
         List<Event> events = new ArrayList<>();
         for (KvOuterClass.Record record : loaded) {
             KeyValue old = gone.remove(record.getKey());
@@ -144,12 +144,15 @@ public final class Cache implements AutoCloseable {
             .values().forEach(this::apply);
     }
 
-    /** A listener that reads the cache waits for the monitor, and so finds its events applied. */
+    /** A listener that reads the cache finds its events applied. */
     private void apply(List<Event> events) {
-        synchronized (records) {
-            unseen.add(new ArrayList<>(events), records::containsKey);
-            events.forEach(event -> records.compute(event.wire.getKey(), (key, old) -> event.record().orElse(null)));
+        KeyTree<KeyValue> before = records;
+        KeyTree<KeyValue> after = before;
+        for (Event event : events) {
+            after = after.with(event.wire.getKey(), event.record().orElse(null));
         }
+        records = after;
+        unseen.add(events, key -> before.get(key) != null);
     }
 
     private CompletableFuture<Void> reload() {
@@ -161,7 +164,11 @@ public final class Cache implements AutoCloseable {
     private void fail(Throwable error) {
         if (!stopped && !client.core.isClosing()) {
             failure = Futures.asClientError(error);
-            unseen.tell(listener -> listener.onError(failure));
+            if (unseen.hasListener()) {
+                unseen.tell(listener -> listener.onError(failure));
+            } else {
+                client.core.reportEnd("a cache has stopped, and its reads fail from now on", failure);
+            }
             stopFollowing();
         }
     }

@@ -38,9 +38,13 @@ final class CacheEvents {
         serial = new Serial(callbacks);
     }
 
+    boolean hasListener() {
+        return listener != NO_LISTENER;
+    }
+
     /** {@code existed} tells whether the cache had a key before these events. */
     synchronized void add(List<Event> events, Predicate<ByteString> existed) {
-        if (listener == NO_LISTENER || events.isEmpty()) {
+        if (!hasListener() || events.isEmpty()) {
             return;
         }
         if (merged == null && queuedBytes <= QUEUED_BYTES_MAX) {

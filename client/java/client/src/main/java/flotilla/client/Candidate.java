@@ -123,6 +123,6 @@ public final class Candidate implements AutoCloseable {
                 resign();
             }
             listening = null;
-        }, core.notices);
+        }, core.roles);
     }
 }

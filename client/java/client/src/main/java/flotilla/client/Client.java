@@ -320,7 +320,10 @@ public final class Client implements AutoCloseable {
         return cache(keys, CacheEvents.NO_LISTENER);
     }
 
-    /** Loads a range into memory, and keeps it current. The listener gets the first records, and then each change. */
+    /**
+     * Loads a range into memory, and keeps it current. The listener gets the first records, and then the changes.
+     * If it is 16 MiB behind, or the cache must load the range again, it gets only the last change of each key.
+     */
     public CompletableFuture<Cache> cache(KeyRange keys, WatchListener listener) {
         return core.open("cache", new Cache(this, keys.span, listener)::start, Cache::stop);
     }

@@ -3,6 +3,7 @@ package flotilla.client;
 import com.google.protobuf.ByteString;
 import flotilla.client.internal.Limits;
 import flotilla.client.internal.Loop;
+import flotilla.client.internal.Reply;
 import java.time.Duration;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
@@ -73,7 +74,10 @@ public final class Lock {
     }
 
     private <T> CompletableFuture<T> contend(Contender contender, CompletableFuture<T> reply) {
-        reply.whenComplete((value, error) -> client.core.loop.execute(contender::stop));
+        Reply.handle(reply, (value, error) -> {
+            client.core.loop.execute(contender::stop);
+            return null;
+        });
         return reply;
     }
 }

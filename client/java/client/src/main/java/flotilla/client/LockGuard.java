@@ -53,6 +53,7 @@ public final class LockGuard implements AutoCloseable {
     /**
      * Completes when the lock is released, when its record is removed, or shortly before its lease can end.
      * Each caller gets its own future, so cancelling one or giving it a timeout affects no other.
+     * For polling, {@link #isHeld} is much cheaper.
      */
     public CompletableFuture<Void> lost() {
         return lostForUsers.future();

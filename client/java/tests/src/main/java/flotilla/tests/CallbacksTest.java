@@ -9,18 +9,25 @@ import flotilla.client.Cache;
 import flotilla.client.Client;
 import flotilla.client.ClientBuilder;
 import flotilla.client.KeyRange;
+import flotilla.client.LeaderListener;
 import flotilla.client.Lock;
 import flotilla.client.LockGuard;
 import flotilla.client.UnavailableException;
 import flotilla.client.Watch;
 import flotilla.client.internal.Callbacks;
+import flotilla.client.internal.Core;
 import flotilla.client.internal.Futures;
 import flotilla.client.internal.Limits;
 import flotilla.client.internal.Loop;
+import flotilla.client.internal.Reply;
 import flotilla.client.internal.Serial;
+import flotilla.client.mq.Broker;
+import flotilla.client.mq.Member;
 import flotilla.client.mq.MqClient;
+import flotilla.client.mq.Role;
 import flotilla.kv.v1.KvGrpc;
 import flotilla.kv.v1.KvOuterClass.RoutesRequest;
+import java.lang.ref.WeakReference;
 import java.time.Duration;
 import java.util.Arrays;
 import java.util.Collections;
@@ -32,6 +39,7 @@ import java.util.concurrent.Executor;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.RejectedExecutionException;
+import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Supplier;
@@ -172,10 +180,109 @@ class CallbacksTest {
         guard.lost().cancel(true);
         guard.lost().complete(null);
         assertTrue(guard.isHeld() && !told.isDone() && !guard.lost().isDone());
-        assertTrue(Stream.generate(guard::lost).limit(10_000).distinct().count() < 2_000, "polling needs memory");
         CompletableFuture<Void> release = guard.release();
         assertFalse(guard.isHeld());
         assertFalse(await(told));
         await(release);
+    }
+
+    @Test
+    void pollingSharesNoFutureAndKeepsOnlyThoseInUse() throws Exception {
+        LockGuard guard = cluster.client.lock("callbacks/polled").lease(Processes.PATIENCE).acquire().join();
+        CompletableFuture<Void> kept = guard.lost();
+        List<CompletableFuture<Void>> usedLate = Arrays.asList(guard.lost(), guard.lost());
+        WeakReference<Object> dropped = new WeakReference<>(guard.lost());
+        Processes.until(() -> {
+            assertEquals(5_000, Stream.generate(guard::lost).limit(5_000).distinct().count());
+            System.gc();
+            return dropped.get() == null;
+        });
+        CompletableFuture<?> told = CompletableFuture.allOf(usedLate.get(0), usedLate.get(1).thenRun(() -> { }));
+        Collections.fill(usedLate, null);
+        // Together these futures are larger than the heap.
+        assertFalse(Stream.generate(guard::lost).limit(1_500_000).anyMatch(CompletableFuture::isDone));
+        System.gc();
+        guard.close();
+        await(told);
+        await(kept);
+    }
+
+    @Test
+    void aWaitingThreadLeavesTheCallbacksToTheExecutor() throws Exception {
+        oneThread.execute(unblocked::join);
+        try (Client client = cluster.builder().executor(oneThread).connect()) {
+            List<CompletableFuture<?>> calls = Arrays.asList(
+                client.get("a"), Reply.map(client.get("a"), found -> 1), client.lock("callbacks/awaited").acquire());
+            CompletableFuture<List<String>> threads =
+                Futures.each(calls, call -> call.thenApply(result -> Thread.currentThread().getName()));
+            for (CompletableFuture<?> call : calls) {
+                assertEquals(await(call), call.getNow(null));
+                assertTrue(call.isDone() && !call.cancel(false) && !call.complete(null));
+            }
+            unblocked.complete(null);
+            assertEquals(Collections.nCopies(3, "user"), await(threads));
+        }
+    }
+
+    @Test
+    void theResultsOfLocksAreNotHeldBack() throws Exception {
+        try (Client client = cluster.builder().pendingBytesMax(4_096).connect()) {
+            Supplier<CompletableFuture<Throwable>> large = unanswered(client.withTimeout(Duration.ofDays(1)));
+            inCallback(client, () -> Futures.map(Collections.nCopies(20, large), Supplier::get));
+            await(client.lock("callbacks/control").lease(Processes.PATIENCE).acquire()
+                .thenCompose(guard -> guard.renew().thenCompose(renewed -> guard.release())));
+        }
+    }
+
+    @Test
+    void aLongTermSilencesNoLossAndAnIpAddressNeedsNoThread() throws Exception {
+        try (Client client = cluster.builder().connect()) {
+            Callbacks notices = Internals.field(client, "core", Core.class).notices;
+            ThreadPoolExecutor pool = Internals.field(notices, "pool", ThreadPoolExecutor.class);
+            pool.setMaximumPoolSize(1);
+            Processes.until(() -> pool.getPoolSize() == 1);
+            CompletableFuture<Void> leading = new CompletableFuture<>();
+            client.election("callbacks/term").campaign("a", Processes.PATIENCE, new LeaderListener() {
+                @Override
+                public void onLeaderStart(long token) {
+                    leading.complete(null);
+                    unblocked.join();
+                }
+
+                @Override
+                public void onLeaderStop() {
+                }
+            });
+            await(leading);
+            LockGuard guard = await(client.lock("callbacks/beside").lease(Processes.PATIENCE).acquire());
+            CompletableFuture<Void> told = guard.lost().thenRun(() -> { });
+            guard.close();
+            await(told);
+
+            notices.execute(unblocked::join);
+            await(client.mq(cluster.processes.address(0))
+                .call(KvGrpc.getRoutesMethod(), RoutesRequest.getDefaultInstance()));
+        }
+    }
+
+    @Test
+    void theCallsOfTakeRoleWaitAtTheLimit() throws Exception {
+        try (Client client = cluster.builder().pendingBytesMax(2_048).connect()) {
+            CompletableFuture<Throwable> second = new CompletableFuture<>();
+            Member.builder("callbacks", "a", "a:1").timeout(Processes.PATIENCE)
+                .join(client, Futures.map(Arrays.asList(0, 1, 2), cluster.processes::address), new Broker() {
+                    @Override
+                    public LogEnd logEnd() {
+                        return new LogEnd(0, 0);
+                    }
+
+                    @Override
+                    public void takeRole(Role role) {
+                        unanswered(client.withTimeout(Duration.ofDays(1))).get();
+                        second.complete(unanswered(client.withTimeout(Duration.ofMillis(20))).get().join());
+                    }
+                }).join();
+            assertEquals(BusyException.class, await(second).getClass());
+        }
     }
 }

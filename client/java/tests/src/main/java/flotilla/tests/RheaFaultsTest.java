@@ -5,10 +5,12 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.alipay.sofa.jraft.rhea.util.concurrent.DistributedLock;
+import flotilla.client.CallEvent;
 import flotilla.client.ConnectionState;
 import flotilla.client.internal.Futures;
 import flotilla.client.internal.Limits;
 import flotilla.rheakv.FlotillaRheaKVStore;
+import java.time.Duration;
 import java.util.Arrays;
 import java.util.Collections;
 import java.util.List;
@@ -87,5 +89,35 @@ class RheaFaultsTest {
         store.bPut("adapter/text#seq", Limits.utf8("text"));
         Throwable error = assertThrows(Exception.class, () -> store.bGetSequence("adapter/text", 1));
         assertTrue(Arrays.toString(error.getStackTrace()).contains(getClass().getName()));
+    }
+
+    @Test
+    void anOutageIsReportedAndItsFailedUnlockFreesTheLock() throws Exception {
+        List<CallEvent> calls = new CopyOnWriteArrayList<>();
+        List<ConnectionState> states = new CopyOnWriteArrayList<>();
+        FlotillaRheaKVStore holder =
+            new FlotillaRheaKVStore(builder -> builder.timeout(Duration.ofSeconds(5)).observer(calls::add));
+        holder.init(RheaNode.options(cluster.address(Cluster.STORES), 1));
+        try {
+            DistributedLock<byte[]> lock = holder.getDistributedLock("adapter/outage", 12, TimeUnit.SECONDS, oneThread);
+            assertTrue(lock.tryLock() && lock.tryLock());
+            holder.client().onConnectionState(states::add);
+            cluster.cutClients(true);
+            cluster.relays.forEach(relay -> relay.losesAnswers = true);
+            try {
+                new FutureTask<>(lock::unlock, null).run();
+                assertThrows(Exception.class, lock::unlock);
+                Processes.until(() -> states.contains(ConnectionState.DISCONNECTED));
+            } finally {
+                cluster.cutClients(false);
+                cluster.relays.forEach(relay -> relay.losesAnswers = false);
+            }
+            assertTrue(calls.stream().anyMatch(call -> call.operation().equals("release") && !call.outcome().equals("ok")));
+            Processes.until(() -> states.get(states.size() - 1) == ConnectionState.CONNECTED);
+            Processes.until(() -> !store.bContainsKey("adapter/outage#lock"));
+        } finally {
+            holder.shutdown();
+        }
+        Processes.until(() -> states.contains(ConnectionState.CLOSED));
     }
 }

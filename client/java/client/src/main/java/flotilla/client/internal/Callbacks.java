@@ -54,6 +54,16 @@ public final class Callbacks implements Executor {
         runAs(null, task);
     }
 
+    /** Runs a callback on a thread that may be an application's, and leaves no mark on that thread. */
+    static void runAsCallback(Runnable task) {
+        Boolean outer = IN_CALLBACK.get();
+        try {
+            runAs(true, task);
+        } finally {
+            IN_CALLBACK.set(outer);
+        }
+    }
+
     private static void runAs(Boolean inCallback, Runnable task) {
         boolean outer = isInCallback();
         IN_CALLBACK.set(inCallback);

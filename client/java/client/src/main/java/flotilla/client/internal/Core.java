@@ -46,6 +46,8 @@ public final class Core {
     /** For what must not wait behind callbacks: losses, changes of state, and the client's own blocking work. */
     public final Callbacks notices =
         new Callbacks(loop, Integer.MAX_VALUE, new DefaultThreadFactory("flotilla-notice", true));
+    /** For the callbacks of leaders and brokers, which may work for a whole term. */
+    public final Callbacks roles = new Callbacks(loop, Integer.MAX_VALUE, new DefaultThreadFactory("flotilla-role", true));
     public final Router router;
     public final Connection connection = new Connection(this);
 
@@ -108,7 +110,7 @@ public final class Core {
             Thread.currentThread().interrupt();
             return reject(call, new NotAppliedException("the thread was interrupted, and the call was not sent"));
         }
-        return run(call, operation);
+        return run(call, operation, admission::schedule);
     }
 
     /** A call that only reads. It drops a large answer while too many wait for a callback thread. */
@@ -122,13 +124,13 @@ public final class Core {
 
     /** Runs a call that must not wait behind pending calls, such as a release. Without a name it is not observed. */
     public <T> CompletableFuture<T> control(String name, Operation<T> operation) {
-        return run(observation.begin(name, Loop.NEVER), operation);
+        return run(observation.begin(name, Loop.NEVER), operation, callbacks);
     }
 
     /** Opens something for a user. If the user has given up meanwhile, {@code discard} closes it on the loop. */
     public <T> CompletableFuture<T> open(String name, Operation<T> operation, Consumer<T> discard) {
-        Reply<T> reply = run(observation.begin(name, Loop.NEVER), operation);
-        reply.whenComplete((taken, error) -> reply.source.thenAccept(opened -> {
+        Reply<T> reply = run(observation.begin(name, Loop.NEVER), operation, callbacks);
+        Reply.handle(reply, (taken, error) -> reply.source.thenAccept(opened -> {
             if (opened != null && opened != taken) {
                 loop.execute(() -> discard.accept(opened));
             }
@@ -136,40 +138,43 @@ public final class Core {
         return reply;
     }
 
-    private <T> Reply<T> run(Invocation call, Operation<T> operation) {
-        Reply<T> reply = replyTo(call);
+    private <T> Reply<T> run(Invocation call, Operation<T> operation, Executor delivery) {
+        Reply<T> reply = replyTo(call, delivery);
         boolean taken = loop.offer(() -> {
             call.onAttempt(1);
             connection.runningCalls++;
             Futures.start(() -> operation.start(call)).whenComplete((value, error) -> {
                 connection.runningCalls--;
-                if (finish(call, reply, value, error == null ? null : connection.explain(Futures.cause(error)))) {
-                    admission.schedule(reply::deliver);
-                }
+                finish(call, reply, value, error == null ? null : connection.explain(Futures.cause(error)));
             });
         });
         return taken ? reply : reject(call, Loop.closedError());
     }
 
     private <T> Reply<T> reject(Invocation call, FlotillaException error) {
-        Reply<T> reply = replyTo(call);
+        Reply<T> reply = replyTo(call, Runnable::run);
         finish(call, reply, null, error);
-        reply.deliver();
         return reply;
     }
 
-    private <T> Reply<T> replyTo(Invocation call) {
-        return new Reply<>(() -> {
-            admission.onDelivery(call);
-            observation.report(call);
-        });
+    private <T> Reply<T> replyTo(Invocation call, Executor delivery) {
+        return new Reply<T>(delivery) {
+            @Override
+            void onResult() {
+                observation.report(call);
+            }
+
+            @Override
+            void onDelivery() {
+                admission.onDelivery(call);
+            }
+        };
     }
 
-    /** Returns whether the reply needs a callback thread. */
-    private <T> boolean finish(Invocation call, Reply<T> reply, T value, Throwable error) {
+    private <T> void finish(Invocation call, Reply<T> reply, T value, Throwable error) {
         admission.onEnd(call);
         observation.end(call, reply.isCancelled() ? new CancellationException() : error);
-        return reply.resolve(value, error);
+        reply.resolve(value, error);
     }
 
     /** Logs the unexpected end of a background task. The end of the client is expected. */
@@ -222,6 +227,7 @@ public final class Core {
         });
         callbackThreads.close();
         notices.close();
+        roles.close();
         loop.thread.parent().shutdownGracefully(50, EXIT_MS, TimeUnit.MILLISECONDS);
     }
 }

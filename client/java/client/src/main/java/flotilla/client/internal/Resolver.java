@@ -2,6 +2,7 @@ package flotilla.client.internal;
 
 import com.google.common.base.Ascii;
 import com.google.common.net.HostAndPort;
+import com.google.common.net.InetAddresses;
 import io.grpc.EquivalentAddressGroup;
 import io.grpc.NameResolver;
 import io.grpc.NameResolverProvider;
@@ -66,6 +67,10 @@ final class Resolver extends NameResolver {
             return;
         }
         resolving = true;
+        if (InetAddresses.isInetAddress(address.getHost())) {
+            report(resolve());
+            return;
+        }
         try {
             channel.getOffloadExecutor().execute(() -> report(resolve()));
         } catch (RuntimeException | OutOfMemoryError noThread) {

@@ -27,6 +27,8 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
     private static final long SILENCE_MS = 4_000;
 
     long heardAt = Loop.now();
+    /** Counts the messages whose updates are applied. */
+    long messages;
     boolean closed;
     final Store store;
     private final long openedAt = Loop.now();
@@ -35,7 +37,6 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
     private final ClientCall<WatchRequest, WatchResponse> wire;
     private final Map<Long, Watcher.Subscription> subscriptions = new HashMap<>();
     private long lastId;
-    private long messages;
 
     WatchStream(Core core, Store store) {
         this.core = core;
@@ -63,15 +64,15 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
     public void onMessage(WatchResponse response) {
         heardAt = Loop.now();
         core.connection.onAnswer();
-        if (++messages == HEALTHY_MESSAGES) {
-            store.silentWatches = 0;
-        }
         wire.request(1);
         for (WatchUpdate update : response.getUpdatesList()) {
             Watcher.Subscription subscription = subscriptions.get(update.getId());
             if (subscription != null) {
                 subscription.onUpdate(update);
             }
+        }
+        if (++messages == HEALTHY_MESSAGES) {
+            store.silentWatches = 0;
         }
     }
 

@@ -81,7 +81,7 @@ public final class Watcher implements Core.Resource {
         long oldest = Loop.NEVER;
         for (Span rest = token.keys; rest != null;) {
             Subscription part = subscriptions.get(rest.start);
-            if (part == null || !part.confirmed) {
+            if (part == null || part.stream.messages <= part.confirmation) {
                 return 0;
             }
             oldest = Math.min(oldest, part.stream.heardAt);
@@ -196,7 +196,8 @@ public final class Watcher implements Core.Resource {
         private final Span keys;
         private final WatchStream stream;
         private final long id;
-        private boolean confirmed;
+        /** The number of the stream's message that has confirmed it. The missed changes come after the confirmation. */
+        private long confirmation = Long.MAX_VALUE;
 
         Subscription(Route route, Span keys, WatchStream stream) {
             this.route = route;
@@ -219,7 +220,7 @@ public final class Watcher implements Core.Resource {
                 Math.max(update.getRevision(), events == 0 ? 0 : update.getEvents(events - 1).getModRevision()));
             guarded(() -> sink.accept(keys, update));
             if (!update.hasError()) {
-                confirmed = true;
+                confirmation = Math.min(confirmation, stream.messages + 1);
                 refusals.remove(route);
                 keys.of(gaps).clear();
                 epochRefusals = 0;

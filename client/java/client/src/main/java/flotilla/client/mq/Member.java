@@ -4,6 +4,7 @@ import com.google.protobuf.Message;
 import flotilla.client.FencedException;
 import flotilla.client.NotFoundException;
 import flotilla.client.UnknownOutcomeException;
+import flotilla.client.internal.Callbacks;
 import flotilla.client.internal.Core;
 import flotilla.client.internal.Futures;
 import flotilla.client.internal.Invocation;
@@ -192,7 +193,8 @@ public final class Member implements AutoCloseable {
         Role role = tracker.nextRole(now);
         if (role != null) {
             passingRole = true;
-            CompletableFuture.runAsync(() -> broker.takeRole(role), core.notices).whenCompleteAsync((done, error) -> {
+            Runnable takeRole = () -> Callbacks.runAsApplication(() -> broker.takeRole(role));
+            CompletableFuture.runAsync(takeRole, core.roles).whenCompleteAsync((done, error) -> {
                 passingRole = false;
                 if (error == null) {
                     tracker.take(role);
