@@ -12,6 +12,8 @@ from relay import Relay
 
 from flotilla import Client, CompactedError, Range, UnavailableError, UnknownOutcomeError
 from flotilla._token import Token
+from flotilla.mq import MqClient
+from flotilla.proto.kv_pb2 import RoutesRequest, RoutesResponse
 
 
 def divert(monkeypatch: pytest.MonkeyPatch, server: str, to: str) -> None:
@@ -180,3 +182,30 @@ def test_a_name_that_did_not_resolve_gets_a_new_channel(
         with pytest.raises(UnavailableError):
             kv.get("named", timeout=0.2)
     assert kv.get("named") is None
+
+
+def test_a_request_for_routes_takes_a_detour(
+    kv: Client, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, router = cluster.stores[0], kv._router
+    divert(monkeypatch, store, cluster.reserve())
+    kv.get("routes")
+
+    def gives_routes() -> bool:
+        router.is_suspect(store)  # starts a probe, as a look-up does
+        return isinstance(router._ask(store, RoutesRequest(limit=1)), RoutesResponse)
+
+    until(gives_routes)
+
+
+def test_a_write_that_a_relay_refuses_is_not_applied(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with MqClient(cluster.placement, timeout=PATIENCE) as mq:
+        mq.describe_server()
+        mq._use_only([cluster.reserve()])  # like a store that has left the cluster
+        monkeypatch.setattr(mq._router.health, "way_to", lambda _: cluster.placement)
+        monkeypatch.setattr("flotilla._mq_calls._PAUSE_SECONDS", PATIENCE)  # only one attempt
+        monkeypatch.setattr("flotilla._mq_calls.time", Mock())
+        with pytest.raises(UnavailableError, match="no store"):
+            mq.create_log(log="unforwarded")

@@ -250,6 +250,19 @@ def test_a_probe_finds_the_best_way(
     assert found == best
 
 
+def test_a_probe_waits_for_the_current_relay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("flotilla._probe._PROBE_SECONDS", 60)
+    monkeypatch.setattr("flotilla._probe._RELAY_SECONDS", 0)
+    other_was_tried = threading.Event()
+
+    def reaches(server: str) -> bool:
+        if server == "other":
+            other_was_tried.set()
+        return server == "slow" and other_was_tried.wait(60)
+
+    assert find_way("direct", "slow", ["slow", "other"], reaches) == "slow"
+
+
 def router_with_a_replaced_store() -> Router:
     """Store 3 has taken the address of store 2. It never connects."""
     router = Router(["sick:1"], None, Credentials())

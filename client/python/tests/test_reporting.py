@@ -19,6 +19,7 @@ from test_detours import divert
 
 from flotilla import CallReport, Client, ConflictError, UnavailableError, aio, prefix
 from flotilla.mq import MqClient
+from flotilla.proto.kv_pb2 import Request
 
 
 def test_opentelemetry_gets_the_calls_of_both_clients(cluster: Cluster) -> None:
@@ -90,9 +91,29 @@ def test_a_background_task_that_fails_gives_up_its_lock(
     until(lambda: lock.holder() is None and "MemoryError" in caplog.text)
 
 
-def test_a_lack_of_threads_tells_the_holder_and_leaves_the_client_usable(
-    kv: Client, monkeypatch: pytest.MonkeyPatch
+def test_a_session_is_renewed_while_no_thread_can_start(
+    kv: Client, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def note_renewal(request: Request) -> None:
+        if request.HasField("renew"):
+            senders.append(threading.current_thread().name)
+
+    senders: list[str] = []
+    network.loses_answer = note_renewal
+    monkeypatch.setattr("flotilla._pool.IDLE_SECONDS", 0.01)
+    monkeypatch.setattr("flotilla._session._INTERVAL_MAX", 0.5)
+    with kv.session(HOUR) as session, monkeypatch.context() as patch:
+        session.put("standby", "")
+        until(lambda: kv._router.standby._threads)
+        patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no thread")))
+        until(lambda: senders.count("flotilla-standby") >= 2)
+    until(lambda: not kv._router.standby._threads)
+
+
+def test_a_lack_of_threads_tells_the_holder_and_leaves_the_client_usable(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(kv._router.standby, "submit", Mock(side_effect=RuntimeError("no thread")))
     monkeypatch.setattr("flotilla._pool.IDLE_SECONDS", 0.01)
     lock = kv.lock("threadless", ttl=3)
     assert lock.acquire()
@@ -100,9 +121,18 @@ def test_a_lack_of_threads_tells_the_holder_and_leaves_the_client_usable(
         patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no thread")))
         assert lock.lost.wait(PATIENCE)
         until(lambda: lock.holder() is None)
+    assert "no thread can send requests" in caplog.text
     with kv.lock("threadless", ttl=HOUR), kv.watch("threadless") as watch:
         write(kv, "threadless")
         assert watch.poll(PATIENCE)
+
+
+@in_loop
+async def test_a_listener_first_gets_the_present_state(kv: aio.Client, network: Network) -> None:
+    await kv.get("listened")
+    states: asyncio.Queue[str] = asyncio.Queue()
+    kv.add_connection_listener(states.put)
+    assert await states.get() == "connected"
 
 
 @in_loop
@@ -141,7 +171,7 @@ def test_a_watch_logs_and_raises_while_its_cluster_is_replaced(
         states: list[str] = []
         kv.add_connection_listener(lambda _: until(lambda: states))  # it delays no other
         kv.add_connection_listener(states.append)
-    until(lambda: states == ["closed"])
+    until(lambda: states == ["connected", "closed"])
 
 
 def test_a_given_address_relays_to_silent_stores_until_they_answer(

@@ -9,11 +9,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from cluster import PATIENCE, Cluster, program, read, write
+from cluster import PATIENCE, Cluster, program, read, until, write
 from test_fork import in_child
 
-from flotilla import Client, DeniedError, InvalidError, UnavailableError, aio, op, prefix
+from flotilla import Client, DeniedError, InvalidError, UnavailableError, _batch, aio, op, prefix
 from flotilla.mq import MqClient
+from flotilla.proto.kv_pb2 import Request
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 
@@ -109,6 +110,40 @@ def test_a_denied_key_fails_no_other_call_of_a_shared_request(secure: Playground
             return list(map(type, await asyncio.gather(*calls, return_exceptions=True)))
 
     assert asyncio.run(run()) == [DeniedError, int] * 40
+
+
+def test_calls_and_renewals_under_two_grants_outlive_their_merging(
+    secure: Playground, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = secure.add_user("ends", "read:a/", "write:a/", "read:z/", "write:z/")
+    keys = [f"{end}/{n}" for n in range(10) for end in "az"]
+    merge = _batch.merge
+    spanning: list[Request] = []
+
+    def note_merge(requests: list[Request]) -> Request:
+        merged = merge(requests)
+        if merged.renew.start < b"m" < merged.renew.end:
+            spanning.append(merged)
+        return merged
+
+    async def run() -> None:
+        async with aio.Client(
+            secure.address, tls_ca=secure.ca, token=token, timeout=PATIENCE
+        ) as kv:
+            revisions = await asyncio.gather(*(kv.put(key, "") for key in keys))
+            records = await asyncio.gather(*map(kv.get, keys))
+            assert [record and record.mod_revision for record in records] == revisions
+            locks = [kv.lock(key, ttl=3600) for key in keys]
+            assert all(await asyncio.gather(*(lock.acquire() for lock in locks)))
+            until(lambda: spanning)
+            claims = [lock._blocking._holds[0]._claims[0] for lock in locks]
+            latest = max(claim.until for claim in claims)
+            until(lambda: all(claim.until > latest for claim in claims))
+            assert not any(lock.lost.is_set() for lock in locks)
+
+    monkeypatch.setattr(_batch, "merge", note_merge)
+    monkeypatch.setattr("flotilla._session._INTERVAL_MAX", 1.0)
+    asyncio.run(run())
 
 
 def test_a_caller_without_a_valid_identity_is_denied(secure: Playground) -> None:

@@ -183,7 +183,7 @@ def test_the_second_sick_store_of_five_is_passed_over(fault: str) -> None:
 def test_a_call_leaves_a_silent_way_a_second_time(stores: Stores, router: Router) -> None:
     deadline = Deadline(PATIENCE)
     block(router.route(b"key", deadline))
-    deadline.abandoned_ways.add((stores.addresses[SICK],) * 2)
+    deadline.abandoned_ways |= {(stores.addresses[SICK],) * 2}
     stores.is_silent, stores.leader = True, OTHER
     start = time.monotonic()
     assert block(call(router, b"key", pb.Request(), deadline))[1].revision == OTHER

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from collections import Counter
 from collections.abc import Awaitable, Iterable
 from itertools import count
@@ -15,8 +16,9 @@ from test_aio import HOUR, has_records, in_loop
 from flotilla import Client, RefusedError, UnavailableError, aio, prefix
 from flotilla._deadline import Deadline
 from flotilla._retry import call
-from flotilla._tasks import block
-from flotilla.proto.kv_pb2 import Op, Request, Session, Txn
+from flotilla._tasks import block, wait
+from flotilla._write import write_once
+from flotilla.proto.kv_pb2 import Op, Request, Session, Txn, Write
 
 MANY = 200
 
@@ -30,11 +32,45 @@ def test_a_burst_with_the_default_timeout_has_only_known_outcomes(
 ) -> None:
     async def burst() -> list[object]:
         async with aio.Client(cluster.placement) as client:
+            await client.put("burst", "", timeout=PATIENCE)
             return await outcomes(client.put(f"burst/{n}", "x") for n in range(20_000))
 
     kinds = Counter(map(type, asyncio.run(burst())))
     assert set(kinds) <= {int, UnavailableError}
+    assert kinds[int] > 0
     assert kv.delete_range(prefix("burst/")) == kinds[int]
+
+
+@in_loop
+async def test_only_a_write_among_queued_calls_reserves_time(
+    kv: aio.Client, network: Network
+) -> None:
+    async def put_late(queued: float) -> int:
+        deadline = Deadline(HOUR, queued)
+        deadline.end = time.monotonic() + HOUR / 5
+        return await write_once(kv._blocking._router, Write(key=b"volume/late"), deadline)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("flotilla._deadline._RESERVE_SECONDS_MAX", HOUR)
+        assert await put_late(queued=0)
+        with pytest.raises(UnavailableError):
+            await put_late(queued=HOUR / 2)
+        patch.setattr(kv._blocking._router, "backlog", 1)
+        with pytest.raises(UnavailableError):
+            await put_late(queued=0)
+
+
+def test_pauses_that_share_a_timer_end_independently(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> None:
+        for others in (0, 2):
+            first, *rest = (asyncio.create_task(wait(0.01)) for _ in range(1 + others))
+            await asyncio.sleep(0)
+            first.cancel()
+            await asyncio.wait_for(outcomes([first, *rest]), PATIENCE)
+            assert not any(task.cancelled() for task in rest)
+
+    monkeypatch.setattr("flotilla._tasks._TICK_SECONDS", 0.2)
+    asyncio.run(run())
 
 
 @in_loop

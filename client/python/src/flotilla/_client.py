@@ -97,7 +97,7 @@ class Client:
         return self._router.connectivity.state()
 
     def add_connection_listener(self, listener: Listener) -> Callable[[], None]:
-        """Calls `listener` with each new state, in order. Returns a function that removes it.
+        """Calls `listener` with the state and each change. Returns a function that removes it.
 
         The listener has its own thread, so it may block and use the client.
         """

@@ -62,11 +62,14 @@ class Connectivity:
         return self._state or "disconnected"
 
     def subscribe(self, post: Listener) -> Callable[[], None]:
-        """`post` gets each change, and must not block. Returns what ends the subscription."""
+        """`post` gets the state and each change, and must not block. Returns what removes it."""
         _fork.detect()
         _green.prepare_for_background_calls()
         key = object()
-        self._listeners[key] = post
+        with self._lock:
+            if self._state:
+                post(self._state)
+            self._listeners[key] = post
         self._start()
 
         def remove() -> None:

@@ -15,6 +15,7 @@ _PAUSE_FIRST = 0.01
 _PAUSE_MAX = 0.3
 _ANSWER_SECONDS = 0.1
 _RESERVE_SECONDS_MAX = 2.5
+_NO_WAYS: frozenset[tuple[str, str]] = frozenset()
 
 _thread = threading.local()
 
@@ -30,12 +31,13 @@ def cancelled_by(event: threading.Event) -> Iterator[None]:
 
 
 class Deadline:
-    """Belongs to one call, which has already `spent` some of its seconds."""
+    """Belongs to one call, which has already `queued` for some of its seconds."""
 
-    def __init__(self, seconds: float, spent: float = 0.0) -> None:
-        self.end = time.monotonic() + seconds - spent
+    def __init__(self, seconds: float, queued: float = 0.0) -> None:
+        self.end = time.monotonic() + seconds - queued
+        self.queued = queued
         # On a slow link, a large message delays a probe too. So a call is patient on these ways.
-        self.abandoned_ways: set[tuple[str, str]] = set()
+        self.abandoned_ways: frozenset[tuple[str, str]] = _NO_WAYS
         self._seconds = seconds
         self._attempt = _ATTEMPT_FIRST
         self._pause = _PAUSE_FIRST
@@ -51,9 +53,10 @@ class Deadline:
         """A retry without time for its answer would only turn "not applied" into "unknown"."""
         return self.left() > min(_ANSWER_SECONDS, self._seconds / 8)
 
-    def allows_start(self) -> bool:
-        """The same for a call that leaves a queue. Under such load, answers take longer."""
-        return self.left() > min(_RESERVE_SECONDS_MAX, self._seconds / 4)
+    def allows_start(self, queued: float) -> bool:
+        """The same after `queued` seconds in a queue. Under such load, answers can take as long."""
+        reserve = min(queued, _RESERVE_SECONDS_MAX, self._seconds / 4)
+        return self.left() > max(reserve, min(_ANSWER_SECONDS, self._seconds / 8))
 
     def learn_patience(self, other: Deadline) -> None:
         """A request that this call has shared with the other has failed."""

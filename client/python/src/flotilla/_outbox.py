@@ -1,16 +1,20 @@
 """The attempts of tasks at one store. Those that wait for a thread share their request.
 
-A lane has the attempts of one kind for one region. It can occupy only some of the threads, so a
-slow region leaves threads for the others. Each call keeps its own deadline, retries and outcome.
+A lane has the attempts of one kind for one region. The lanes of a region take turns on half of the
+threads, so a slow region leaves threads for the others. Each call keeps its own deadline, retries
+and outcome.
 """
 
 from __future__ import annotations
 
 import copy
+import logging
 import threading
-from collections import OrderedDict
-from collections.abc import Callable, Hashable
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 
 from . import _batch
 from ._deadline import Deadline
@@ -22,8 +26,9 @@ from .errors import UnavailableError
 from .proto import kv_pb2 as pb
 
 _THREADS = 8
+_REGION_THREADS = 4
 _LANE_THREADS = 2
-_UNSHARED_LANE_THREADS = 4
+_UNSHARED_LANE_THREADS = 3
 _MEMBERS_MAX = 256
 # A store admits a request as a whole, and the writes of other clients wait for it.
 _BYTES_MAX = 64 << 10
@@ -40,6 +45,7 @@ class Attempt:
     group: Hashable  # only attempts of one group share a request; None shares with nobody
     risks_outcome: bool  # whether a missing answer would make a known outcome unknown
     on_shared: OnShared | None
+    queued_since: float
     answer: Promise[pb.Response | None] = field(default_factory=Promise)
 
 
@@ -48,16 +54,28 @@ class _Lane:
     key: Hashable
     is_shared: bool
     waiting: OrderedDict[Attempt, None] = field(default_factory=OrderedDict)
-    jobs: int = 0
+    jobs: int = 0  # in the pool, or among the turns of its region
+
+
+@dataclass
+class _Region:
+    id: int
+    lanes: dict[Hashable, _Lane] = field(default_factory=dict)
+    turns: deque[_Lane] = field(default_factory=deque)  # wait for the end of a job
+    jobs: int = 0  # in the pool
 
 
 class Outbox:
     """`orphans` gets the answers of writes that are in flight, but no longer awaited."""
 
-    def __init__(self, orphans: set[Latch]) -> None:
+    def __init__(
+        self, orphans: set[Latch], is_suspect: Callable[[], bool], standby: Pool | None = None
+    ) -> None:
         self._orphans = orphans
-        self._pool = Pool("send", _THREADS)
-        self._lanes: dict[Hashable, _Lane] = {}
+        self._is_suspect = is_suspect
+        self._pool = Pool("send", _THREADS, standby)
+        self._regions: dict[int, _Region] = {}
+        self._lacks_threads = False
         self._lock = threading.Lock()
 
     async def send(self, attempt: Attempt) -> pb.Response | None:
@@ -66,7 +84,11 @@ class Outbox:
         try:
             lane = self._add(attempt)
         except RuntimeError as error:
+            if not self._lacks_threads:
+                self._lacks_threads = True
+                logging.getLogger("flotilla").warning("no thread can send requests: %s", error)
             return failed(pb.Error.BUSY, str(error))
+        self._lacks_threads = False
         try:
             await wait(attempt.deadline.left(), answer)
         finally:
@@ -78,13 +100,18 @@ class Outbox:
     def _add(self, attempt: Attempt) -> _Lane:
         request = attempt.request
         kind = attempt.group and _batch.kind_of(request)
-        key = request.region, request.epoch.version, attempt.group, kind
+        key = request.epoch.version, attempt.group, kind
         with self._lock:
-            lane = self._lanes.get(key) or _Lane(key, kind is not None)
+            region = self._regions.get(request.region) or _Region(request.region)
+            lane = region.lanes.get(key) or _Lane(key, kind is not None)
             if lane.jobs < (_LANE_THREADS if lane.is_shared else _UNSHARED_LANE_THREADS):
-                self._pool.submit(lambda: self._serve(lane))
+                if region.jobs < _REGION_THREADS:
+                    self._pool.submit(partial(self._serve, region, lane))
+                    region.jobs += 1
+                else:
+                    region.turns.append(lane)
                 lane.jobs += 1
-                self._lanes[key] = lane
+                self._regions[region.id], region.lanes[key] = region, lane
             lane.waiting[attempt] = None
         return lane
 
@@ -97,7 +124,7 @@ class Outbox:
             keep_until_set(self._orphans, attempt.answer)
         return False
 
-    def _serve(self, lane: _Lane) -> None:
+    def _serve(self, region: _Region, lane: _Lane) -> None:
         """Sends one request. The lane then queues behind the other lanes."""
         members: list[Attempt] = []
         try:
@@ -106,33 +133,43 @@ class Outbox:
                 # Under the lock, because a caller that gives up reads its stamp.
                 request = _merge(members) if members else None
             if request:
-                self._exchange(request, members)
+                self._exchange(region, request, members)
         except BaseException as error:
             for member in members:
                 member.answer.fail(copy.copy(error).with_traceback(error.__traceback__))
         with self._lock:
             if lane.waiting:
-                self._pool.submit(lambda: self._serve(lane))
-                return
-            lane.jobs -= 1
-            if not lane.jobs:
-                del self._lanes[lane.key]
+                region.turns.append(lane)
+            else:
+                lane.jobs -= 1
+                if not lane.jobs:
+                    del region.lanes[lane.key]
+            if region.turns:
+                self._pool.submit(partial(self._serve, region, region.turns.popleft()))
+            else:
+                region.jobs -= 1
+                if not region.jobs:
+                    del self._regions[region.id]
 
-    def _exchange(self, request: pb.Request, members: list[Attempt]) -> None:
+    def _exchange(self, region: _Region, request: pb.Request, members: list[Attempt]) -> None:
         longest = max(members, key=lambda member: member.deadline.end)
         response = longest.send(request, longest.deadline)
         if response.error.kind in (pb.Error.CLOSED, pb.Error.UNKNOWN):
             for member in members:
                 member.deadline.learn_patience(longest.deadline)
-            self._return_waiting(failed(pb.Error.CLOSED, response.error.message))
+            if self._is_suspect():
+                self._return_waiting(self._regions.values(), response.error.message)
+            elif longest.deadline.allows_retry():  # else the request only had too little time
+                self._return_waiting([region], response.error.message)
         answers = _batch.divide(request, response, len(members))
         for member, answer in zip(members, answers, strict=True):
             member.answer.succeed(answer)
 
-    def _return_waiting(self, refusal: pb.Response) -> None:
-        """The store may be dead, so the callers choose again."""
+    def _return_waiting(self, regions: Iterable[_Region], why: str) -> None:
+        """The store may no longer serve these regions, so the callers choose again."""
+        refusal = failed(pb.Error.CLOSED, why)
         with self._lock:
-            for lane in self._lanes.values():
+            for lane in (lane for region in regions for lane in region.lanes.values()):
                 while lane.waiting:
                     lane.waiting.popitem(last=False)[0].answer.succeed(refusal)
 
@@ -146,14 +183,14 @@ def keep_until_set(latches: set[Latch], latch: Latch) -> None:
 
 def _take(lane: _Lane) -> list[Attempt]:
     members: list[Attempt] = []
-    size = 0
+    size, now = 0, time.monotonic()
     while lane.waiting and len(members) < (_MEMBERS_MAX if lane.is_shared else 1):
         attempt = next(iter(lane.waiting))
         size += attempt.request.ByteSize()
         if members and size > _BYTES_MAX:
             break
         del lane.waiting[attempt]
-        if attempt.risks_outcome and not attempt.deadline.allows_start():
+        if attempt.risks_outcome and not attempt.deadline.allows_start(now - attempt.queued_since):
             late = "the client was busy until too little time was left, nothing was applied"
             attempt.answer.fail(UnavailableError(late))
         else:

@@ -1,8 +1,11 @@
 """Threads for work that blocks, such as the gRPC calls of tasks."""
 
+from __future__ import annotations
+
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
@@ -14,18 +17,23 @@ IDLE_SECONDS = 1.0  # a thread without work exits after this time
 
 
 class Pool:
-    """Starts jobs in order. Unlike `ThreadPoolExecutor`, it shrinks and never delays an exit."""
+    """Starts jobs in order. Unlike `ThreadPoolExecutor`, it shrinks and never delays an exit.
 
-    def __init__(self, name: str, threads_max: int = 1) -> None:
+    `standby` gets the jobs while this pool has no thread, and cannot start one.
+    """
+
+    def __init__(self, name: str, threads_max: int = 1, standby: Pool | None = None) -> None:
         self._name = f"flotilla-{name}"
         self._threads_max = threads_max
         self._jobs: deque[Callable[[], None]] = deque()
         self._threads = 0
         self._idle = 0
+        self._keepers = 0
+        self._standby = standby
         self._changed = threading.Condition()
 
     def submit(self, job: Callable[[], _T]) -> Promise[_T]:
-        """Raises RuntimeError if the pool has no thread, and cannot start one."""
+        """Raises RuntimeError if no thread can run the job."""
         promise: Promise[_T] = Promise()
         with self._changed:
             if len(self._jobs) >= self._idle and self._threads < self._threads_max:
@@ -34,10 +42,25 @@ class Pool:
                     self._threads += 1
                 except RuntimeError:
                     if not self._threads:
+                        if self._standby:
+                            return self._standby.submit(job)
                         raise
             self._jobs.append(partial(promise.fulfil, job))
             self._changed.notify()
         return promise
+
+    @contextmanager
+    def keep_thread(self) -> Iterator[None]:
+        """Starts a thread if that is possible. No thread exits during the block."""
+        with self._changed, suppress(RuntimeError):
+            self._keepers += 1
+            if not self._threads:
+                self.submit(lambda: None)
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._keepers -= 1
 
     def _run(self) -> None:
         while job := self._next():
@@ -46,10 +69,12 @@ class Pool:
 
     def _next(self) -> Callable[[], None] | None:
         with self._changed:
-            if not self._jobs:
+            while not self._jobs:
                 self._idle += 1
                 self._changed.wait(IDLE_SECONDS)
                 self._idle -= 1
+                if not self._keepers:
+                    break
             if self._jobs:
                 return self._jobs.popleft()
             self._threads -= 1

@@ -59,8 +59,8 @@ def find_way(
         running.remove(server)
         if server == address and answered:
             return address
-        if server == address:
-            end = min(end, time.monotonic() + _RELAY_SECONDS)
-        elif answered and not found:
+        if answered and not found:
             found, waiting, end = server, [], time.monotonic() + _HEAD_START
+        elif running.isdisjoint((address, current)):  # a slow relay may be the only way
+            end = min(end, time.monotonic() + _RELAY_SECONDS)
     return found

@@ -78,11 +78,14 @@ async def call(
                 response = send(message, deadline)
             else:
                 risks_outcome = repeat is not Repeat.FREELY and not in_doubt
-                if risks_outcome and failures and not deadline.allows_start():
+                # The first calls of a burst have not queued, but their answers are late too.
+                queued = math.inf if router.backlog else deadline.queued
+                if risks_outcome and not deadline.allows_start(queued):
                     break
                 group = None if alone else (repeat is Repeat.NEVER, follower)
                 outbox = router.outbox(store, renewals=message.HasField("renew"))
-                attempt = Attempt(message, deadline, send, group, risks_outcome, on_shared)
+                since = time.monotonic() - queued
+                attempt = Attempt(message, deadline, send, group, risks_outcome, on_shared, since)
                 if (own := await outbox.send(attempt)) is None:
                     alone = True
                     continue
@@ -161,7 +164,7 @@ def _attempt(
         router.connectivity.doubt()
         kind = pb.Error.CLOSED if not_accepted(failure) else pb.Error.UNKNOWN
         if connection.is_abandoned:
-            deadline.abandoned_ways.add(connection.way)
+            deadline.abandoned_ways |= {connection.way}
             return failed(kind, f"{address} does not answer")
         return failed(kind, f"{address}: {router.credentials.explain(describe(failure))}")
     router.connectivity.heard()

@@ -21,6 +21,7 @@ from ._credentials import Credentials
 from ._deadline import Deadline
 from ._health import Connection, Health, Waiter
 from ._outbox import Outbox
+from ._pool import Pool
 from ._probe import REQUEST, find_way, in_background
 from ._route import Route
 from ._signal import Latch, Promise
@@ -110,6 +111,8 @@ class Router:
         """Creates the state that belongs to one process."""
         self.health = Health()
         self.scheduler = Scheduler()
+        self.standby = Pool("standby")  # sends renewals while no thread can start
+        self.backlog = 0  # the asyncio calls that wait for their turn
         self.orphans: set[Latch] = set()  # the ends of writes in flight whose tasks were cancelled
         self._outboxes: dict[tuple[int, bool], Outbox] = {}
         self._fetches: dict[str, _Fetch] = {}  # the last one at each server
@@ -126,7 +129,15 @@ class Router:
     def outbox(self, store: int, *, renewals: bool) -> Outbox:
         """Renewals have their own, so that they never wait behind other requests."""
         key = store, renewals
-        return self._outboxes.get(key) or self._outboxes.setdefault(key, Outbox(self.orphans))
+        if outbox := self._outboxes.get(key):
+            return outbox
+        health, addresses = self.health, self.addresses
+
+        def is_suspect() -> bool:
+            return store not in addresses or health.is_suspect(addresses[store])
+
+        outbox = Outbox(self.orphans, is_suspect, self.standby if renewals else None)
+        return self._outboxes.setdefault(key, outbox)
 
     @contextmanager
     def rpc(self, address: str) -> Iterator[tuple[grpc.Channel, tuple[tuple[str, str], ...]]]:
@@ -456,8 +467,8 @@ class Router:
 
     def _ask(self, address: str, request: pb.RoutesRequest) -> pb.RoutesResponse | str:
         try:
-            with self._channels.connect(address, address) as connection:
-                metadata = self.metadata()
+            with self.way_to(address) as connection:
+                metadata = self.metadata(connection)
                 answer = connection.kv.Routes(request, timeout=_ROUTES_SECONDS, metadata=metadata)
         except grpc.RpcError as failure:
             is_gate = self.is_fixed and failure.code() is grpc.StatusCode.UNIMPLEMENTED

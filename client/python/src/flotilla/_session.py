@@ -132,7 +132,8 @@ class Session:
         connectivity = self._executor.router.connectivity
         try:
             connectivity.add_dependent(self)
-            await self._renew_until_ended()
+            with self._executor.router.standby.keep_thread():
+                await self._renew_until_ended()
         except Exception:
             self.ended.set()
             logging.getLogger("flotilla").exception("session %d has failed, and ends", self.id)

@@ -104,7 +104,7 @@ def _read(
         if is_denial(failure):
             raise DeniedError(failure.details()) from None
         if connection.is_abandoned:
-            deadline.abandoned_ways.add(connection.way)
+            deadline.abandoned_ways |= {connection.way}
         router.health.failed(connection)
         router.connectivity.doubt()
         return pb.Error(message=f"{address}: {failure.code().name} {describe(failure)}")

@@ -5,6 +5,13 @@ import grpc
 from ._health import AbandonedError
 from .proto import kv_pb2 as pb
 
+# Servers and relays return these codes before they act on a request.
+_REFUSALS = (
+    grpc.StatusCode.FAILED_PRECONDITION,
+    grpc.StatusCode.INVALID_ARGUMENT,
+    grpc.StatusCode.UNIMPLEMENTED,
+)
+
 
 def trailers(failure: grpc.RpcError) -> dict[str, str]:
     return {entry.key: str(entry.value) for entry in failure.trailing_metadata() or ()}
@@ -24,7 +31,7 @@ def not_accepted(failure: grpc.RpcError) -> bool:
     return (
         isinstance(failure, AbandonedError)
         or "flotilla-settled" in trailers(failure)
-        or failure.code() in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.UNIMPLEMENTED)
+        or failure.code() in _REFUSALS
         # Only these texts tell that gRPC had no connection. Should they change, such a write counts
         # as unknown, which is safe.
         or (failure.details() or "").startswith("failed to connect to all addresses")

@@ -23,13 +23,15 @@ from dataclasses import dataclass
 from itertools import count
 from queue import Empty, SimpleQueue
 from typing import Any, Protocol, TypeVar, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from ._pool import IDLE_SECONDS
 from ._signal import Latch, Promise, Signal
 
 _T = TypeVar("_T")
 Work = Coroutine[Any, Any, _T]
+
+_TICK_SECONDS = 0.002  # the pauses that end in one tick share a timer of the event loop
 
 
 class _Sleeper(Protocol):
@@ -52,12 +54,40 @@ class _ThreadSleeper:
             self._woken.get(timeout=seconds if seconds < threading.TIMEOUT_MAX / 2 else None)
 
 
+class _Alarm:
+    """Ends pauses at one time. With a timer for each, a burst spends much CPU on sorting them."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, when: float) -> None:
+        self.futures: dict[asyncio.Future[None], None] = {}  # empty once the timer has ended
+        self._timer = loop.call_at(when, self._ring)
+
+    def remove(self, future: asyncio.Future[None]) -> None:
+        self.futures.pop(future, None)
+        if not self.futures:
+            self._timer.cancel()
+
+    def _ring(self) -> None:
+        futures, self.futures = self.futures, {}
+        for future in futures:
+            _resolve(future)
+
+
 class _Wakeups:
-    """Resumes many tasks of an event loop with one system call."""
+    """Resumes many tasks of an event loop with one system call, or one timer."""
 
     def __init__(self) -> None:
         self._futures: deque[asyncio.Future[None]] = deque()
         self._is_scheduled = False
+        self._alarms: WeakValueDictionary[int, _Alarm] = WeakValueDictionary()
+
+    def add_later(self, seconds: float, future: asyncio.Future[None]) -> _Alarm:
+        loop = future.get_loop()
+        tick = math.ceil((loop.time() + seconds) / _TICK_SECONDS)
+        alarm = self._alarms.get(tick)
+        if not (alarm and alarm.futures):
+            alarm = self._alarms[tick] = _Alarm(loop, tick * _TICK_SECONDS)
+        alarm.futures[future] = None
+        return alarm
 
     def add(self, future: asyncio.Future[None]) -> None:
         self._futures.append(future)
@@ -93,13 +123,13 @@ class _LoopSleeper:
         self._wakeups.add(self._future)
 
     async def sleep(self, seconds: float) -> None:
-        if seconds == math.inf:
+        if seconds > threading.TIMEOUT_MAX:
             return await self._future
-        timer = self._future.get_loop().call_later(seconds, _resolve, self._future)
+        alarm = self._wakeups.add_later(seconds, self._future)
         try:
             return await self._future
         finally:
-            timer.cancel()
+            alarm.remove(self._future)
 
 
 _new_sleeper: ContextVar[Callable[[], _Sleeper]] = ContextVar("flotilla", default=_LoopSleeper)

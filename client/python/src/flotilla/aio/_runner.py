@@ -181,9 +181,14 @@ class Runner:
             raise InvalidError("the client is closed")
 
     async def _queue(self, slots: Slots, deadline: Deadline) -> None:
-        if not await slots.acquire(deadline.left()):
-            raise UnavailableError(_BUSY)
-        if self._closing or not deadline.allows_start():
+        router, start = self.executor.router, time.monotonic()
+        router.backlog += 1
+        try:
+            if not await slots.acquire(deadline.left()):
+                raise UnavailableError(_BUSY)
+        finally:
+            router.backlog -= 1
+        if self._closing or not deadline.allows_start(time.monotonic() - start):
             slots.release()
             self.check_open()
             raise UnavailableError(_BUSY)
@@ -205,7 +210,7 @@ class ClientHandle(Handle[_T]):
         return self._runner.executor.router.connectivity.state()
 
     def add_connection_listener(self, listener: Listener) -> Callable[[], None]:
-        """Calls `listener` with each new state, in order. Returns a function that removes it.
+        """Calls `listener` with the state and each change. Returns a function that removes it.
 
         The listener runs in this event loop, and may be a coroutine function.
         """
