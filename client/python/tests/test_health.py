@@ -105,6 +105,16 @@ def test_silence_starts_a_probe_and_then_ends_the_connection(clock: Clock) -> No
         health.add(Waiter(connection))
 
 
+def test_a_distant_relay_gets_more_time_but_a_direct_way_does_not(clock: Clock) -> None:
+    health = Health()
+    health.end_probe("store", "relay")
+    health.measured("relay", 0.6)
+    detour, direct = wait(health, "relay").connection, wait(health, "relay", "relay").connection
+    clock.check_after(0.3, health)
+    assert clock.check_after(0.7, health).abandoned == {direct}
+    assert clock.check_after(1.5, health).abandoned == {detour}
+
+
 def test_a_store_that_answers_other_calls_gets_no_probe(clock: Clock) -> None:
     health = Health()
     connection = wait(health).connection

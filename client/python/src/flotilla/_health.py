@@ -12,6 +12,7 @@ A way to a store is direct, or a detour through a relay. Each way has its own co
    for their routes. If another store leads now, the connection is abandoned as well.
 6. A region with more than three replicas survives two sick stores. So if its leader is late or
    suspect, its other stores get a probe too, and those that answer are preferred.
+7. A relay can be distant, so the time limits on a detour grow with its last round trip.
 """
 
 import math
@@ -28,6 +29,7 @@ from .proto.watch_pb2_grpc import WatchStub
 QUIET_SECONDS = 0.25  # a call that hears nothing for this long starts a probe
 _DOUBT_SECONDS = 0.45  # the time for that probe, before its connection is abandoned
 _STALL_SECONDS = 0.7  # a store is stalled if it answers probes, but no request for this long
+_ALLOWANCE_MAX = 1.5
 _PROBE_AFTER_FAILURE = 0.1
 _PROBE_AFTER_STALL = 2.0  # longer, because a store whose disk hangs still answers probes
 _PROBE_ON_DETOUR = 0.4
@@ -99,6 +101,7 @@ class _Server:
     is_probed: bool = False
     asked: float = math.inf  # the start of the running probe, until the store answers anything
     direct_answers: int = 0
+    round_trip: float = 0.0  # of its last answer with routes, its own or a relayed one
 
 
 @dataclass
@@ -160,6 +163,15 @@ class Health:
             connection.heard = time.monotonic()
             if self._is_current(connection):
                 self._server(connection.address).asked = math.inf
+
+    def measured(self, server: str, round_trip: float) -> None:
+        with self._lock:
+            self._server(server).round_trip = round_trip
+
+    def allowance(self, relay: str) -> float:
+        """The additional seconds for an answer through a relay. They cover a new connection."""
+        with self._lock:
+            return min(3 * self._server(relay).round_trip, _ALLOWANCE_MAX)
 
     def refused(self, waiter: Waiter) -> None:
         """A request got an answer that a store which receives nothing may give too.
@@ -308,7 +320,8 @@ class Health:
         if is_doubted and waiter.doubted <= heard:
             waiter.doubted = now
             verdict.late.add(connection.address)
-        due = waiter.doubted + _DOUBT_SECONDS if is_doubted else heard + waiter.quiet
+        extra = self.allowance(connection.server) if connection.server != connection.address else 0
+        due = waiter.doubted + _DOUBT_SECONDS + extra if is_doubted else heard + waiter.quiet
         if now < due:
             verdict.due = min(verdict.due, due)
         else:
@@ -316,7 +329,8 @@ class Health:
             verdict.abandoned.add(connection)
         # Once for each stall: a request that goes on waiting must not keep others from a leader.
         is_new = connection.stalled < connection.served
-        if waiter.is_request and is_new and connection.served + _STALL_SECONDS < connection.heard:
+        is_stalled = connection.served + _STALL_SECONDS + extra < connection.heard
+        if waiter.is_request and is_new and is_stalled:
             connection.stalled = now
             self.failed(connection)
             self._stall(connection)

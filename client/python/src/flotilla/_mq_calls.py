@@ -323,7 +323,9 @@ class Calls:
                 # If no store answers its probe, they get the call anyway.
                 if not self._has_way(server, deadline) and failures < len(self._servers) - 1:
                     raise errors.UnavailableError("it does not answer")
-                answer = attempt(server, min(patience, deadline.left()))
+                way = self._router.health.way_to(server)
+                extra = 0 if way == server else self._router.health.allowance(way)
+                answer = attempt(server, min(patience + extra, deadline.left()))
                 self._router.connectivity.heard()
                 return answer
             except _TransientRefusalError as error:
@@ -363,7 +365,8 @@ class Calls:
         """Probes a store before its first call. The probe risks no write, and finds a relay."""
         if self._fixed or (server == self._reached and not self._router.is_suspect(server)):
             return True
-        patience = Deadline(min(_REACH_SECONDS, deadline.left() / _ATTEMPTS))
+        left, extra = deadline.left(), max(map(self._router.health.allowance, self._router.seeds))
+        patience = Deadline(min(_REACH_SECONDS, left / _ATTEMPTS) + min(extra, left / _ATTEMPTS))
         if is_reached := block(self._router.reach(server, patience)):
             self._reached = server
         return is_reached

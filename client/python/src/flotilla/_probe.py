@@ -28,12 +28,17 @@ def in_background(job: Callable[..., object], *arguments: object) -> bool:
 
 
 def find_way(
-    address: str, current: str, relays: Sequence[str], reaches: Callable[[str], bool]
+    address: str,
+    current: str,
+    relays: Sequence[str],
+    reaches: Callable[[str], bool],
+    allowance: float = 0.0,
 ) -> str | None:
     """The best server through which a store answers. `reaches` tries one, and may block.
 
     The direct way and the current one start at once. The direct way wins if it answers at most a
     head start after a relay: a store that was only paused answers on all ways at the same moment.
+    Distant relays get `allowance` seconds more.
     """
     results: SimpleQueue[tuple[str, bool]] = SimpleQueue()
     waiting = [relay for relay in relays if relay != current]
@@ -62,5 +67,5 @@ def find_way(
         if answered and not found:
             found, waiting, end = server, [], time.monotonic() + _HEAD_START
         elif running.isdisjoint((address, current)):  # a slow relay may be the only way
-            end = min(end, time.monotonic() + _RELAY_SECONDS)
+            end = min(end, time.monotonic() + _RELAY_SECONDS + allowance)
     return found

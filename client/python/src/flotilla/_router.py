@@ -422,9 +422,9 @@ class Router:
 
     def _probe(self, address: str) -> None:
         relays, current = self._relays(address), self.health.way_to(address)
-        way = None
+        way, allowance = None, max(map(self.health.allowance, relays), default=0.0)
         try:
-            way = find_way(address, current, relays, partial(self._reaches, address))
+            way = find_way(address, current, relays, partial(self._reaches, address), allowance)
         finally:  # or the store would never get another probe
             self.health.end_probe(address, way)
         if way == address == self.health.way_to(address):
@@ -441,12 +441,18 @@ class Router:
         self.health.discard(connection)
         self._start_monitor()
 
+    def _timed_routes(self, connection: Connection, request: pb.RoutesRequest) -> pb.RoutesResponse:
+        start, metadata = time.monotonic(), self.metadata(connection)
+        routes = connection.kv.Routes(request, timeout=_ROUTES_SECONDS, metadata=metadata)
+        if connection.server in self.seeds:  # other stores relay only inside the cluster's network
+            self.health.measured(connection.server, time.monotonic() - start)
+        return routes
+
     def _reaches(self, address: str, server: str) -> bool:
         """A store gives routes only while it serves, and only to clients of its cluster."""
         try:
             with self._channels.connect(address, server) as connection:
-                metadata = self.metadata(connection)
-                routes = connection.kv.Routes(REQUEST, timeout=_ROUTES_SECONDS, metadata=metadata)
+                routes = self._timed_routes(connection, REQUEST)
             # A relay of version 0.3 drops the fields that it does not know: this one, and stamps.
             # Placement of version 0.4 does not relay. It answers itself, and so has no cache age.
             is_store = routes.HasField("cache_age_ms") or server in self.addresses.copy().values()
@@ -468,8 +474,7 @@ class Router:
     def _ask(self, address: str, request: pb.RoutesRequest) -> pb.RoutesResponse | str:
         try:
             with self.way_to(address) as connection:
-                metadata = self.metadata(connection)
-                answer = connection.kv.Routes(request, timeout=_ROUTES_SECONDS, metadata=metadata)
+                answer = self._timed_routes(connection, request)
         except grpc.RpcError as failure:
             is_gate = self.is_fixed and failure.code() is grpc.StatusCode.UNIMPLEMENTED
             if is_gate or is_denial(failure):
