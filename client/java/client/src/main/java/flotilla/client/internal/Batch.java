@@ -64,11 +64,15 @@ final class Batch {
         return request.setId(id).setRegion(route.region.getRegion()).setEpoch(route.region.getEpoch());
     }
 
+    boolean hasExpired(long now) {
+        return now >= deadline;
+    }
+
     /** The stream has been silent for {@code silentMs}. Each lost attempt doubles the limits. */
     boolean isOverdue(long now, Detector detector, long silentMs, boolean outdated) {
         long age = now - sentAt;
         boolean slow = !needsLeader && age > (ATTEMPT_MS << losses) + bytes / BYTES_PER_MS;
-        return now >= deadline || repeatable && (slow || detector.givesUp(now, Math.min(age, silentMs), outdated, losses));
+        return repeatable && (slow || detector.givesUp(now, Math.min(age, silentMs), outdated, losses));
     }
 
     /** Whether it has waited for a leader since {@code time}, and another leader could take it over. */

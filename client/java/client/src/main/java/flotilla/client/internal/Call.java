@@ -150,6 +150,9 @@ public abstract class Call<T> extends CompletableFuture<T> {
             if (seeksLeader) {
                 route.leader = store.id;
             }
+            if (!allowsAnyReplica()) {
+                route.lastKnownLeader = store.id;
+            }
             onResponse(batch, index, response);
         } else if (batch.calls.size() > 1 && Rpc.finalError(response.getError()) != null) {
             alone = true;
@@ -202,7 +205,7 @@ public abstract class Call<T> extends CompletableFuture<T> {
         inFlight = false;
         busy = false;
         why = reason;
-        route.passOver(store.id);
+        core.router.leave(route, store);
     }
 
     /** The pause is a quarter of the time that the call has been failing, so it finds a new leader soon. */

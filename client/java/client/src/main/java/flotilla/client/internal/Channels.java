@@ -22,7 +22,7 @@ final class Channels {
     private final Loop loop;
     /** Reads files and resolves names. */
     private final Executor blockingWork;
-    private final Map<String, ManagedChannel> current = new HashMap<>();
+    private final Map<String, Link> current = new HashMap<>();
     private final Map<String, Long> reconnectAt = new HashMap<>();
     /** These take no new calls, and close after their last one. */
     private final List<ManagedChannel> retired = new ArrayList<>();
@@ -50,17 +50,22 @@ final class Channels {
     }
 
     ManagedChannel to(String address) {
+        return link(address).channel;
+    }
+
+    Link link(String address) {
         if (loop.isClosed()) {
             throw Loop.closedError();
         }
-        ManagedChannel channel = current.computeIfAbsent(address, this::open);
+        Link link = current.computeIfAbsent(address, unused -> new Link(open(address)));
+        ManagedChannel channel = link.channel;
         // gRPC's own pause grows to two minutes.
         boolean failing = channel.getState(false) == ConnectivityState.TRANSIENT_FAILURE;
         if (failing && Loop.now() >= reconnectAt.getOrDefault(address, 0L)) {
             reconnectAt.put(address, Loop.now() + RECONNECT_MS);
             channel.resetConnectBackoff();
         }
-        return channel;
+        return link;
     }
 
     private ManagedChannel open(String address) {
@@ -75,15 +80,15 @@ final class Channels {
             .build();
     }
 
-    void retire(ManagedChannel channel) {
+    void retire(Link link) {
         retired.removeIf(ManagedChannel::isTerminated);
-        if (current.values().remove(channel)) {
-            retired.add(channel.shutdown());
+        if (current.values().remove(link)) {
+            retired.add(link.channel.shutdown());
         }
     }
 
     CompletableFuture<Void> close() {
-        retired.addAll(current.values());
+        current.values().forEach(link -> retired.add(link.channel));
         retired.forEach(ManagedChannel::shutdownNow);
         CompletableFuture<Void> closed = new CompletableFuture<>();
         awaitTermination(closed, Loop.now() + CONNECT_MS);

@@ -29,6 +29,7 @@ import java.util.concurrent.Future;
  * <li>Calls wait until the store has accepted the stream. Until then they are certainly not applied.
  * <li>All waiting calls go into one frame, with one request for each region and kind. A lone call does not wait.
  * <li>After 250 ms of silence the store gets a probe. After 700 ms without any answer, the calls try another store.
+ *     The time that the connection explains ({@link LinkDelay}) does not count against the store.
  * <li>A request at a leader that is only slow keeps waiting. But a store whose apply hangs answers probes too. So the
  *     store is asked for the routes of late requests. Those whose region has another leader try another store.
  * <li>If a call is lost while the stream is silent, calls avoid the store until it answers, for at most 2 s.
@@ -71,7 +72,7 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
         this.core = core;
         this.store = store;
         way = store.new Way();
-        wire = Rpc.newCall(way.channel, KvGrpc.getStreamMethod(), CallOptions.DEFAULT);
+        wire = Rpc.newCall(way.channel, KvGrpc.getStreamMethod(), way.link.traced(CallOptions.DEFAULT));
         Metadata headers = way.headers();
         if (renewals) {
             // The user's quotas do not refuse such a stream.
@@ -83,7 +84,7 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
     }
 
     boolean takesCalls() {
-        stuck |= !idle && Loop.now() - silentSince > STUCK_MS;
+        stuck |= !idle && Loop.now() - silentSince > STUCK_MS + way.link.delay.ms(Loop.now());
         return !closed && !stuck && way.isCurrent();
     }
 
@@ -133,6 +134,9 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
                 frame.addRequests(batch.encode(writer).setForward(!way.through.equals(way.target)));
                 inFlight.put(batch.id, batch);
                 callsInFlight += batch.calls.size();
+                if (way.mayBeSlow) {
+                    way.link.delay.onSend(Loop.now(), batch.bytes);
+                }
             }
             if (frame.getRequestsCount() > 0) {
                 wire.sendMessage(frame.build());
@@ -223,11 +227,13 @@ final class KvStream extends ClientCall.Listener<ResponseFrame> {
         if (!outdated && Detector.isLate(silentMs)) {
             store.onLate();
         }
+        long delayMs = way.link.delay.ms(now);
+        silentMs -= delayMs;
         if (takesCalls()) {
-            store.detector.onSilence(now, silentMs);
+            store.detector.onSilence(now - delayMs, silentMs);
         }
         for (Batch batch : new ArrayList<>(inFlight.values())) {
-            if (batch.isOverdue(now, store.detector, silentMs, outdated)) {
+            if (batch.hasExpired(now) || batch.isOverdue(now - delayMs, store.detector, silentMs, outdated)) {
                 store.markSlow();
                 if (silentMs > Detector.DEAD_MS) {
                     stalledUntil = now + AVOID_MS;

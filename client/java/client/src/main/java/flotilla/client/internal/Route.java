@@ -17,6 +17,8 @@ public final class Route {
     final List<Long> stores;
     /** The store to ask next. */
     long leader;
+    /** The store that has last served as the leader, or that the routes have named. */
+    long lastKnownLeader;
     /** The basis for stamps. {@code fences} is null while the region takes none. */
     Long fences;
     long revision;
@@ -31,6 +33,7 @@ public final class Route {
         keys = new Span(region.getStart(), region.getEnd());
         stores = Futures.map(region.getReplicasList(), Replica::getStore);
         leader = region.getLeaderStore() != 0 ? region.getLeaderStore() : stores.get(0);
+        lastKnownLeader = leader;
     }
 
     /** After many refusals an older epoch counts too: the recovery of a lost majority may have undone a split. */

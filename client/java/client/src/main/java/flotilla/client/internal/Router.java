@@ -10,7 +10,7 @@ import flotilla.kv.v1.KvOuterClass.Error.Kind;
 import flotilla.kv.v1.KvOuterClass.Region;
 import flotilla.kv.v1.KvOuterClass.RoutesRequest;
 import flotilla.kv.v1.KvOuterClass.RoutesResponse;
-import io.grpc.ManagedChannel;
+import io.grpc.CallOptions;
 import io.grpc.Metadata;
 import io.grpc.Status;
 import java.util.ArrayList;
@@ -164,6 +164,15 @@ public final class Router {
         List<Store> others = Futures.map(route.stores, stores::get);
         others.removeIf(store -> store == null || store.isStalled() || !store.isUsable() || route.isMute(store));
         return others.isEmpty() ? picked : others.get(ThreadLocalRandom.current().nextInt(others.size()));
+    }
+
+    /** Turns away from a store that gave no answer. If all replicas are suspect, the fault says nothing about the leader. */
+    void leave(Route route, Store store) {
+        if (route.stores.stream().map(stores::get).allMatch(each -> each != null && each.detector.isSuspect())) {
+            route.leader = route.lastKnownLeader;
+        } else {
+            route.passOver(store.id);
+        }
     }
 
     /** Corrects the routes after a store's error. Returns whether the error has said where to go. */
@@ -320,15 +329,23 @@ public final class Router {
     /** One call of Routes. It replaces a silent channel, because a new connection may work. */
     private CompletableFuture<RoutesResponse> ask(String server, String target, RoutesRequest.Builder request) {
         return Futures.start(() -> {
-            ManagedChannel channel = core.channels.to(server);
+            Link link = core.channels.link(server);
+            long sentAt = Loop.now();
+            CallOptions options = link.traced(Rpc.within(ROUTES_MS));
             Metadata headers = headers(server, target);
-            return Rpc.unary(channel, KvGrpc.getRoutesMethod(), request.build(), headers, Rpc.within(ROUTES_MS))
+            return Rpc.unary(link.channel, KvGrpc.getRoutesMethod(), request.build(), headers, options)
                 .whenComplete((page, error) -> {
                     if (error == null || server.equals(target)) {
                         core.connection.onResult(server, error);
                     }
-                    if (error != null && server.equals(target) && Rpc.code(error) == Status.Code.DEADLINE_EXCEEDED) {
-                        core.channels.retire(channel);
+                    // The channel to a store that relays is judged by that store's own probes.
+                    boolean toStore = core.relays.isStore(server);
+                    if (error == null && !toStore) {
+                        link.delay.onRoundTrip(Loop.now() - sentAt);
+                    }
+                    boolean timedOut = error != null && Rpc.code(error) == Status.Code.DEADLINE_EXCEEDED;
+                    if (timedOut && (toStore ? server.equals(target) : link.heardAt <= sentAt)) {
+                        core.channels.retire(link);
                     }
                 });
         });

@@ -26,7 +26,10 @@ final class Store {
     final class Way {
         final String target = address;
         final String through = detector.server();
-        final ManagedChannel channel = core.channels.to(through);
+        final Link link = core.channels.link(through);
+        final ManagedChannel channel = link.channel;
+        /** The cluster's own network is fast. An address that no store advertises may be a slow tunnel. */
+        final boolean mayBeSlow = !core.relays.isStore(through);
 
         boolean isCurrent() {
             return through.equals(detector.server()) && target.equals(address) && !channel.isShutdown();
@@ -134,10 +137,11 @@ final class Store {
         }
         Set<String> ways = new LinkedHashSet<>(Arrays.asList(target, asking.server()));
         ways.addAll(core.relays.candidates(this));
-        lastProbe = Hedge.first(core.loop, ways, way -> way.equals(target) ? reach(way, target, asking)
-            : core.relays.verify(way).thenCompose(verified -> reach(way, target, asking))
-                // A store that was only paused answers on all ways at the same moment.
-                .thenCompose(relay -> core.loop.sleep(Hedge.HEAD_START_MS).thenApply(slept -> relay))
+        CompletableFuture<String> direct = reach(target, target, asking);
+        lastProbe = Hedge.first(core.loop, ways, way -> way.equals(target) ? direct
+            // A store that was only paused answers on all ways at the same moment.
+            : reachByRelay(way, target, asking).thenCompose(relay -> direct.isDone() ? Futures.of(relay)
+                : core.loop.sleep(Hedge.HEAD_START_MS).thenApply(slept -> relay))
         ).whenComplete((way, error) -> {
             boolean hadDetour = !asking.server().equals(target);
             asking.endProbe(Loop.now(), way);
@@ -145,6 +149,13 @@ final class Store {
                 core.relays.onDetour(this, way);
             }
         });
+    }
+
+    /** The test of the relay and the probe share one round trip. */
+    private CompletableFuture<String> reachByRelay(String relay, String target, Detector asking) {
+        CompletableFuture<Void> verdict = core.relays.verify(relay);
+        CompletableFuture<String> reached = verdict.isCompletedExceptionally() ? null : reach(relay, target, asking);
+        return verdict.thenCompose(verified -> reached);
     }
 
     private CompletableFuture<String> reach(String way, String target, Detector asking) {

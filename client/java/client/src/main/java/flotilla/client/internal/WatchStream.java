@@ -42,7 +42,7 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
         this.core = core;
         this.store = store;
         way = store.new Way();
-        wire = Rpc.newCall(way.channel, WatchGrpc.getChangesMethod(), CallOptions.DEFAULT);
+        wire = Rpc.newCall(way.channel, WatchGrpc.getChangesMethod(), way.link.traced(CallOptions.DEFAULT));
         wire.start(this, way.headers());
         wire.request(1);
         core.loop.after(TICK_MS, this::tick);
@@ -104,7 +104,8 @@ final class WatchStream extends ClientCall.Listener<WatchResponse> {
         // A store that receives nothing still sends heartbeats for a while, so the failures of other calls count too.
         long deadMs = store.detector.deadMs(Loop.now(), store.isUsable() ? silentMs : Loop.now() - openedAt);
         int doublings = messages == 0 ? 0 : store.silentWatches;
-        boolean silent = silentMs > SILENCE_MS << doublings || deadMs > 2 * probeAfterMs << doublings;
+        long delayMs = way.link.delay.ms(Loop.now());
+        boolean silent = silentMs - delayMs > SILENCE_MS << doublings || deadMs - delayMs > 2 * probeAfterMs << doublings;
         if (silent) {
             store.markSuspect();
         }
