@@ -176,12 +176,19 @@ fn member(address: String) -> Result<Member, PlacementError> {
 
 /// A connection to a member that is opened at its first use, and again after a loss.
 pub(crate) fn channel(address: &str) -> Result<Channel, String> {
+    endpoint(address).map(channel_to)
+}
+
+pub(crate) fn channel_to(endpoint: Endpoint) -> Channel {
+    Channel::new(endpoint, CONNECT_TIMEOUT, &Credentials::process_default())
+}
+
+pub(crate) fn endpoint(address: &str) -> Result<Endpoint, String> {
     let address = address.parse::<Address>()?;
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| e.to_string())?;
     // Unanswered pings show that a connection was cut silently, for example by a load balancer.
     let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
-    let endpoint = endpoint.keep_alive_timeout(PING_TIMEOUT).keep_alive_while_idle(true);
-    Ok(Channel::new(endpoint, CONNECT_TIMEOUT, &Credentials::process_default()))
+    Ok(endpoint.keep_alive_timeout(PING_TIMEOUT).keep_alive_while_idle(true))
 }
 
 /// A member of another cluster cannot refuse a store. Up to version 0.2 it tries, with this text.

@@ -24,6 +24,7 @@ use crate::service::kv::KvService;
 use crate::service::leader::to_leader;
 use crate::service::members::MembersService;
 use crate::service::reachability;
+use crate::service::stores::with_relay;
 use crate::service::{MemberState, PlacementService};
 use crate::state_machine::{DumpError, MapStateMachine};
 use crate::status;
@@ -407,7 +408,7 @@ fn routes(settings: &Settings, health: &Health, shared: &Arc<MemberState>) -> Ro
             seeds: addresses.clone().map(ToString::to_string).collect(),
         });
     }
-    crate::console::routes(pages, shared, settings.advertise_addr.to_string())
+    let own = crate::console::routes(pages, shared, settings.advertise_addr.to_string())
         .add_service(health.service())
         .add_service(placement)
         .add_service(KvServer::new(clients.clone()))
@@ -424,6 +425,6 @@ fn routes(settings: &Settings, health: &Health, shared: &Arc<MemberState>) -> Ro
         )
         .merge(crate::console::oxia::routes(settings.advertise_addr.to_string()))
         .merge(crate::console::queues::routes(settings.advertise_addr.to_string()))
-        .merge(gateway::routes(health, shared.cluster.to_string(), addresses))
-        .into()
+        .merge(gateway::routes(health, shared.cluster.to_string(), addresses));
+    with_relay(own, shared, health.http_calls()).into()
 }

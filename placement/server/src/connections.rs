@@ -412,7 +412,8 @@ impl ConnectionHandle {
     }
 
     /// A reference that can be upgraded until the connection and all its requests have ended.
-    pub(super) fn downgrade(&self) -> std::sync::Weak<dyn std::any::Any + Send + Sync> {
+    #[must_use]
+    pub fn downgrade(&self) -> std::sync::Weak<dyn std::any::Any + Send + Sync> {
         Arc::<ConnectionState>::downgrade(&self.0)
     }
 

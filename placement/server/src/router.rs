@@ -168,11 +168,20 @@ impl ServerRouter {
             };
         }
         let routes = self.0.all.get().filter(|_| serves).unwrap_or(&self.0.startup);
-        match quota::admit(&mut request, true) {
+        let is_request = !is_counted_by_store(&request);
+        match quota::admit(&mut request, is_request) {
             Ok(()) => route_within_budget(routes.clone(), request),
             Err(exceeded) => over_quota(&request, exceeded),
         }
     }
+}
+
+/// Whether a placement member relays this call without counting it against the user's quota. Only the
+/// store can tell its requests from its renewals.
+#[must_use]
+pub fn is_counted_by_store<B>(request: &Request<B>) -> bool {
+    ["/flotilla.kv.v1.Kv/Call", "/flotilla.kv.v1.Kv/Stream"].contains(&request.uri().path())
+        && request.headers().contains_key(flotilla_client::FORWARD_METADATA)
 }
 
 #[cold]

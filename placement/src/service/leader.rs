@@ -18,7 +18,7 @@ use std::time::Duration;
 use tonic::Status;
 
 /// Marks a request that was passed on: two members may take each other for the leader.
-const FORWARDED: &str = "flotilla-forwarded";
+pub(super) const FORWARDED: &str = "flotilla-forwarded";
 /// How often a request that was passed on looks whether its leader still leads.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// So many addresses fit into the 8 KiB of metadata that gRPC clients take.

@@ -13,6 +13,7 @@ pub(crate) mod members;
 pub(crate) mod reachability;
 mod register;
 mod schedule;
+pub(crate) mod stores;
 
 use crate::config::{Address, Bootstrap};
 use crate::driver::{Driver, Survival};

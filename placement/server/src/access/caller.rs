@@ -16,6 +16,8 @@ use std::sync::{Arc, OnceLock};
 
 /// What a node names in the place of a user when its caller had no identity. No user has this name.
 const NOBODY: &str = "-";
+/// In the metadata of a relayed call: the relay has not counted its requests.
+const UNCOUNTED_METADATA: &str = "flotilla-uncounted";
 
 /// Who has sent a request. The router puts it into the request's extensions. On a server without TLS
 /// it is the default, an anonymous caller. Cheap to clone.
@@ -27,8 +29,8 @@ struct Identity {
     /// The user that the credential named when the call began.
     user: Option<Arc<str>>,
     address: SocketAddr,
-    /// The connection is that of a node.
-    from_node: bool,
+    /// The connection is that of a node, which has counted the call against the user's quotas.
+    is_counted: bool,
     /// The call is from a client inside a server, and not from a person with a node's certificate.
     is_internal: bool,
     /// The role that the method needs.
@@ -91,7 +93,7 @@ impl Caller {
             credential,
             user,
             address,
-            from_node,
+            is_counted: from_node && !headers.contains_key(UNCOUNTED_METADATA),
             is_internal,
             role,
             method,
@@ -125,10 +127,10 @@ impl Caller {
         self.0.as_ref().is_some_and(|identity| !identity.is_internal)
     }
 
-    /// Whether another server has passed the request on.
+    /// Whether another server has passed the request on, and has counted it.
     #[must_use]
     pub fn is_relayed(&self) -> bool {
-        self.0.as_ref().is_some_and(|identity| identity.from_node) && !self.is_node()
+        self.0.as_ref().is_some_and(|identity| identity.is_counted) && !self.is_node()
     }
 
     /// The other end of the connection. `None` on a server without TLS.
@@ -247,10 +249,19 @@ impl Caller {
     pub fn pass_on(&self, headers: &mut HeaderMap) {
         headers.remove(header::AUTHORIZATION);
         headers.remove(USER_METADATA);
+        // On a node's connection, this claim would keep the call out of the audit log.
+        if self.is_audited() {
+            headers.remove(INTERNAL_METADATA);
+        }
         if let Some(name) = self.name_for_next_server() {
             let name = HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static(NOBODY));
             headers.insert(USER_METADATA, name);
         }
+    }
+
+    /// Has the next server count the requests of a relayed call against the user's quotas.
+    pub fn mark_uncounted(headers: &mut HeaderMap) {
+        headers.insert(UNCOUNTED_METADATA, HeaderValue::from_static("1"));
     }
 
     /// Names the object of an administrative call, for the audit log. It must contain no value or secret.
@@ -406,6 +417,17 @@ mod tests {
         let pairs =
             headers.iter().map(|(name, text)| (name.parse().unwrap(), text.parse().unwrap()));
         Caller::identify(&peer, &pairs.collect(), String::new(), Role::User)
+    }
+
+    #[test]
+    fn a_user_cannot_leave_the_audit_log_through_a_relay() {
+        for (certified, is_kept) in [(Certified::User("a".into()), false), (Certified::Node, true)]
+        {
+            let mut headers = HeaderMap::new();
+            headers.insert(INTERNAL_METADATA, HeaderValue::from_static("1"));
+            caller(true, Some(certified), &[(INTERNAL_METADATA, "1")]).pass_on(&mut headers);
+            assert_eq!(headers.contains_key(INTERNAL_METADATA), is_kept);
+        }
     }
 
     #[test]
