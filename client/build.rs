@@ -102,6 +102,7 @@ impl prost_build::ServiceGenerator for MqMethods {
                 "impl super::Method for {request} {{
                     type Response = {response};
                     const PATH: &'static str = {path:?};
+                    const NAME: &'static str = {name:?};
                     const EFFECT: super::Effect = super::Effect::{effect};
                 }}
                 impl super::MqClient {{

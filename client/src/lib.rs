@@ -21,6 +21,8 @@
 //! | transactions in one region | [`Txn`] |
 //! | records that end with their owner | [`Session`] |
 //! | changes as they happen | [`watch`] |
+//! | a copy of some keys in memory | [`Cache`] |
+//! | outages, metrics and traces | [`ConnectionState`], [`ClientBuilder::observer`] |
 //! | all records at one moment | [`backup`] |
 //! | coordination | [`Lock`], [`Election`], [`Queue`], [`Barrier`] |
 //! | topics, offsets, brokers, credentials of a message queue | [`mq`] |
@@ -92,6 +94,7 @@ mod key_value;
 mod kv_error;
 pub mod limits;
 pub mod mq;
+mod observer;
 mod once;
 mod operation;
 pub mod pb;
@@ -124,6 +127,7 @@ pub use api::{Expected, Renewal, Session, SessionHandle, SessionInfo, SessionSta
 pub use api::{auth, backup, watch};
 #[doc(hidden)]
 pub use connection::{CALL_PATH, Channel, UnaryBody, tls_required_status, wrong_cluster_status};
+pub use connection::{ConnectionListener, ConnectionState, Rpc, dial};
 pub use connection::{
     FORWARD_METADATA, lazy_channel, refer_to_stores, settled_status, was_not_accepted,
 };
@@ -131,14 +135,14 @@ pub use connection::{
 pub use connection::{
     INTERNAL_METADATA, RENEWALS_METADATA, USER_METADATA, denied_error, denied_status,
 };
-pub use connection::{Rpc, dial};
 pub use consistency::Consistency;
 pub use error::{Error, Refusal, Result};
 pub use key_value::{Holder, KeyValue};
 pub use kv_error::{KvError, KvResult};
 pub use limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+pub use observer::CallReport;
 pub use range::KeyRange;
-pub use recipes::{Barrier, Election, Lock, LockGuard, Queue, Taken};
+pub use recipes::{Barrier, Cache, CacheListener, Election, Lock, LockGuard, Queue, Taken};
 pub use security::Credentials;
 pub use txn::{Condition, Op, OpResult, Txn, TxnResult};
 #[doc(hidden)]

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::client::Client;
 use crate::connection::{Channel, ClientContext, MESSAGE_BYTES_MAX, denial, was_not_accepted};
+use crate::observer::{note_retry, observed};
 use crate::pb::admin_client::AdminClient;
 use crate::pb::error::Kind;
 use crate::{Error, Refusal, Result, pb};
@@ -102,8 +103,10 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Unavailable`] when no server can list the stores.
     pub async fn describe(&self, group: u64) -> Result<Vec<StoreReplicas>> {
-        let deadline = Instant::now() + self.client.timeout();
-        self.describe_on(self.client.routes_in("", "\0").await?.stores, group, deadline).await
+        observed!(self.client, "admin_describe", {
+            let deadline = Instant::now() + self.client.timeout();
+            self.describe_on(self.client.routes_in("", "\0").await?.stores, group, deadline).await
+        })
     }
 
     pub(super) async fn describe_on(
@@ -144,15 +147,19 @@ impl Admin<'_> {
     /// [`Error::NotApplied`] with [`Refusal::Refused`] when it cannot be; the others as for a
     /// write.
     pub async fn change_members(&self, request: pb::ChangeMembersRequest) -> Result<()> {
-        let group = request.group;
-        // With an async closure that borrows, the compiler cannot show that this future is `Send`.
-        let client = self.client.clone();
-        let send = move |channel| {
-            let mut admin = AdminClient::new(channel);
-            let request = client.request(request.clone());
-            async move { admin.change_members(request).await.map(|answer| answer.into_inner().error) }
-        };
-        self.send_request(group, AdminTarget::Leader(0), OnLostReply::Retry, send).await
+        observed!(self.client, "admin_change_members", {
+            let group = request.group;
+            // With an async closure that borrows, the compiler cannot show that this future is `Send`.
+            let client = self.client.clone();
+            let send = move |channel| {
+                let mut admin = AdminClient::new(channel);
+                let request = client.request(request.clone());
+                async move {
+                    admin.change_members(request).await.map(|answer| answer.into_inner().error)
+                }
+            };
+            self.send_request(group, AdminTarget::Leader(0), OnLostReply::Retry, send).await
+        })
     }
 
     /// Creates a snapshot of `group`, on its leader or on `store`.
@@ -160,23 +167,26 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Admin::change_members`].
     pub async fn snapshot(&self, group: u64, store: Option<u64>) -> Result<SnapshotMade> {
-        let made = std::sync::Mutex::new(pb::SnapshotResponse::default());
-        let store = store.unwrap_or_default();
-        let send = async |channel| {
-            let mut admin = AdminClient::new(channel);
-            let request = self.client.request(pb::SnapshotRequest { group, store });
-            admin.snapshot(request).await.map(|answer| {
-                let mut answer = answer.into_inner();
-                let error = answer.error.take();
-                *made.lock().expect("nobody panics with it") = answer;
-                error
-            })
-        };
-        let target = if store == 0 { AdminTarget::Leader(0) } else { AdminTarget::Store(store) };
-        self.send_request(group, target, OnLostReply::Unknown, send).await?;
-        let pb::SnapshotResponse { store, index, bytes, .. } =
-            made.into_inner().expect("nobody panics with it");
-        Ok(SnapshotMade { store, index, bytes })
+        observed!(self.client, "admin_snapshot", {
+            let made = std::sync::Mutex::new(pb::SnapshotResponse::default());
+            let store = store.unwrap_or_default();
+            let send = async |channel| {
+                let mut admin = AdminClient::new(channel);
+                let request = self.client.request(pb::SnapshotRequest { group, store });
+                admin.snapshot(request).await.map(|answer| {
+                    let mut answer = answer.into_inner();
+                    let error = answer.error.take();
+                    *made.lock().expect("nobody panics with it") = answer;
+                    error
+                })
+            };
+            let target =
+                if store == 0 { AdminTarget::Leader(0) } else { AdminTarget::Store(store) };
+            self.send_request(group, target, OnLostReply::Unknown, send).await?;
+            let pb::SnapshotResponse { store, index, bytes, .. } =
+                made.into_inner().expect("nobody panics with it");
+            Ok(SnapshotMade { store, index, bytes })
+        })
     }
 
     /// Transfers the leadership of `group` to the replica `to`. Returns when that replica leads.
@@ -184,12 +194,14 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Admin::change_members`].
     pub async fn transfer_leader(&self, group: u64, to: u64) -> Result<()> {
-        let send = async |channel| {
-            let mut admin = AdminClient::new(channel);
-            let request = self.client.request(pb::TransferLeaderRequest { group, to });
-            admin.transfer_leader(request).await.map(|answer| answer.into_inner().error)
-        };
-        self.send_request(group, AdminTarget::Leader(to), OnLostReply::Unknown, send).await
+        observed!(self.client, "admin_transfer_leader", {
+            let send = async |channel| {
+                let mut admin = AdminClient::new(channel);
+                let request = self.client.request(pb::TransferLeaderRequest { group, to });
+                admin.transfer_leader(request).await.map(|answer| answer.into_inner().error)
+            };
+            self.send_request(group, AdminTarget::Leader(to), OnLostReply::Unknown, send).await
+        })
     }
 
     /// Sends a request about `group` to its target and retries until the deadline.
@@ -247,6 +259,7 @@ impl Admin<'_> {
                 break;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
+            note_retry();
         }
         Err(or_unknown(maybe_applied, last))
     }

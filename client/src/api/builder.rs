@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::client::Client;
-use crate::connection::ClientContext;
+use crate::connection::{ClientContext, Contact, Detours};
+use crate::observer::{CallReport, Observer};
 use crate::routing::Router;
 use crate::{Addresses, Credentials, Error, Result, Rpc};
 
@@ -39,6 +40,7 @@ pub struct ClientBuilder {
     internal: bool,
     restores: bool,
     credentials: Option<Credentials>,
+    observer: Observer,
 }
 
 impl Default for ClientBuilder {
@@ -59,6 +61,7 @@ impl Default for ClientBuilder {
             internal: false,
             restores: false,
             credentials: None,
+            observer: Observer::default(),
         }
     }
 }
@@ -115,8 +118,9 @@ impl ClientBuilder {
         self
     }
 
-    /// Whether only the given addresses are dialled (default: no). They must be those of stores, which
-    /// pass on what is meant for others. An operator's requests are not passed on.
+    /// Whether only the given addresses are dialled (default: no). They pass on what is meant for
+    /// other stores, but not an operator's requests. Without this setting, the client uses them as relays
+    /// only for stores that it cannot reach.
     pub fn forward(mut self, on: bool) -> Self {
         self.forward = on;
         self
@@ -172,6 +176,22 @@ impl ClientBuilder {
         self
     }
 
+    /// Calls `observer` once at the end of each call of the client, of what is made from it, and of an
+    /// [`MqClient::of`](crate::mq::MqClient::of) it. Background work and waits for events are not calls.
+    ///
+    /// It runs in the caller's task, so it sees the caller's `tracing` span, and should be quick. If it
+    /// panics, the call still returns its result.
+    ///
+    /// ```
+    /// let builder = flotilla_client::Client::builder().observer(|call| {
+    ///     tracing::info!(call.operation, ?call.duration, call.attempts, call.outcome);
+    /// });
+    /// ```
+    pub fn observer(mut self, observer: impl Fn(&CallReport) + Send + Sync + 'static) -> Self {
+        self.observer = Observer::new(observer);
+        self
+    }
+
     /// Learns the routes from any of the addresses (`HOST:PORT`, placement members or stores) and
     /// returns the client. Must be called within a tokio runtime. Servers that come up within the
     /// timeout are waited for. A name may have several addresses.
@@ -191,7 +211,8 @@ impl ClientBuilder {
         };
         let user = self.user.as_deref().map(str::parse).transpose();
         let context = Arc::new(ClientContext {
-            detours: Default::default(),
+            detours: Detours::new(&seeds),
+            contact: Contact::new(!self.internal),
             level: Default::default(),
             recent: Default::default(),
             user: user.map_err(|_| Error::invalid("the user's name is not ASCII"))?,
@@ -223,7 +244,7 @@ impl ClientBuilder {
             earlier = Some(error);
             tokio::time::sleep_until(again).await;
         }
-        Ok(Client::new(router, self.timeout, self.in_flight_max))
+        Ok(Client::new(router, self.timeout, self.in_flight_max, self.observer.clone()))
     }
 }
 

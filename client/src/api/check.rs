@@ -8,6 +8,7 @@ use tonic::Code;
 
 use super::admin::Admin;
 use crate::connection::denial;
+use crate::observer::observed;
 use crate::pb::checks_client::ChecksClient;
 use crate::pb::error::Kind;
 use crate::{Error, Refusal, Result, pb};
@@ -36,33 +37,45 @@ impl Admin<'_> {
         key: impl Into<Bytes>,
         bytes_per_second: u64,
     ) -> Result<pb::RegionCheck> {
-        let request = pb::CheckRegionRequest { key: key.into(), bytes_per_second };
-        let after_key = [&request.key[..], &[0]].concat();
-        let deadline = self.client.deadline();
-        let (mut hint, mut attempts) = (None, 0);
-        loop {
-            let routes = self.client.routes_in(request.key.clone(), after_key.clone()).await?;
-            let Some(region) = routes.regions.first() else {
-                let key = request.key.escape_ascii();
-                return Err(Error::unavailable(format!("no server knows the region of '{key}'")));
-            };
-            let address = hint.take().or_else(|| address_for(region, &routes.stores, attempts));
-            let note = match self.ask(&address.unwrap_or_default(), &request).await? {
-                Attempt::Done(result) => return Ok(result),
-                Attempt::Failed { reason, leader_address } => {
-                    hint = leader_address;
-                    reason
+        observed!(self.client, "admin_check_region", {
+            let request = pb::CheckRegionRequest { key: key.into(), bytes_per_second };
+            let after_key = [&request.key[..], &[0]].concat();
+            let deadline = self.client.deadline();
+            let (mut hint, mut attempts) = (None, 0);
+            loop {
+                let routes = self.client.routes_in(request.key.clone(), after_key.clone()).await?;
+                let Some(region) = routes.regions.first() else {
+                    let key = request.key.escape_ascii();
+                    return Err(Error::unavailable(format!(
+                        "no server knows the region of '{key}'"
+                    )));
+                };
+                let address = hint.take().or_else(|| address_for(region, &routes.stores, attempts));
+                let note = match self.ask(&address.unwrap_or_default(), &request).await? {
+                    Attempt::Done(result) => return Ok(result),
+                    Attempt::Failed { reason, leader_address } => {
+                        hint = leader_address;
+                        reason
+                    }
+                };
+                if Instant::now() + RETRY_PAUSE >= deadline {
+                    let pb::Region { region, group, start, end, .. } = region.clone();
+                    let outcome = "incomplete".to_owned();
+                    let empty = pb::RegionCheck::default();
+                    return Ok(pb::RegionCheck {
+                        region,
+                        group,
+                        start,
+                        end,
+                        outcome,
+                        note,
+                        ..empty
+                    });
                 }
-            };
-            if Instant::now() + RETRY_PAUSE >= deadline {
-                let pb::Region { region, group, start, end, .. } = region.clone();
-                let outcome = "incomplete".to_owned();
-                let empty = pb::RegionCheck::default();
-                return Ok(pb::RegionCheck { region, group, start, end, outcome, note, ..empty });
+                attempts += 1;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
-            attempts += 1;
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
+        })
     }
 
     async fn ask(&self, address: &str, request: &pb::CheckRegionRequest) -> Result<Attempt> {

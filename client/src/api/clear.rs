@@ -6,6 +6,7 @@ use super::client::Client;
 use super::many::DELETE_PAGE;
 use super::txn::SEQUENCE;
 use crate::limits::check_range;
+use crate::observer::observed;
 use crate::{Consistency, Error, KeyRange, KvResult, Op, TxnResult};
 
 /// What follows a lock's name in the key of its record.
@@ -71,19 +72,22 @@ impl Client {
     /// Like [`delete_range`](Self::delete_range), but it can keep locks and sequences, and it counts
     /// those that it deletes. It recognizes them by their keys.
     pub async fn delete_range_keeping(&self, range: KeyRange, keep: Keep) -> KvResult<Deleted> {
-        check_range(&range.start, &range.end).map_err(Error::invalid)?;
-        let mut deleted = Deleted::default();
-        let done = match keep == Keep::default() {
-            true => {
-                let page = |rest: KeyRange| {
-                    let page = Op::delete(rest.start).up_to(rest.end).limit(DELETE_PAGE);
-                    page.previous().keys_only().into()
-                };
-                self.walk(range, page, |result| deleted.count(result)).await
-            }
-            false => self.delete_by_key(range, keep, &mut deleted).await,
-        };
-        done.map(|()| deleted).map_err(|error| error.in_part(deleted.records, "records deleted"))
+        observed!(self, "delete_range_keeping", {
+            check_range(&range.start, &range.end).map_err(Error::invalid)?;
+            let mut deleted = Deleted::default();
+            let done = match keep == Keep::default() {
+                true => {
+                    let page = |rest: KeyRange| {
+                        let page = Op::delete(rest.start).up_to(rest.end).limit(DELETE_PAGE);
+                        page.previous().keys_only().into()
+                    };
+                    self.walk(range, page, |result| deleted.count(result)).await
+                }
+                false => self.delete_by_key(range, keep, &mut deleted).await,
+            };
+            done.map(|()| deleted)
+                .map_err(|error| error.in_part(deleted.records, "records deleted"))
+        })
     }
 
     /// Deletes only keys that it has read: a delete of the range between two kept records would also

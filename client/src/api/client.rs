@@ -5,16 +5,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::builder::ClientBuilder;
 use super::pipeline::{Done, Pipeline};
 use super::scan::{Record, Scanner};
 use super::session::KeepAlive;
+use crate::connection::{ConnectionListener, ConnectionState};
 use crate::consistency::Consistency;
+use crate::observer::{Observer, observed, unreported};
 use crate::operation::{OpResponse, Operation};
 use crate::pb::update::Kind;
-use crate::routing::{Router, hedged_get, retry};
+use crate::routing::{Router, hedged_get, monitor, retry};
 use crate::txn::TxnCall;
 use crate::{Condition, Error, KvError, Op, Refusal, Result, Txn, pb};
 
@@ -34,6 +38,15 @@ pub(crate) struct ClientInner {
     pub(super) in_flight_max: usize,
     pub(super) keep_alive: KeepAlive,
     placement_index: AtomicUsize,
+    pub(super) observer: Observer,
+    runtime: Handle,
+    _monitor: JoinSet<()>,
+}
+
+impl AsRef<Router> for ClientInner {
+    fn as_ref(&self) -> &Router {
+        &self.router
+    }
 }
 
 /// The result of a write.
@@ -79,15 +92,47 @@ impl Client {
         ClientBuilder::default()
     }
 
-    pub(crate) fn new(router: Router, timeout: Duration, in_flight_max: usize) -> Self {
-        let inner = ClientInner {
+    pub(crate) fn new(
+        router: Router,
+        timeout: Duration,
+        in_flight_max: usize,
+        observer: Observer,
+    ) -> Self {
+        let inner = Arc::new_cyclic(|inner| ClientInner {
+            _monitor: JoinSet::from_iter([monitor(router.context.clone(), inner.clone())]),
             placement_index: AtomicUsize::new(router.answering_seed()),
             router,
             in_flight: AtomicUsize::new(0),
             in_flight_max,
             keep_alive: KeepAlive::start(),
-        };
-        Client { inner: Arc::new(inner), timeout, consistency: Consistency::default() }
+            observer,
+            runtime: Handle::current(),
+        });
+        Client { inner, timeout, consistency: Consistency::default() }
+    }
+
+    /// Whether the client reaches its cluster. From the first call on, an idle client asks a server
+    /// every two seconds, so that the state stays current.
+    pub fn connection_state(&self) -> ConnectionState {
+        self.router().context.contact.state()
+    }
+
+    /// A listener for the [state](Self::connection_state), which stays current while the listener exists.
+    pub fn connection_listener(&self) -> ConnectionListener {
+        self.router().context.contact.listen()
+    }
+
+    #[inline]
+    pub(crate) fn observer(&self) -> &Observer {
+        &self.inner.observer
+    }
+
+    /// Runs background work until the result is dropped. It uses the client's runtime, because that of
+    /// the caller may end earlier.
+    pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> JoinSet<()> {
+        let mut task = JoinSet::new();
+        task.spawn_on(unreported(work), &self.inner.runtime);
+        task
     }
 
     /// The same client with another deadline for its calls.
@@ -107,7 +152,7 @@ impl Client {
     /// Every variant of [`Error`]; after [`Error::Unknown`] the write may take effect, even later.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Written> {
         let operation = Operation::Put { key: key.into(), value: value.into() };
-        self.execute(operation, self.timeout).await.and_then(OpResponse::written)
+        observed!(self, "put", self.execute(operation, self.timeout)).and_then(OpResponse::written)
     }
 
     /// Removes the key; also `Ok` when it does not exist.
@@ -116,7 +161,8 @@ impl Client {
     /// As [`put`](Self::put).
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Written> {
         let operation = Operation::Delete { key: key.into() };
-        self.execute(operation, self.timeout).await.and_then(OpResponse::written)
+        observed!(self, "delete", self.execute(operation, self.timeout))
+            .and_then(OpResponse::written)
     }
 
     /// Sets the key to the value if it does not exist, in one atomic step: [`Done::Written`] if it
@@ -130,22 +176,25 @@ impl Client {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<Done> {
-        let (key, value, deadline): (Bytes, Bytes, _) = (key.into(), value.into(), self.deadline());
-        let txn = Txn::new()
-            .when(Condition::absent(key.clone()))
-            .then(Op::put(key.clone(), value.clone()))
-            .otherwise(Op::get(key.clone()));
-        let update = pb::Update { kind: Kind::PutIfAbsent.into(), key, value };
-        let update = Operation::Update(Box::new(update));
-        update.check()?;
-        if self.inner.router.context.exactly_once {
-            match self.execute(self.inner.txn(txn, self.consistency), self.timeout).await {
-                Err(error @ Error::NotApplied { kind: Refusal::Refused, .. })
-                    if !error.is_denied() => {}
-                ended => return ended.and_then(OpResponse::done),
+        observed!(self, "put_if_absent", {
+            let (key, value, deadline): (Bytes, Bytes, _) =
+                (key.into(), value.into(), self.deadline());
+            let txn = Txn::new()
+                .when(Condition::absent(key.clone()))
+                .then(Op::put(key.clone(), value.clone()))
+                .otherwise(Op::get(key.clone()));
+            let update = pb::Update { kind: Kind::PutIfAbsent.into(), key, value };
+            let update = Operation::Update(Box::new(update));
+            update.check()?;
+            if self.inner.router.context.exactly_once {
+                match self.execute(self.inner.txn(txn, self.consistency), self.timeout).await {
+                    Err(error @ Error::NotApplied { kind: Refusal::Refused, .. })
+                        if !error.is_denied() => {}
+                    ended => return ended.and_then(OpResponse::done),
+                }
             }
-        }
-        self.execute(update, deadline - Instant::now()).await.and_then(OpResponse::done)
+            self.execute(update, deadline - Instant::now()).await.and_then(OpResponse::done)
+        })
     }
 
     /// Reads the key: it sees every write that ended before this call started, unless
@@ -154,7 +203,7 @@ impl Client {
     /// # Errors
     /// Every variant of [`Error`] but [`Error::Unknown`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Got> {
-        self.read(key.into()).await.and_then(OpResponse::got)
+        observed!(self, "get", self.read(key.into())).and_then(OpResponse::got)
     }
 
     pub(super) async fn read(&self, key: Bytes) -> Result<OpResponse> {
@@ -181,16 +230,18 @@ impl Client {
         end: impl Into<Bytes>,
         limit: usize,
     ) -> Result<Vec<Record>> {
-        let deadline = Instant::now() + self.timeout;
-        let mut scanner = self.scanner(start, end).limit(limit);
-        let mut records = Vec::new();
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match scanner.page_within(left).await? {
-                Some(page) => records.extend(page.records),
-                None => return Ok(records),
+        observed!(self, "scan", {
+            let deadline = Instant::now() + self.timeout;
+            let mut scanner = self.scanner(start, end).limit(limit);
+            let mut records = Vec::new();
+            loop {
+                let left = deadline.saturating_duration_since(Instant::now());
+                match scanner.page_within(left).await? {
+                    Some(page) => records.extend(page.records),
+                    None => return Ok(records),
+                }
             }
-        }
+        })
     }
 
     /// Reads a range page by page, each with its own deadline. `end` empty = to the end of all
@@ -210,7 +261,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`] when no address answers in time.
     pub async fn routes(&self) -> Result<pb::RoutesResponse> {
-        self.routes_by(Instant::now() + self.timeout).await
+        observed!(self, "routes", self.routes_by(Instant::now() + self.timeout))
     }
 
     /// Fetches the regions that have keys of `[start, end)`, in key order, and all stores. An empty
@@ -224,7 +275,11 @@ impl Client {
         start: impl Into<Bytes>,
         end: impl Into<Bytes>,
     ) -> Result<pb::RoutesResponse> {
-        self.inner.router.fetch(&(start.into(), end.into()), Instant::now() + self.timeout).await
+        observed!(
+            self,
+            "routes_in",
+            self.inner.router.fetch(&(start.into(), end.into()), Instant::now() + self.timeout)
+        )
     }
 
     pub(crate) async fn routes_by(&self, deadline: Instant) -> Result<pb::RoutesResponse> {

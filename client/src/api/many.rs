@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::client::Client;
 use crate::limits::{REVISIONS, check_range, check_txn};
+use crate::observer::observed;
 use crate::pb::op::Kind;
 use crate::{Error, KeyRange, KeyValue, KvError, KvResult, Op, Txn, TxnResult, pb};
 
@@ -24,10 +25,12 @@ impl Client {
         &self,
         keys: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> KvResult<Vec<Option<KeyValue>>> {
-        let deadline = self.deadline();
-        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
-        let get = |key| async move { self.until(deadline).get_record(key).await };
-        futures::stream::iter(keys).map(get).buffered(self.window()).try_collect().await
+        observed!(self, "multi_get", {
+            let deadline = self.deadline();
+            let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+            let get = |key| async move { self.until(deadline).get_record(key).await };
+            futures::stream::iter(keys).map(get).buffered(self.window()).try_collect().await
+        })
     }
 
     /// Sets all keys to their values; of several for one key the last counts.
@@ -38,7 +41,7 @@ impl Client {
         let mut last: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         last.extend(records.into_iter().map(|(key, value)| (key.into(), value.into())));
         let ops = last.into_iter().map(|(key, value)| Op::put(key, value)).collect();
-        self.write_each(ops, |_| {}).await.map(drop)
+        observed!(self, "put_list", self.write_each(ops, |_| {})).map(drop)
     }
 
     /// Removes the keys, and returns how many of them have existed.
@@ -47,7 +50,7 @@ impl Client {
         keys: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> KvResult<u64> {
         let ops = keys.into_iter().map(Op::delete).collect();
-        self.write_each(ops, |_| {}).await
+        observed!(self, "delete_list", self.write_each(ops, |_| {}))
     }
 
     /// Removes the records with `start <= key < end` (an empty `end` = to the end of all keys), page
@@ -57,34 +60,42 @@ impl Client {
         start: impl Into<Bytes>,
         end: impl Into<Bytes>,
     ) -> KvResult<u64> {
-        let mut deleted = 0;
-        let page =
-            |rest: KeyRange| Op::delete(rest.start).up_to(rest.end).limit(DELETE_PAGE).into();
-        let count = |result: &TxnResult| deleted += result.results[0].deleted;
-        let walked = self.walk(KeyRange::new(start, end), page, count).await;
-        walked.map(|()| deleted).map_err(|error| error.in_part(deleted, "records deleted"))
+        observed!(self, "delete_range", {
+            let mut deleted = 0;
+            let page =
+                |rest: KeyRange| Op::delete(rest.start).up_to(rest.end).limit(DELETE_PAGE).into();
+            let count = |result: &TxnResult| deleted += result.results[0].deleted;
+            let walked = self.walk(KeyRange::new(start, end), page, count).await;
+            walked.map(|()| deleted).map_err(|error| error.in_part(deleted, "records deleted"))
+        })
     }
 
     /// The same for the keys that begin with `prefix`, which must not be empty.
     pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> KvResult<u64> {
-        let KeyRange { start, end } = KeyRange::prefix(prefix);
-        if start.is_empty() {
-            return Err(Error::invalid("prefix: empty; to delete all keys, name a range").into());
-        }
-        self.delete_range(start, end).await
+        observed!(self, "delete_prefix", {
+            let KeyRange { start, end } = KeyRange::prefix(prefix);
+            if start.is_empty() {
+                return Err(
+                    Error::invalid("prefix: empty; to delete all keys, name a range").into()
+                );
+            }
+            self.delete_range(start, end).await
+        })
     }
 
     /// All later revisions in `range`, and so all fencing tokens, are above `revision`: for a
     /// cluster that is restored from a dump. Each region has its own deadline.
     pub async fn raise_revision(&self, range: KeyRange, revision: u64) -> KvResult<()> {
-        let number = i64::try_from(revision).ok().filter(|number| REVISIONS.contains(number));
-        let number = number.ok_or_else(|| {
-            Error::invalid(format!("revision: {revision}, at most {}", REVISIONS.end()))
-        })?;
-        let mut regions = 0;
-        let raise = |rest: KeyRange| Op::new(Kind::RaiseRevision, rest.start, number).into();
-        let walked = self.walk(range, raise, |_| regions += 1).await;
-        walked.map_err(|error| error.in_part(regions, "regions"))
+        observed!(self, "raise_revision", {
+            let number = i64::try_from(revision).ok().filter(|number| REVISIONS.contains(number));
+            let number = number.ok_or_else(|| {
+                Error::invalid(format!("revision: {revision}, at most {}", REVISIONS.end()))
+            })?;
+            let mut regions = 0;
+            let raise = |rest: KeyRange| Op::new(Kind::RaiseRevision, rest.start, number).into();
+            let walked = self.walk(range, raise, |_| regions += 1).await;
+            walked.map_err(|error| error.in_part(regions, "regions"))
+        })
     }
 
     /// Runs the transaction of one operation that `step` makes for what is left of `range`, until its

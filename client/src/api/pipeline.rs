@@ -20,6 +20,7 @@ use super::client::{ClientInner, Got, Written};
 use super::txn::in_task;
 use crate::connection::StoreConnection;
 use crate::consistency::Consistency;
+use crate::observer::Observed;
 use crate::operation::{Completion, Job, OpResponse, Operation, Outcome, PipelineReply, ReplyTo};
 use crate::queue::{self, Receiver, Sender};
 use crate::routing::{Target, attempt, retry};
@@ -48,7 +49,7 @@ pub struct Pipeline {
     received: VecDeque<Completion>,
     /// Operations that failed before they were sent.
     rejected: Vec<Ended>,
-    retries: FuturesUnordered<BoxFuture<'static, (u64, Result<OpResponse>)>>,
+    retries: FuturesUnordered<BoxFuture<'static, Ended>>,
 }
 
 struct Staged {
@@ -163,8 +164,8 @@ impl Pipeline {
                 outcome => self.retry_rest(attempt, outcome),
             }
         }
-        while let Poll::Ready(Some((tag, result))) = self.retries.poll_next_unpin(cx) {
-            ended.push(finish(tag, result));
+        while let Poll::Ready(Some(one)) = self.retries.poll_next_unpin(cx) {
+            ended.push(one);
         }
         let count = ended.len() - before;
         if count == 0 && self.in_flight > 0 {
@@ -179,6 +180,9 @@ impl Pipeline {
         self.in_flight += 1;
         // Counted even when it is refused: `wait` releases one for each result that it returns.
         let allowed = self.inner.acquire_in_flight();
+        if self.inner.observer.is_set() {
+            return self.submit_observed(tag, operation, allowed);
+        }
         if let Err(error) = allowed.and_then(|()| operation.check()) {
             self.rejected.push(Ended { tag, result: Err(error) });
             return;
@@ -212,6 +216,26 @@ impl Pipeline {
         }
     }
 
+    /// With an observer, each operation is a future, which counts its own retries.
+    #[cold]
+    fn submit_observed(&mut self, tag: u64, operation: Operation, allowed: Result<()>) {
+        let (name, may_join) = match operation {
+            Operation::Put { .. } => ("put", false),
+            Operation::Delete { .. } => ("delete", false),
+            Operation::Get { .. } => ("get", false),
+            Operation::Update(_) => ("update", false),
+            _ => ("txn", true),
+        };
+        let (inner, timeout) = (self.inner.clone(), self.timeout);
+        let run = async move {
+            allowed?;
+            retry::run(&inner.router, operation, timeout).await?.done()
+        };
+        let run = if may_join { in_task(run).boxed() } else { run.boxed() };
+        let observed = Observed(self.inner.observer.begin(name), run);
+        self.retries.push(observed.map(move |result| Ended { tag, result }).boxed());
+    }
+
     /// Continues in a future after a first attempt that did not succeed.
     fn retry_rest(&mut self, attempt: AttemptInfo, outcome: Option<Outcome>) {
         let AttemptInfo { tag, target, began, is_read } = attempt;
@@ -236,7 +260,7 @@ impl Pipeline {
         may_join: bool,
         rest: impl Future<Output = Result<OpResponse>> + Send + 'static,
     ) {
-        let tagged = move |result| (tag, result);
+        let tagged = move |result| finish(tag, result);
         self.retries.push(if may_join {
             in_task(rest).map(tagged).boxed()
         } else {

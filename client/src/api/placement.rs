@@ -14,6 +14,7 @@ use super::client::Client;
 use crate::connection::{
     Channel, Hedged, is_settled, is_wrong_cluster, settled_status, was_not_accepted,
 };
+use crate::observer::note_retry;
 use crate::{Error, Refusal, Result};
 
 /// After so long a call that may be repeated goes to the next address.
@@ -112,6 +113,7 @@ impl Client {
             {
                 break;
             }
+            note_retry();
             if (attempt + 1) % addresses.len() == 0 {
                 sleep(RETRY_PAUSE).await;
             }
@@ -120,7 +122,9 @@ impl Client {
         let mut said = BTreeSet::new();
         failures.retain(|_, s| !is_settled(s) || said.insert(s.message().to_owned()));
         let message = failures.into_iter().map(describe).collect::<Vec<_>>().join("; ");
-        Err(if maybe_applied { Error::unknown(message) } else { Error::unavailable(message) })
+        let error =
+            if maybe_applied { Error::unknown(message) } else { Error::unavailable(message) };
+        Err(self.router().explain(error))
     }
 
     /// The first answer of any other address, or of a peer that the caller has not named. It waits for

@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
 use super::client::{Client, unexpected_response};
+use crate::observer::observed;
 use crate::operation::{OpResponse, Operation, Range};
 use crate::routing::is_before;
 use crate::{Error, KEY_BYTES_MAX, KeyRange, Refusal, Result, pb};
@@ -90,7 +91,10 @@ impl Scanner {
     /// # Errors
     /// Every variant of [`Error`] but `Unknown`.
     pub async fn page(&mut self) -> Result<Option<Page>> {
-        self.page_within(self.client.timeout()).await
+        if self.range.is_none() {
+            return Ok(None);
+        }
+        observed!(self.client, "scan", self.page_within(self.client.timeout()))
     }
 
     pub(crate) async fn page_within(&mut self, timeout: Duration) -> Result<Option<Page>> {

@@ -18,6 +18,7 @@ use super::client::Client;
 use super::order_goal::Goal;
 use super::placement::Effect;
 use crate::connection::{Channel, MESSAGE_BYTES_MAX};
+use crate::observer::observed;
 use crate::pb::error::Kind;
 use crate::pb::order_request::{
     MoveReplica, Order, SetLimit, SplitAt, SplitInto, Switch, TransferLeader,
@@ -88,49 +89,57 @@ impl Scheduling<'_> {
 
     /// Stores, the busiest regions, heat, operators and alerts.
     pub async fn overview(&self) -> Result<pb::Overview> {
-        let ask = |to, request| async { service(to).get_overview(request).await };
-        self.client.ask_placement(Effect::Reads, pb::OverviewRequest {}, ask).await
+        observed!(self.client, "scheduling_overview", {
+            let ask = |to, request| async { service(to).get_overview(request).await };
+            self.client.ask_placement(Effect::Reads, pb::OverviewRequest {}, ask).await
+        })
     }
 
     /// Schedulers, limits, rules and key groups.
     pub async fn policy(&self) -> Result<pb::Policy> {
-        let ask = |to, request| async { service(to).get_policy(request).await };
-        self.client.ask_placement(Effect::Reads, pb::PolicyRequest {}, ask).await
+        observed!(self.client, "scheduling_policy", {
+            let ask = |to, request| async { service(to).get_policy(request).await };
+            self.client.ask_placement(Effect::Reads, pb::PolicyRequest {}, ask).await
+        })
     }
 
     /// The operators with these ids; without ids all that run or ended lately.
     pub async fn operators(&self, ids: &[u64]) -> Result<Vec<pb::Operator>> {
-        let ask = |to, request| async { service(to).list_operators(request).await };
-        let request = pb::OperatorsRequest { ids: ids.to_vec() };
-        Ok(self.client.ask_placement(Effect::Reads, request, ask).await?.operators)
+        observed!(self.client, "scheduling_operators", {
+            let ask = |to, request| async { service(to).list_operators(request).await };
+            let request = pb::OperatorsRequest { ids: ids.to_vec() };
+            Ok(self.client.ask_placement(Effect::Reads, request, ask).await?.operators)
+        })
     }
 
     /// Gives any order, and returns the ids of the operators that it has started.
     pub async fn submit(&self, order: Order) -> Result<Vec<u64>> {
-        let effect = match order {
-            Order::Drain(_)
-            | Order::Undrain(_)
-            | Order::RemoveStore(_)
-            | Order::SetLabels(_)
-            | Order::SetStoreLimit(_)
-            | Order::Switch(_)
-            | Order::SetLimit(_)
-            | Order::SetKeyGroup(_)
-            | Order::SetRule(_) => Effect::Idempotent,
-            // A read finds a member that answers: a silent one would leave the outcome unknown.
-            _ => self.policy().await.map(|_| Effect::Once)?,
-        };
-        let ask = |to, request| async { service(to).submit(request).await };
-        let request = pb::OrderRequest { force: self.force, order: Some(order) };
-        let response = self.client.ask_placement(effect, request, ask).await?;
-        match response.error {
-            None => Ok(response.operators),
-            Some(error) if error.kind() == Kind::Invalid => Err(Error::invalid(error.message)),
-            Some(pb::Error { message, .. }) => {
-                let hint = if response.forceable { "; --force overrules this" } else { "" };
-                Err(Error::NotApplied { kind: Refusal::Refused, message: message + hint })
+        observed!(self.client, "scheduling_submit", {
+            let effect = match order {
+                Order::Drain(_)
+                | Order::Undrain(_)
+                | Order::RemoveStore(_)
+                | Order::SetLabels(_)
+                | Order::SetStoreLimit(_)
+                | Order::Switch(_)
+                | Order::SetLimit(_)
+                | Order::SetKeyGroup(_)
+                | Order::SetRule(_) => Effect::Idempotent,
+                // A read finds a member that answers: a silent one would leave the outcome unknown.
+                _ => self.policy().await.map(|_| Effect::Once)?,
+            };
+            let ask = |to, request| async { service(to).submit(request).await };
+            let request = pb::OrderRequest { force: self.force, order: Some(order) };
+            let response = self.client.ask_placement(effect, request, ask).await?;
+            match response.error {
+                None => Ok(response.operators),
+                Some(error) if error.kind() == Kind::Invalid => Err(Error::invalid(error.message)),
+                Some(pb::Error { message, .. }) => {
+                    let hint = if response.forceable { "; --force overrules this" } else { "" };
+                    Err(Error::NotApplied { kind: Refusal::Refused, message: message + hint })
+                }
             }
-        }
+        })
     }
 
     /// Waits until all of these operators are done, and shows them to `progress` meanwhile. The
@@ -141,7 +150,9 @@ impl Scheduling<'_> {
         ids: &[u64],
         progress: impl FnMut(&[pb::Operator]),
     ) -> Result<Vec<pb::Operator>> {
-        self.wait_unless_lost(ids, progress).await?.ok_or_else(lost)
+        observed!(self.client, "scheduling_wait", {
+            self.wait_unless_lost(ids, progress).await?.ok_or_else(lost)
+        })
     }
 
     async fn wait_unless_lost(
@@ -192,8 +203,10 @@ impl Scheduling<'_> {
         order: Order,
         progress: impl FnMut(&[pb::Operator]),
     ) -> Result<Vec<pb::Operator>> {
-        let (goal, ids) = self.begin(order).await?;
-        self.finish(goal, ids, progress).await
+        observed!(self.client, "scheduling_complete", {
+            let (goal, ids) = self.begin(order).await?;
+            self.finish(goal, ids, progress).await
+        })
     }
 
     /// Submits an order. There are no ids if the answer is lost and the order can be repeated.
@@ -285,16 +298,20 @@ impl Scheduling<'_> {
     /// [Completes](Self::complete) any order within the client's timeout. Returns the ids of new
     /// regions.
     pub async fn carry_out(&self, order: Order) -> Result<Vec<u64>> {
-        let timeout = self.client.timeout();
-        let deadline = Instant::now() + timeout;
-        let (goal, ids) = self.begin(order).await?;
-        let finish = self.finish(goal, ids.clone(), |_| ());
-        let late = |_| match ids {
-            Some(ids) => Error::unknown(format!("operators {ids:?} still run after {timeout:?}")),
-            None => Error::unknown("placement has not answered the order: see `kv regions`"),
-        };
-        let done = tokio::time::timeout_at(deadline, finish).await.map_err(late)??;
-        Ok(done.into_iter().flat_map(|operator| operator.new_regions).collect())
+        observed!(self.client, "scheduling_carry_out", {
+            let timeout = self.client.timeout();
+            let deadline = Instant::now() + timeout;
+            let (goal, ids) = self.begin(order).await?;
+            let finish = self.finish(goal, ids.clone(), |_| ());
+            let late = |_| match ids {
+                Some(ids) => {
+                    Error::unknown(format!("operators {ids:?} still run after {timeout:?}"))
+                }
+                None => Error::unknown("placement has not answered the order: see `kv regions`"),
+            };
+            let done = tokio::time::timeout_at(deadline, finish).await.map_err(late)??;
+            Ok(done.into_iter().flat_map(|operator| operator.new_regions).collect())
+        })
     }
 
     /// Makes a region begin at each key. Returns the ids of the new ones.
@@ -303,46 +320,62 @@ impl Scheduling<'_> {
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<u64>> {
         let keys = keys.into_iter().map(Into::into).collect();
-        self.carry_out(Order::SplitAt(SplitAt { keys })).await
+        observed!(
+            self.client,
+            "scheduling_split_at",
+            self.carry_out(Order::SplitAt(SplitAt { keys }))
+        )
     }
 
     /// Cuts a region into parts of equal size, fewer if it has too few keys. Returns the ids of the
     /// new ones; a region that cannot be cut at all is refused.
     pub async fn split_into(&self, region: u64, parts: u32) -> Result<Vec<u64>> {
-        self.carry_out(Order::SplitInto(SplitInto { region, parts })).await
+        observed!(
+            self.client,
+            "scheduling_split_into",
+            self.carry_out(Order::SplitInto(SplitInto { region, parts }))
+        )
     }
 
     /// Merges a region into its left neighbour.
     pub async fn merge(&self, region: u64) -> Result<()> {
-        self.carry_out(Order::Merge(region)).await.map(drop)
+        observed!(self.client, "scheduling_merge", self.carry_out(Order::Merge(region))).map(drop)
     }
 
     /// Replaces a region's replica on one store by one on another.
     pub async fn move_replica(&self, region: u64, from_store: u64, to_store: u64) -> Result<()> {
         let order = MoveReplica { region, from_store, to_store };
-        self.carry_out(Order::MoveReplica(order)).await.map(drop)
+        observed!(self.client, "scheduling_move_replica", self.carry_out(Order::MoveReplica(order)))
+            .map(drop)
     }
 
     /// Has a region led by its replica on a store.
     pub async fn transfer_leader(&self, region: u64, to_store: u64) -> Result<()> {
-        self.carry_out(Order::TransferLeader(TransferLeader { region, to_store })).await.map(drop)
+        observed!(
+            self.client,
+            "scheduling_transfer_leader",
+            self.carry_out(Order::TransferLeader(TransferLeader { region, to_store }))
+        )
+        .map(drop)
     }
 
     /// Starts to move leaders, then replicas, off a store. [`overview`](Self::overview) tells when it
     /// is safe to stop.
     pub async fn drain(&self, store: u64) -> Result<()> {
-        self.submit(Order::Drain(store)).await.map(drop)
+        observed!(self.client, "scheduling_drain", self.submit(Order::Drain(store))).map(drop)
     }
 
     /// Keeps the keys of `group` in one region from now on, and waits, within the client's timeout,
     /// until they are. [`Error::Unknown`] says why they are not; calling it again is always safe.
     pub async fn add_key_group(&self, group: KeyGroup) -> Result<()> {
-        let deadline = Instant::now() + self.client.timeout();
-        self.submit(Order::SetKeyGroup(group.clone())).await?;
-        let mut step = "no answer in time".to_owned();
-        let wait = self.wait_until_whole(&group.prefix, |next| next.clone_into(&mut step));
-        let ended = tokio::time::timeout_at(deadline, wait).await;
-        ended.map_err(|_| not_whole(&step))?.map(drop)
+        observed!(self.client, "scheduling_add_key_group", {
+            let deadline = Instant::now() + self.client.timeout();
+            self.submit(Order::SetKeyGroup(group.clone())).await?;
+            let mut step = "no answer in time".to_owned();
+            let wait = self.wait_until_whole(&group.prefix, |next| next.clone_into(&mut step));
+            let ended = tokio::time::timeout_at(deadline, wait).await;
+            ended.map_err(|_| not_whole(&step))?.map(drop)
+        })
     }
 
     /// Waits until the key groups that are declared with `prefix` are whole, and tells `progress`
@@ -352,39 +385,58 @@ impl Scheduling<'_> {
         prefix: &[u8],
         mut progress: impl FnMut(&str),
     ) -> Result<pb::KeyGroupStatus> {
-        loop {
-            let status =
-                self.key_group(prefix).await.map_err(|error| not_whole(error.message()))?;
-            let status =
-                status.ok_or_else(|| Error::unknown("the key group was removed meanwhile"))?;
-            match &*status.state {
-                "whole" => return Ok(status),
-                "pending" => progress(&status.detail),
-                _ => return Err(not_whole(&status.detail)),
+        observed!(self.client, "scheduling_wait_until_whole", {
+            loop {
+                let status =
+                    self.key_group(prefix).await.map_err(|error| not_whole(error.message()))?;
+                let status =
+                    status.ok_or_else(|| Error::unknown("the key group was removed meanwhile"))?;
+                match &*status.state {
+                    "whole" => return Ok(status),
+                    "pending" => progress(&status.detail),
+                    _ => return Err(not_whole(&status.detail)),
+                }
+                tokio::time::sleep(POLL_INTERVAL_MAX).await;
             }
-            tokio::time::sleep(POLL_INTERVAL_MAX).await;
-        }
+        })
     }
 
     /// What is declared with exactly this prefix, and whether it is whole.
     pub async fn key_group(&self, prefix: &[u8]) -> Result<Option<pb::KeyGroupStatus>> {
-        let mut all = self.policy().await?.key_groups.into_iter();
-        Ok(all.find(|status| status.group.as_ref().is_some_and(|group| group.prefix == prefix)))
+        observed!(self.client, "scheduling_key_group", {
+            let mut all = self.policy().await?.key_groups.into_iter();
+            Ok(all.find(|status| status.group.as_ref().is_some_and(|group| group.prefix == prefix)))
+        })
     }
 
     /// Lets the keys that were declared with `prefix` be cut again.
     pub async fn remove_key_group(&self, prefix: impl Into<Bytes>) -> Result<()> {
-        self.submit(Order::RemoveKeyGroup(prefix.into())).await.map(drop)
+        observed!(
+            self.client,
+            "scheduling_remove_key_group",
+            self.submit(Order::RemoveKeyGroup(prefix.into()))
+        )
+        .map(drop)
     }
 
     /// Turns a scheduler on or off.
     pub async fn switch(&self, scheduler: &str, on: bool) -> Result<()> {
-        self.submit(Order::Switch(Switch { scheduler: scheduler.to_owned(), on })).await.map(drop)
+        observed!(
+            self.client,
+            "scheduling_switch",
+            self.submit(Order::Switch(Switch { scheduler: scheduler.to_owned(), on }))
+        )
+        .map(drop)
     }
 
     /// Sets a limit of the schedulers; `None` is its default.
     pub async fn set_limit(&self, limit: &str, value: Option<u64>) -> Result<()> {
-        self.submit(Order::SetLimit(SetLimit { limit: limit.to_owned(), value })).await.map(drop)
+        observed!(
+            self.client,
+            "scheduling_set_limit",
+            self.submit(Order::SetLimit(SetLimit { limit: limit.to_owned(), value }))
+        )
+        .map(drop)
     }
 }
 

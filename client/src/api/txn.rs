@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 
 use super::client::{Client, Written, unexpected_response};
 use crate::limits::check_key;
+use crate::observer::{observed, unreported};
 use crate::operation::OpResponse;
 use crate::routing::attempt::runtime_shut_down;
 use crate::{Condition, Error, KeyValue, KvError, KvResult, Op, Txn, TxnResult};
@@ -37,35 +38,41 @@ impl Client {
     /// # Errors
     /// [`KvError::CrossRegion`], [`KvError::TooLarge`], and those of its counters and its session.
     pub async fn txn(&self, txn: impl Into<Txn>) -> KvResult<TxnResult> {
-        let operation = self.inner().txn(txn.into(), self.consistency());
-        match self.execute(operation, self.timeout()).await? {
-            OpResponse::Txn { region, mut result } => match result.error.take() {
-                None => Ok(TxnResult::new(region, result)),
-                Some(error) => Err(KvError::refused(*error, |key| {
-                    let cached = self.router().region_of(key).map(|cached| cached.region);
-                    cached.filter(|cached| *cached != region).unwrap_or(0)
-                })),
-            },
-            other => Err(unexpected_response(&other).into()),
-        }
+        observed!(self, "txn", {
+            let operation = self.inner().txn(txn.into(), self.consistency());
+            match self.execute(operation, self.timeout()).await? {
+                OpResponse::Txn { region, mut result } => match result.error.take() {
+                    None => Ok(TxnResult::new(region, result)),
+                    Some(error) => Err(KvError::refused(*error, |key| {
+                        let cached = self.router().region_of(key).map(|cached| cached.region);
+                        cached.filter(|cached| *cached != region).unwrap_or(0)
+                    })),
+                },
+                other => Err(unexpected_response(&other).into()),
+            }
+        })
     }
 
     /// Like [`get`](Self::get), with create revision, version and session.
     pub async fn get_record(&self, key: impl Into<Bytes>) -> KvResult<Option<KeyValue>> {
-        let key: Bytes = key.into();
-        // Only a transaction can carry the mark.
-        if crate::background::is_active() {
-            return Ok(Box::pin(self.txn(Op::get(key))).await?.record(0).cloned());
-        }
-        match self.read(key).await? {
-            OpResponse::Got { record, .. } => Ok(record.found.then(|| record.into())),
-            other => Err(unexpected_response(&other).into()),
-        }
+        observed!(self, "get_record", {
+            let key: Bytes = key.into();
+            // Only a transaction can carry the mark.
+            if crate::background::is_active() {
+                return Ok(Box::pin(self.txn(Op::get(key))).await?.record(0).cloned());
+            }
+            match self.read(key).await? {
+                OpResponse::Got { record, .. } => Ok(record.found.then(|| record.into())),
+                other => Err(unexpected_response(&other).into()),
+            }
+        })
     }
 
     /// Whether the key exists. Its value is not sent.
     pub async fn contains(&self, key: impl Into<Bytes>) -> KvResult<bool> {
-        Ok(self.txn(Txn::new().when(Condition::exists(key))).await?.succeeded)
+        observed!(self, "contains", {
+            Ok(self.txn(Txn::new().when(Condition::exists(key))).await?.succeeded)
+        })
     }
 
     /// Reads the record if it is as expected; else [`KvError::Conflict`].
@@ -74,7 +81,8 @@ impl Client {
         key: impl Into<Bytes>,
         expected: Expected,
     ) -> KvResult<Option<KeyValue>> {
-        self.run_if(key.into(), expected, Op::get).await.map(TxnResult::into_record)
+        observed!(self, "get_if", self.run_if(key.into(), expected, Op::get))
+            .map(TxnResult::into_record)
     }
 
     /// Sets the value if the record is as expected; else [`KvError::Conflict`] tells what is there.
@@ -84,12 +92,14 @@ impl Client {
         value: impl Into<Bytes>,
         expected: Expected,
     ) -> KvResult<Written> {
-        self.run_if(key.into(), expected, |key| Op::put(key, value)).await.map(Written::from)
+        observed!(self, "put_if", self.run_if(key.into(), expected, |key| Op::put(key, value)))
+            .map(Written::from)
     }
 
     /// Removes the record if it is as expected; else [`KvError::Conflict`] tells what is there.
     pub async fn delete_if(&self, key: impl Into<Bytes>, expected: Expected) -> KvResult<Written> {
-        self.run_if(key.into(), expected, Op::delete).await.map(Written::from)
+        observed!(self, "delete_if", self.run_if(key.into(), expected, Op::delete))
+            .map(Written::from)
     }
 
     async fn run_if(
@@ -116,7 +126,8 @@ impl Client {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> KvResult<Option<KeyValue>> {
-        self.txn(Op::put(key, value).previous()).await.map(TxnResult::into_record)
+        observed!(self, "get_and_put", self.txn(Op::put(key, value).previous()))
+            .map(TxnResult::into_record)
     }
 
     /// Sets the key to `new` if its value is `old`, and returns whether it was.
@@ -126,7 +137,7 @@ impl Client {
         old: impl Into<Bytes>,
         new: impl Into<Bytes>,
     ) -> KvResult<bool> {
-        self.compare_and_put_all([(key, old, new)]).await
+        observed!(self, "compare_and_put", self.compare_and_put_all([(key, old, new)]))
     }
 
     /// The same for 1 to 512 times (key, old, new) of one region: all are set, or none.
@@ -134,11 +145,13 @@ impl Client {
         &self,
         changes: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>, impl Into<Bytes>)>,
     ) -> KvResult<bool> {
-        let txn = changes.into_iter().fold(Txn::new(), |txn, (key, old, new)| {
-            let key: Bytes = key.into();
-            txn.when(Condition::value(key.clone(), old)).then(Op::put(key, new))
-        });
-        Ok(self.txn(txn).await?.succeeded)
+        observed!(self, "compare_and_put_all", {
+            let txn = changes.into_iter().fold(Txn::new(), |txn, (key, old, new)| {
+                let key: Bytes = key.into();
+                txn.when(Condition::value(key.clone(), old)).then(Op::put(key, new))
+            });
+            Ok(self.txn(txn).await?.succeeded)
+        })
     }
 
     /// Appends `separator` and `value`, or sets `value` if the key does not exist.
@@ -148,7 +161,7 @@ impl Client {
         value: impl Into<Bytes>,
         separator: impl Into<Bytes>,
     ) -> KvResult<Written> {
-        self.txn(Op::append(key, value, separator)).await.map(Written::from)
+        observed!(self, "append", self.txn(Op::append(key, value, separator))).map(Written::from)
     }
 
     /// Adds to a counter, which is 0 while absent, and returns the sum.
@@ -156,7 +169,7 @@ impl Client {
     /// # Errors
     /// [`KvError::NotANumber`], [`KvError::Overflow`].
     pub async fn add(&self, key: impl Into<Bytes>, number: i64) -> KvResult<i64> {
-        counter(self.txn(Op::add(key, number)).await?.record(0))
+        observed!(self, "add", { counter(self.txn(Op::add(key, number)).await?.record(0)) })
     }
 
     /// Sets the value for `ttl`, unless it is put again before; see [`Txn::time_to_live`].
@@ -166,7 +179,8 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> KvResult<Written> {
-        self.txn(Txn::from(Op::put(key, value)).time_to_live(ttl)).await.map(Written::from)
+        observed!(self, "put_with_ttl", self.txn(Txn::from(Op::put(key, value)).time_to_live(ttl)))
+            .map(Written::from)
     }
 
     /// Sets the value, and keeps the record's TTL or session; see [`Op::put_keep_lifetime`].
@@ -175,7 +189,8 @@ impl Client {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> KvResult<Written> {
-        self.txn(Op::put_keep_lifetime(key, value)).await.map(Written::from)
+        observed!(self, "put_keep_lifetime", self.txn(Op::put_keep_lifetime(key, value)))
+            .map(Written::from)
     }
 
     /// Takes the next `step` numbers (1 or more) of a sequence, which begins at 0. It is the counter
@@ -184,21 +199,27 @@ impl Client {
     /// # Errors
     /// [`KvError::Overflow`] when it is used up.
     pub async fn next_sequence(&self, name: impl Into<Bytes>, step: i64) -> KvResult<Range<i64>> {
-        if step < 1 {
-            return Err(Error::invalid(format!("step: {step}, at least 1")).into());
-        }
-        let end = self.add(named(&name.into(), SEQUENCE)?, step).await?;
-        Ok(end - step..end)
+        observed!(self, "next_sequence", {
+            if step < 1 {
+                return Err(Error::invalid(format!("step: {step}, at least 1")).into());
+            }
+            let end = self.add(named(&name.into(), SEQUENCE)?, step).await?;
+            Ok(end - step..end)
+        })
     }
 
     /// The first number of the sequence that nobody has taken.
     pub async fn latest_sequence(&self, name: impl Into<Bytes>) -> KvResult<i64> {
-        counter(self.get_record(named(&name.into(), SEQUENCE)?).await?.as_ref())
+        observed!(self, "latest_sequence", {
+            counter(self.get_record(named(&name.into(), SEQUENCE)?).await?.as_ref())
+        })
     }
 
     /// Lets the sequence begin at 0 again.
     pub async fn reset_sequence(&self, name: impl Into<Bytes>) -> KvResult<()> {
-        self.txn(Op::delete(named(&name.into(), SEQUENCE)?)).await.map(drop)
+        observed!(self, "reset_sequence", {
+            self.txn(Op::delete(named(&name.into(), SEQUENCE)?)).await.map(drop)
+        })
     }
 }
 
@@ -207,7 +228,7 @@ impl Client {
 pub(crate) async fn in_task<T: Send + 'static, E: From<Error> + Send + 'static>(
     txn: impl Future<Output = Result<T, E>> + Send + 'static,
 ) -> Result<T, E> {
-    let ended = JoinSet::from_iter([txn]).join_next().await.and_then(Result::ok);
+    let ended = JoinSet::from_iter([unreported(txn)]).join_next().await.and_then(Result::ok);
     ended.unwrap_or_else(|| Err(runtime_shut_down(false).into()))
 }
 

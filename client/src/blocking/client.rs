@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Barrier, Election, Executor, Lock, Queue, Scanner, Session, Snapshot, Watcher, Wrap};
+use super::{
+    Barrier, Cache, ConnectionListener, Election, Executor, Lock, Queue, Scanner, Session,
+    Snapshot, Watcher, Wrap,
+};
 use crate::watch::{Keys, Token};
 use crate::{ClientBuilder, Consistency, Done, Error, Expected, Got, Holder, KeyRange, KeyValue};
 use crate::{KvResult, Record, Renewal, Result, Txn, TxnResult, Written, pb};
@@ -34,6 +37,8 @@ impl Client {
 blocking!(#[derive(Clone)] Client(crate::Client) {
     make with_timeout(timeout: Duration) -> Client;
     make with_consistency(consistency: Consistency) -> Client;
+    pass connection_state() -> crate::ConnectionState;
+    make connection_listener() -> ConnectionListener;
     wait routes() -> Result<pb::RoutesResponse>;
 
     wait get(key: impl Into<Bytes>) -> Result<Got>;
@@ -90,6 +95,7 @@ blocking!(#[derive(Clone)] Client(crate::Client) {
     wait_make watch_after(keys: Keys, revision: u64) -> Result<Watcher>;
     wait_make watch_from(token: Token) -> Result<Watcher>;
     make snapshot(keys: Keys) -> Snapshot;
+    wait_make cache(keys: Keys) -> Result<Cache>;
 
     make lock(name: impl Into<Bytes>) -> Lock;
     wait lock_holder(name: impl Into<Bytes>) -> KvResult<Option<Holder>>;

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::{Executor, Wrap};
-use crate::watch::{Changes, SnapshotPage, Token, WatchError};
+use crate::watch::{Changes, Event, SnapshotPage, Token, WatchError};
 use crate::{
-    Condition, Holder, KeyRange, KvResult, Page, Result, SessionState, Txn, TxnResult, Written,
+    Condition, ConnectionState, Holder, KeyRange, KeyValue, KvResult, Page, Result, SessionState,
+    Txn, TxnResult, Written,
 };
 
 blocking!(Scanner(crate::Scanner) {
@@ -33,6 +34,32 @@ impl Watcher {
     /// The next changes; `None` if none come within `wait`.
     pub fn next(&mut self, wait: Duration) -> std::result::Result<Option<Changes>, WatchError> {
         self.1.wait_for(wait, self.0.next()).transpose()
+    }
+}
+
+blocking!(#[derive(Clone)] Cache(crate::Cache) {
+    pass get(key: impl AsRef<[u8]>) -> Result<Option<KeyValue>>;
+    pass records() -> Result<Vec<KeyValue>>;
+    pass age() -> Duration;
+    make listener() -> CacheListener;
+});
+
+blocking!(CacheListener(crate::CacheListener) {});
+
+impl CacheListener {
+    /// The [next](crate::CacheListener::next) changes; `None` if none come within `wait`.
+    pub fn next(&mut self, wait: Duration) -> std::result::Result<Option<Vec<Event>>, WatchError> {
+        self.1.wait_for(wait, self.0.next()).transpose()
+    }
+}
+
+blocking!(ConnectionListener(crate::ConnectionListener) {});
+
+impl ConnectionListener {
+    /// The [next](crate::ConnectionListener::next) state; `None` if none comes within `wait`. Once the
+    /// client is closed, each call returns [`ConnectionState::Closed`].
+    pub fn next(&mut self, wait: Duration) -> Option<ConnectionState> {
+        self.1.wait_for(wait, self.0.next()).map(|state| state.unwrap_or(ConnectionState::Closed))
     }
 }
 

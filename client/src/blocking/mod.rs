@@ -90,7 +90,8 @@ use tokio::sync::oneshot;
 
 pub use client::Client;
 pub use handles::{
-    Barrier, Election, Lock, LockGuard, Queue, Scanner, Session, Snapshot, Taken, Watcher,
+    Barrier, Cache, CacheListener, ConnectionListener, Election, Lock, LockGuard, Queue, Scanner,
+    Session, Snapshot, Taken, Watcher,
 };
 
 /// The client's thread.

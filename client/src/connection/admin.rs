@@ -1,4 +1,4 @@
-//! Opens the connection for administrative calls to one store: directly, or through another store.
+//! Opens the connection for administrative calls to one store: directly, or through a relay.
 //! The way is tested first, because many of these calls cannot be repeated.
 
 use std::pin::pin;
@@ -7,9 +7,10 @@ use futures::FutureExt;
 use tokio::time::timeout;
 
 use super::channel::{CONNECT_TIMEOUT, ClientContext};
-use super::health::CHECK_AFTER;
+use super::detector::CHECK_AFTER;
 use super::probe::find_way;
 use super::secure_channel::Channel;
+use super::status::is_unreached;
 use crate::pb::{self, kv_client::KvClient};
 
 /// From this feature level on, stores forward these calls. An older one would execute them itself.
@@ -26,8 +27,7 @@ impl ClientContext {
             let Ok(channel) = direct.clone().await else { return false };
             let request = self.request(pb::RoutesRequest { limit: 1, ..Default::default() });
             let failure = KvClient::new(channel).routes(request).await.err();
-            // A status with a cause comes from the connection, not from the server.
-            failure.is_none_or(|status| std::error::Error::source(&status).is_none())
+            failure.is_none_or(|status| !is_unreached(&status))
         };
         let answers = answers.boxed().shared();
         let relay = pin!(async {

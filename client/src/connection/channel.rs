@@ -10,10 +10,12 @@ use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{self, Endpoint};
 
+use super::contact::Contact;
 use super::detours::Detours;
 use super::dial::Dialer;
 use super::recent::Recent;
 use super::secure_channel::{Channel, FORWARD_METADATA};
+use super::status::{is_refusal_of, is_wrong_cluster};
 use crate::pb::{self, kv_client::KvClient};
 use crate::security::{Credentials, is_tls_error};
 use crate::simulation;
@@ -63,6 +65,7 @@ pub(crate) struct ClientContext {
     /// The stores through which all others are reached; empty without forwarding.
     pub(crate) relays: Vec<String>,
     pub(crate) detours: Detours,
+    pub(crate) contact: Contact,
     /// The highest feature level that routes have named.
     pub(crate) level: AtomicU32,
     /// The user for whom a server makes the calls.
@@ -116,7 +119,8 @@ impl ClientContext {
         self.request_for(self.is_relayed(address).then_some(address), message)
     }
 
-    fn request_for<T>(&self, forward_to: Option<&str>, message: T) -> Request<T> {
+    /// The same for a call that the server may have to forward.
+    pub(crate) fn request_for<T>(&self, forward_to: Option<&str>, message: T) -> Request<T> {
         let mut request = self.request(message);
         if let Some(Ok(value)) = forward_to.map(str::parse) {
             request.metadata_mut().insert(FORWARD_METADATA, value);
@@ -128,12 +132,24 @@ impl ClientContext {
         self.way_to(address) != address
     }
 
+    /// Whether calls go directly to the store at `address`, although that has never worked for any store.
+    pub(crate) fn may_need_relay(&self, address: &str) -> bool {
+        self.detours.is_unproven(address) && !self.is_relayed(address)
+    }
+
+    /// The store at `address` has accepted a stream.
+    pub(super) fn note_stream(&self, address: &str) {
+        if self.relays.is_empty() {
+            self.detours.note_reached(&self.way_to(address));
+        }
+    }
+
     #[inline]
     pub(crate) fn has_level(&self, level: u32) -> bool {
         self.level.load(Ordering::Relaxed) >= level
     }
 
-    /// The stores to try as a detour to `address`. None if the caller has chosen the relays, or if no
+    /// The servers to try as a detour to `address`. None if the caller has chosen the relays, or if no
     /// server has named the cluster's level: the first release would answer a probe itself.
     pub(super) fn relay_candidates(&self, address: &str) -> Vec<String> {
         match self.relays.is_empty() && self.has_level(FORWARD_LEVEL) {
@@ -153,7 +169,7 @@ impl ClientContext {
     }
 
     /// `address`, or that of a store that forwards there.
-    pub(super) fn way_to(&self, address: &str) -> String {
+    pub(crate) fn way_to(&self, address: &str) -> String {
         self.detours.relay(address).unwrap_or_else(|| self.usual_way_to(address).to_owned())
     }
 
@@ -183,7 +199,9 @@ impl ClientContext {
     ) -> Result<Result<pb::RoutesResponse, tonic::Status>, ConnectError> {
         let request = self.request_for((way != address).then_some(address), request);
         let opening = open(way.to_owned(), self.credentials.clone());
-        let channel = match self.credentials.has_tls() {
+        // A detour is probed all the time, and a new connection through a tunnel is expensive.
+        let is_tunnel = way != address && !self.detours.is_store(way);
+        let channel = match self.credentials.has_tls() || is_tunnel {
             true => self.recent.get(way, opening).await?,
             false => opening.await?,
         };
@@ -192,7 +210,23 @@ impl ClientContext {
         if routes.as_ref().is_err_and(|status| std::error::Error::source(status).is_some()) {
             self.recent.forget(way);
         }
-        Ok(routes.map(tonic::Response::into_inner))
+        let routes = routes.map(tonic::Response::into_inner);
+        self.note_routes(way, &routes);
+        Ok(routes)
+    }
+
+    /// Learns from the answer of `server` whether the cluster is reachable.
+    fn note_routes(&self, server: &str, answer: &Result<pb::RoutesResponse, tonic::Status>) {
+        match answer {
+            Err(status) if is_wrong_cluster(status) => {
+                self.contact.note_other_cluster(format!("{server}: {}", status.message()));
+            }
+            Err(status) if !is_refusal_of(status, self.cluster.get()) => {}
+            _ => {
+                self.contact.note_answer();
+                self.detours.note_reached(server);
+            }
+        }
     }
 
     /// Stores the cluster's id from a response. `Err` when the server belongs to another cluster

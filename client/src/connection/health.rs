@@ -1,12 +1,10 @@
-//! Where a store is and whether it answers.
-//!
-//! A store that has failed is *suspect* until it answers again. It gets operations only when no other
-//! replica is left; whoever would have chosen it starts a probe instead, which risks no write. So does a
-//! caller that waits for long. A store that answers only through another one gets that detour.
+//! Where a store is and whether it answers. It gives the events of all callers to the store's
+//! `detector`, and runs the probes on the client's runtime.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -15,20 +13,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::channel::{CONNECT_TIMEOUT, ClientContext, FORWARD_LEVEL};
+use super::detector::{CHECK_AFTER, CHECK_INTERVAL, Detector, STALL, Way};
 use super::probe::find_way;
 use crate::pb;
-
-/// The time before the next probe: after a broken or refused connection, which costs little to try
-/// again, ...
-pub(crate) const SUSPECT_AFTER_BREAK: Duration = Duration::from_millis(100);
-/// ... and after silence: a store whose disk hangs still answers probes.
-pub(crate) const SUSPECT_AFTER_SILENCE: Duration = Duration::from_secs(2);
-/// A store that is silent for this long gets a probe.
-pub(super) const CHECK_AFTER: Duration = Duration::from_millis(250);
-/// The time between such probes, and between those of a store with a detour.
-const CHECK_INTERVAL: Duration = Duration::from_millis(400);
-/// A detour ends after so many direct answers in a row, because a bad link may come and go.
-const RETURN_AFTER_PROBES: u32 = 10;
 
 /// The address of a store and whether it answers; shared by the handle and the task.
 pub(crate) struct Health {
@@ -38,13 +25,10 @@ pub(crate) struct Health {
     pub(crate) is_near: AtomicBool,
     context: Arc<ClientContext>,
     pub(super) runtime: Handle,
-    created: Instant,
-    /// Milliseconds since `created`; 0 = not suspect.
-    probe_at_ms: AtomicU64,
-    /// Before this time, a waiting caller starts no probe.
-    check_at_ms: AtomicU64,
-    probing: AtomicBool,
-    probe_answered: Mutex<Option<Instant>>,
+    detector: Mutex<Detector>,
+    /// A copy from the detector, so that calls to a healthy store take no lock.
+    suspect: AtomicBool,
+    probed: Notify,
     rerouted: Arc<Notify>,
     /// Why the last probe has failed, if it has.
     probe_error: Mutex<Option<String>>,
@@ -58,24 +42,34 @@ impl Health {
             is_near: AtomicBool::new(false),
             context: context.clone(),
             runtime: Handle::current(),
-            created: Instant::now(),
-            probe_at_ms: AtomicU64::new(0),
-            check_at_ms: AtomicU64::new(0),
-            probing: AtomicBool::new(false),
-            probe_answered: Mutex::default(),
+            detector: Mutex::default(),
+            suspect: AtomicBool::new(false),
+            probed: Notify::new(),
             rerouted: Arc::default(),
             probe_error: Mutex::default(),
         }
     }
 
-    /// It is not probed for `time`.
-    pub(crate) fn mark_suspect(&self, time: Duration) {
-        self.probe_at_ms.store(self.ms_in(time), Relaxed);
+    #[cold]
+    fn update<T>(&self, event: impl FnOnce(&mut Detector, Instant) -> T) -> T {
+        let mut detector = self.detector.lock();
+        let decision = event(&mut detector, Instant::now());
+        self.suspect.store(detector.is_suspect(), Relaxed);
+        if detector.is_suspect() {
+            self.context.contact.doubt();
+        }
+        decision
     }
 
-    pub(crate) fn clear_suspect(&self) {
-        if self.probe_at_ms.load(Relaxed) != 0 {
-            self.probe_at_ms.store(0, Relaxed);
+    /// It is not probed for `time`.
+    pub(crate) fn mark_suspect(&self, time: Duration) {
+        self.update(|detector, now| detector.on_failure(now, time));
+    }
+
+    pub(super) fn clear_suspect(&self) {
+        self.context.contact.note_answer();
+        if self.suspect.load(Relaxed) {
+            self.update(|detector, _| detector.on_answer());
         }
     }
 
@@ -94,103 +88,118 @@ impl Health {
         }
     }
 
-    /// A suspect store has given a sign of life that does not show whether operations reach it.
+    /// The store has given a sign of life that does not show whether operations reach it.
     pub(super) fn probe_soon(&self) {
-        self.probe_at_ms.fetch_min(self.ms_in(SUSPECT_AFTER_BREAK), Relaxed);
+        self.context.contact.note_answer();
+        if self.suspect.load(Relaxed) {
+            self.update(Detector::on_sign_of_life);
+        }
     }
 
     /// Starts a probe if one is due.
     pub(crate) fn is_suspect(self: &Arc<Self>) -> bool {
-        let probe_at = self.probe_at_ms.load(Relaxed);
-        if probe_at != 0 {
-            self.probe_if_due(probe_at);
+        let is_suspect = self.suspect.load(Relaxed);
+        if is_suspect {
+            self.probe_if(Detector::poll);
         }
-        probe_at != 0
+        is_suspect
     }
 
     /// Why it is passed over, if it is.
     pub(crate) fn suspicion(&self) -> Option<String> {
         let silent = || format!("{} has been silent since it failed", self.address);
-        (self.probe_at_ms.load(Relaxed) != 0)
-            .then(|| self.probe_error.lock().clone().unwrap_or_else(silent))
+        self.suspect.load(Relaxed).then(|| self.probe_error.lock().clone().unwrap_or_else(silent))
     }
 
-    /// A caller has waited for [`CHECK_AFTER`]: starts a probe, which may find a better way.
+    /// A caller doubts the store: starts a probe, which may find a better way.
     pub(crate) fn check(self: &Arc<Self>) {
-        if self.ms_in(Duration::ZERO) >= self.check_at_ms.load(Relaxed)
-            && self.context.has_level(FORWARD_LEVEL)
-        {
-            self.check_at_ms.store(self.ms_in(CHECK_INTERVAL), Relaxed);
-            self.start_probe();
+        self.check_after(CHECK_AFTER);
+    }
+
+    /// The same if the caller has `waited` long enough.
+    pub(super) fn check_after(self: &Arc<Self>, waited: Duration) {
+        if self.context.has_level(FORWARD_LEVEL) {
+            self.probe_if(|detector, now| detector.check(now, waited));
         }
+    }
+
+    /// Waits for `step`, and has the store checked if that takes long.
+    pub(crate) async fn checking<T>(self: &Arc<Self>, step: impl Future<Output = T>) -> T {
+        let mut step = pin!(step);
+        if let Ok(done) = timeout(CHECK_AFTER, &mut step).await {
+            return done;
+        }
+        self.check();
+        step.await
+    }
+
+    /// For a call that cannot be repeated: waits for a probe if no way to any store is known to work.
+    pub(crate) async fn test_way(self: &Arc<Self>) {
+        if self.context.may_need_relay(&self.address) {
+            let probed = self.probed.notified();
+            self.check();
+            if self.detector.lock().is_probing() {
+                let _ = timeout(STALL, probed).await;
+            }
+        }
+    }
+
+    /// Requests have had no answer for the time `silent`. Returns whether they leave the store.
+    pub(super) fn on_silence(self: &Arc<Self>, silent: Duration) -> bool {
+        self.check_after(silent);
+        self.update(|detector, now| detector.on_silence(now, silent))
     }
 
     /// Whether a probe was answered within the last `time`.
     pub(crate) fn has_answered_probe(&self, time: Duration) -> bool {
-        self.probe_answered.lock().is_some_and(|at| at.elapsed() < time)
+        self.detector.lock().has_answered_probe(Instant::now(), time)
     }
 
     /// Ends when connections that are opened after this call no longer take the best way.
-    pub(super) fn rerouted(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn rerouted(&self) -> impl Future<Output = ()> + use<> {
         self.rerouted.clone().notified_owned()
     }
 
     #[cold]
-    fn probe_if_due(self: &Arc<Self>, probe_at: u64) {
-        if self.ms_in(Duration::ZERO) >= probe_at {
-            self.start_probe();
+    fn probe_if(self: &Arc<Self>, starts: impl FnOnce(&mut Detector, Instant) -> bool) {
+        if self.update(starts) {
+            self.start_probes();
         }
     }
 
     /// Probes once, and again and again while the store has a detour.
-    fn start_probe(self: &Arc<Self>) {
-        if self.probing.swap(true, Relaxed) {
-            return;
-        }
+    fn start_probes(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
         self.runtime.spawn(async move {
-            let mut direct_answers = 0;
-            while let Some(health) = weak.upgrade() {
-                health.probe(&mut direct_answers).await;
-                if health.context.detours.relay(&health.address).is_none() {
-                    return health.probing.store(false, Relaxed);
+            let mut due = weak.upgrade();
+            while let Some(health) = due {
+                if !health.probe().await {
+                    return;
                 }
                 drop(health);
                 tokio::time::sleep(CHECK_INTERVAL).await;
+                // If a caller has started the next probe, its task continues.
+                due = weak.upgrade().filter(|health| health.update(Detector::poll));
             }
         });
     }
 
-    /// `direct_answers` counts the probes in a row that have needed no relay.
-    async fn probe(&self, direct_answers: &mut u32) {
-        let probe_at = self.probe_at_ms.load(Relaxed);
-        let is_due = (1..=self.ms_in(Duration::ZERO)).contains(&probe_at);
+    /// Returns whether the store has a detour afterwards.
+    async fn probe(&self) -> bool {
         let found = timeout(2 * CONNECT_TIMEOUT, find_way(&self.context, &self.address)).await.ok();
         *self.probe_error.lock() = found.clone().and_then(Result::err);
-        let way = found.and_then(Result::ok);
-        let answered = way.is_some();
-        if answered {
-            *self.probe_answered.lock() = Some(Instant::now());
-        }
-        if is_due {
-            let next = if answered { 0 } else { self.ms_in(SUSPECT_AFTER_BREAK) };
-            // What an operation has shown meanwhile counts more.
-            let _ = self.probe_at_ms.compare_exchange(probe_at, next, Relaxed, Relaxed);
-        }
-        *direct_answers = if way == Some(None) { *direct_answers + 1 } else { 0 };
-        // A detour that fails is left at once.
-        let stays = (1..RETURN_AFTER_PROBES).contains(direct_answers) && probe_at == 0;
-        let relay = way.flatten();
-        if !stays && self.context.detours.set_relay(&self.address, relay.clone()) {
-            tracing::info!(store = self.store, relay, "the way to a store has changed");
-            if answered {
-                self.clear_suspect();
-            }
+        let way = found.and_then(Result::ok).map(|relay| relay.map_or(Way::Direct, Way::Relay));
+        let (has_changed, relay) = self.update(|detector, now| {
+            let has_changed = detector.end_probe(now, way);
+            let relay = detector.relay().map(str::to_owned);
+            // Two stores may have had this address, so the table can differ from the detector.
+            (self.context.detours.set_relay(&self.address, relay.clone()) || has_changed, relay)
+        });
+        if has_changed {
+            self.context.detours.log_change(self.store, relay.as_deref());
             self.rerouted.notify_waiters();
         }
-    }
-
-    fn ms_in(&self, time: Duration) -> u64 {
-        (self.created.elapsed() + time).as_millis() as u64
+        self.probed.notify_waiters();
+        relay.is_some()
     }
 }

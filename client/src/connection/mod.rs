@@ -8,15 +8,18 @@
 //!    and `settle` for writes in doubt. `deposed` finds the writes that wait at a former leader.
 //! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
 //!    done something, and `denial` whether the caller lacks a right. If a `probe` reaches the store only
-//!    through another one, `detours` sends all connections that way.
+//!    through a relay, `detours` sends all connections that way. `detector` makes these decisions for
+//!    one store, and `contact` knows whether any server answers.
 //! 4. `watch` has the stream of changes, on a connection of its own. So has each call of `admin`.
 
 mod admin;
 mod batch;
 mod calls;
 mod channel;
+mod contact;
 mod denial;
 mod deposed;
+mod detector;
 mod detours;
 pub mod dial;
 mod encode;
@@ -38,9 +41,13 @@ pub use calls::CALL_PATH;
 pub(crate) use channel::describe;
 pub(crate) use channel::{BYTE_TIME, ClientContext, MESSAGE_BYTES_MAX};
 pub use channel::{INTERNAL_METADATA, RENEWALS_METADATA, Rpc, lazy_channel};
+pub(crate) use contact::Contact;
+pub use contact::{ConnectionListener, ConnectionState};
 pub(crate) use denial::denial;
 pub use denial::{USER_METADATA, denied_error, denied_status};
-pub(crate) use health::{Health, SUSPECT_AFTER_BREAK};
+pub(crate) use detector::SUSPECT_AFTER_BREAK;
+pub(crate) use detours::Detours;
+pub(crate) use health::Health;
 pub(crate) use hedge::Hedged;
 pub use secure_channel::{Channel, FORWARD_METADATA};
 pub use status::tls_required_status;

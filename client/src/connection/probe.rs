@@ -7,9 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use tokio::time::timeout;
+use tonic::{Code, Status};
 
-use super::channel::{ClientContext, describe};
+use super::channel::{ClientContext, ConnectError, describe};
 use super::hedge::Hedged;
+use super::status::is_unreached;
 use crate::pb;
 
 /// The direct way starts this long before the first relay, and each relay before the next.
@@ -60,13 +62,29 @@ pub(super) async fn find_way(
 async fn first_relay(context: &ClientContext, address: &str) -> Option<String> {
     let mut attempts = Hedged::new(HEAD_START, []);
     for relay in context.relay_candidates(address) {
-        attempts.push(async move { ask(context, &relay, address).await.ok().map(|()| relay) });
+        attempts.push(async move {
+            let works = forwards(context, &relay, address).await
+                && ask(context, &relay, address).await.is_ok();
+            works.then_some(relay)
+        });
     }
     loop {
         if let Some(relay) = attempts.next().await? {
             return Some(relay);
         }
     }
+}
+
+/// Whether `server` is a relay. Placement of version 0.4 ignores the metadata, and would answer a probe
+/// itself. A relay refuses to forward to an address that no store has.
+async fn forwards(context: &ClientContext, server: &str, address: &str) -> bool {
+    let detours = &context.detours;
+    if detours.is_store(server) || detours.relay(address).is_some_and(|relay| relay == server) {
+        return true;
+    }
+    let request = pb::RoutesRequest { limit: 1, ..Default::default() };
+    let answer = context.routes_through(server, "-", request).await;
+    matches!(answer, Ok(Err(status)) if status.code() == Code::InvalidArgument)
 }
 
 async fn ask(context: &ClientContext, server: &str, address: &str) -> Result<(), Failure> {
@@ -82,11 +100,40 @@ async fn ask(context: &ClientContext, server: &str, address: &str) -> Result<(),
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) => {
             let why = format!("{address}: {}", describe(&status));
-            // A status with a cause comes from the connection, not from the server.
-            let is_broken = std::error::Error::source(&status).is_some();
-            Err(if is_broken { Failure::Unreached(why) } else { Failure::Refused(why) })
+            Err(if is_unreached(&status) { Failure::Unreached(why) } else { Failure::Refused(why) })
         }
         Err(error) if error.is_tls => Err(Failure::Refused(error.text)),
         Err(error) => Err(Failure::Unreached(error.text)),
+    }
+}
+
+impl ClientContext {
+    /// As [`Self::routes`], for a store that [may need a relay](Self::may_need_relay). It is also asked
+    /// through a seed, because no call probes a store before its regions are known.
+    pub(crate) async fn routes_on_any_way(
+        &self,
+        address: &str,
+        request: &pb::RoutesRequest,
+    ) -> Result<Result<pb::RoutesResponse, Status>, ConnectError> {
+        let direct = self.routes(address, request.clone()).boxed().shared();
+        let relayed = async {
+            let _ = timeout(HEAD_START, direct.clone()).await;
+            let seed = self.detours.best_seed()?;
+            let routes = self.routes_through(&seed, address, request.clone());
+            timeout(4 * HEAD_START, routes).await.ok()?.ok()?.ok()
+        };
+        let is_reached = direct.clone().map(|answer| match answer {
+            Ok(routes) => !routes.is_err_and(|status| is_unreached(&status)),
+            Err(error) => error.is_tls,
+        });
+        let relayed = tokio::select! {
+            biased;
+            true = is_reached => None,
+            routes = relayed.boxed() => routes,
+        };
+        match relayed {
+            Some(routes) => Ok(Ok(routes)),
+            None => direct.await,
+        }
     }
 }

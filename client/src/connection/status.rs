@@ -63,6 +63,23 @@ pub(crate) fn is_wrong_cluster(status: &Status) -> bool {
     }
 }
 
+/// Whether a call for routes has reached no server of the client's cluster.
+pub(super) fn is_unreached(status: &Status) -> bool {
+    // A status with a cause comes from the connection, not from the server.
+    std::error::Error::source(status).is_some()
+        || is_wrong_cluster(status)
+        || status.code() == Code::Unimplemented
+}
+
+/// Whether a refusal comes from a running server of `cluster`. Placement without a leader names its
+/// cluster. A denial or a quota needs TLS, so the server has shown the cluster's certificate.
+pub(super) fn is_refusal_of(status: &Status, cluster: Option<&String>) -> bool {
+    match status.metadata().get(REFERRAL_METADATA[0]) {
+        Some(named) => cluster.is_none_or(|own| named == own),
+        None => status.metadata().contains_key("flotilla-kind"),
+    }
+}
+
 /// For servers: the status for a plaintext request where TLS is required.
 #[must_use]
 pub fn tls_required_status(message: &str) -> Status {

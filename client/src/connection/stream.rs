@@ -37,8 +37,9 @@ use super::channel::{
 };
 use super::denial::denial_in;
 use super::deposed::LeaderCheck;
+use super::detector::{CHECK_AFTER, STALL, SUSPECT_AFTER_BREAK};
 use super::dial::TLS_EXTRA_TIME;
-use super::health::{CHECK_AFTER, Health, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
+use super::health::Health;
 use super::secure_channel::Channel;
 use super::status::is_settled;
 use super::unary::UnaryClient;
@@ -52,8 +53,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 /// Frames queued between the task and HTTP/2. Few with batching, which makes the next frame fuller.
 const FRAMES_QUEUED_BATCHED: usize = 4;
 const FRAMES_QUEUED_SINGLE: usize = 256;
-/// A store that has not answered any request for this long becomes suspect until it does.
-const STALL: Duration = Duration::from_millis(700);
 /// A working connection has brought the answer to a ping by then.
 const DEAD_AFTER: Duration = PING_INTERVAL.saturating_add(CHECK_AFTER);
 
@@ -210,9 +209,7 @@ impl ConnectionTask {
                     self.closed = closed,
                 _ = self.tick.tick() => {
                     self.expire_queue();
-                    if started.elapsed() > CHECK_AFTER {
-                        self.health.check();
-                    }
+                    self.health.check_after(started.elapsed());
                 }
             }
         }
@@ -321,13 +318,8 @@ impl ConnectionTask {
             let reason = format!("{} does not answer on this connection", self.name());
             return self.inflight.mark_all_lost(&reason.into());
         }
-        self.health.check();
-        if silent > STALL {
-            self.health.mark_suspect(SUSPECT_AFTER_SILENCE);
-            // A store that answers probes is only slow. Settling would add to its work.
-            if !self.health.has_answered_probe(STALL) {
-                self.inflight.abandon_stamped();
-            }
+        if self.health.on_silence(silent) {
+            self.inflight.abandon_stamped();
         }
     }
 
@@ -457,6 +449,7 @@ async fn open_stream(
             }
         })?
         .into_inner();
+    context.note_stream(&address);
     Ok(OpenStream {
         channel,
         frames,

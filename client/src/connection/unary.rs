@@ -9,7 +9,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::calls::Calls;
 use super::channel::{self, ClientContext};
-use super::health::{CHECK_AFTER, Health, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
+use super::detector::{CHECK_AFTER, SUSPECT_AFTER_BREAK, SUSPECT_AFTER_SILENCE};
+use super::health::Health;
 use super::status::was_not_accepted;
 use super::{encode, settle, txn};
 use crate::operation::{OpResponse, Operation, Outcome};

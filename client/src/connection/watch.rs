@@ -11,7 +11,7 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, mpsc};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status};
 
@@ -70,7 +70,7 @@ pub(crate) async fn connect(
     context: &ClientContext,
     address: &str,
 ) -> Result<WatchClient<Channel>, End> {
-    context.channel(address).await.map(watch_client).map_err(End::Unreachable)
+    context.direct_channel(address).await.map(watch_client).map_err(End::Unreachable)
 }
 
 fn watch_client(channel: Channel) -> WatchClient<Channel> {
@@ -115,6 +115,10 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.updates.lock().0.is_empty()
+    }
+
     /// Takes the first update that is `wanted`.
     pub(crate) fn take(&self, wanted: impl Fn(&Update) -> bool) -> Option<Update> {
         let (updates, bytes) = &mut *self.updates.lock();
@@ -151,6 +155,8 @@ struct WatchStream {
     receivers: Mutex<Result<FxHashMap<u64, Receiver>, End>>,
     /// At most two for each subscription, and for no longer than the store may be silent.
     requests: mpsc::UnboundedSender<pb::WatchRequest>,
+    /// When the last message arrived whose updates are in the inboxes.
+    heard: Mutex<Option<Instant>>,
 }
 
 struct Receiver {
@@ -163,6 +169,13 @@ struct Receiver {
 pub(crate) struct Subscription {
     pub(crate) id: u64,
     stream: Arc<WatchStream>,
+}
+
+impl Subscription {
+    /// The inbox has got all that the store had sent by this time.
+    pub(crate) fn heard(&self) -> Option<Instant> {
+        *self.stream.heard.lock()
+    }
 }
 
 impl Drop for Subscription {
@@ -206,12 +219,36 @@ impl Receiver {
     }
 }
 
+/// Ends the subscriptions of a stream whose task has panicked or was dropped with its runtime.
+struct EndOnDrop(Weak<WatchStream>);
+
+impl EndOnDrop {
+    fn end(&self, end: &End) {
+        let Some(stream) = self.0.upgrade() else { return };
+        let mut state = stream.receivers.lock();
+        if state.is_ok() {
+            let receivers = std::mem::replace(&mut *state, Err(end.clone()));
+            drop(state);
+            receivers.into_iter().flatten().for_each(|(id, receiver)| receiver.end(id, end));
+        }
+    }
+}
+
+impl Drop for EndOnDrop {
+    fn drop(&mut self) {
+        self.end(&End::Unreachable("the client's task for watches has ended".to_owned()));
+    }
+}
+
 impl WatchStream {
     fn open(context: Arc<ClientContext>, store: &Arc<Health>) -> Arc<WatchStream> {
         let (requests, queued) = mpsc::unbounded_channel();
-        let stream =
-            Arc::new(WatchStream { receivers: Mutex::new(Ok(FxHashMap::default())), requests });
-        let (weak, health) = (Arc::downgrade(&stream), store.clone());
+        let stream = Arc::new(WatchStream {
+            receivers: Mutex::new(Ok(FxHashMap::default())),
+            requests,
+            heard: Mutex::default(),
+        });
+        let (owner, health) = (EndOnDrop(Arc::downgrade(&stream)), store.clone());
         let rerouted = store.rerouted();
         // Not on the runtime of this subscriber, which others may outlive.
         store.runtime.spawn(async move {
@@ -221,13 +258,11 @@ impl WatchStream {
                     Err(End::Replaced("the credentials have changed"))
                 }
                 () = rerouted => Err(End::Replaced("the way to the store has changed")),
-                ended = run(&weak, &context, &health, queued) => ended,
+                ended = run(&owner.0, &context, &health, queued) => ended,
             };
-            if let Err(end) = ended
-                && let Some(stream) = weak.upgrade()
-            {
-                let receivers = std::mem::replace(&mut *stream.receivers.lock(), Err(end.clone()));
-                receivers.into_iter().flatten().for_each(|(id, receiver)| receiver.end(id, &end));
+            if let Err(end) = ended {
+                context.contact.doubt();
+                owner.end(&end);
             }
         });
         stream
@@ -277,16 +312,21 @@ async fn run(
             }
             all
         });
-    let channel = context.channel(&store.address).await.map_err(End::Unreachable)?;
+    let channel =
+        store.checking(context.channel(&store.address)).await.map_err(End::Unreachable)?;
     let mut service = watch_client(channel.clone());
     let changes = service.changes(context.request_to(&store.address, requests));
     let mut responses =
         while_alive(context, store, &channel, within(SILENCE_TIMEOUT, changes)).await?.into_inner();
+    context.note_stream(&store.address);
     while let Some(response) =
         while_alive(context, store, &channel, within(SILENCE_TIMEOUT, responses.message())).await?
     {
         let Some(stream) = stream.upgrade() else { return Ok(()) };
+        let arrived = Instant::now();
+        context.contact.note_answer();
         stream.deliver(response.updates);
+        *stream.heard.lock() = Some(arrived);
         // Watchers on this thread get their turn before their inboxes are full.
         tokio::task::yield_now().await;
     }

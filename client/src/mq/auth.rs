@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{MqClient, MqError, MqResult, pb};
+use crate::observer::observed;
 
 /// Of one [`pb::ChangeUsersRequest`].
 pub const USER_CHANGES_MAX: usize = 250;
@@ -16,25 +17,31 @@ impl MqClient {
     /// Calls [`change_users`](Self::change_users) for every 250 changes or 1 MiB.
     /// If only some of these calls are applied, the outcome is unknown.
     pub async fn apply_user_changes(&self, changes: Vec<pb::UserChange>) -> MqResult<()> {
-        let (mut left, mut done) = (changes.into_iter(), 0);
-        while left.len() > 0 {
-            let (mut changes, mut bytes) = (Vec::new(), 0);
-            while changes.len() < USER_CHANGES_MAX
-                && bytes < BATCH_BYTES
-                && let Some(change) = left.next()
-            {
-                bytes += change.encoded_len();
-                changes.push(change);
+        observed!(self, "apply_user_changes", {
+            let (mut left, mut done) = (changes.into_iter(), 0);
+            while left.len() > 0 {
+                let (mut changes, mut bytes) = (Vec::new(), 0);
+                while changes.len() < USER_CHANGES_MAX
+                    && bytes < BATCH_BYTES
+                    && let Some(change) = left.next()
+                {
+                    bytes += change.encoded_len();
+                    changes.push(change);
+                }
+                let count = changes.len();
+                match self
+                    .change_users(pb::ChangeUsersRequest { changes, ..Default::default() })
+                    .await
+                {
+                    Ok(_) => done += count,
+                    Err(error) if done == 0 => return Err(error),
+                    Err(error) => {
+                        return Err(MqError::unknown(format!("after {done} users: {error}")));
+                    }
+                }
             }
-            let count = changes.len();
-            match self.change_users(pb::ChangeUsersRequest { changes, ..Default::default() }).await
-            {
-                Ok(_) => done += count,
-                Err(error) if done == 0 => return Err(error),
-                Err(error) => return Err(MqError::unknown(format!("after {done} users: {error}"))),
-            }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 }
 

@@ -10,6 +10,7 @@ use prost::Message;
 
 use super::remote::Remote;
 use super::{Call, Effect, MESSAGE_BYTES_MAX, Method, MqError, MqResult, MqStream, Transport, pb};
+use crate::observer::{CallReport, Observer, observed};
 use crate::{Client, Credentials};
 
 /// Outlasts a silent server and an election.
@@ -25,6 +26,7 @@ const CALL_ID_TAG: [u8; 2] = [0xc1, 0x3e];
 pub struct MqClient {
     transport: Arc<dyn Transport>,
     timeout: Duration,
+    observer: Observer,
 }
 
 impl MqClient {
@@ -33,9 +35,12 @@ impl MqClient {
         MqClient::of(Client::connect(addresses).await?).await
     }
 
-    /// Uses the stores of the cluster of `client`, with its credentials.
+    /// Uses the stores of the cluster of `client`, with its credentials, relays and observer. The
+    /// [connection state](Client::connection_state) of `client` covers these calls too.
     pub async fn of(client: Client) -> MqResult<MqClient> {
-        Ok(MqClient::with_transport(Arc::new(Remote::discover(client).await?)))
+        let observer = client.observer().clone();
+        let transport = Arc::new(Remote::discover(client).await?);
+        Ok(MqClient { observer, ..MqClient::with_transport(transport) })
     }
 
     /// Uses only these stores or mqgates, the first one first. Needs a tokio runtime.
@@ -60,7 +65,7 @@ impl MqClient {
 
     #[doc(hidden)]
     pub fn with_transport(transport: Arc<dyn Transport>) -> MqClient {
-        MqClient { transport, timeout: TIMEOUT }
+        MqClient { transport, timeout: TIMEOUT, observer: Observer::default() }
     }
 
     /// A handle whose calls have this deadline in place of 10 s.
@@ -69,16 +74,36 @@ impl MqClient {
         MqClient { timeout: timeout.min(Duration::from_secs(365 * 86_400)), ..self.clone() }
     }
 
+    /// A handle with this [observer](crate::ClientBuilder::observer). A call that streams is reported
+    /// when its stream is open.
+    #[must_use]
+    pub fn with_observer(
+        &self,
+        observer: impl Fn(&CallReport) + Send + Sync + 'static,
+    ) -> MqClient {
+        MqClient { observer: Observer::new(observer), ..self.clone() }
+    }
+
+    pub(super) fn observer(&self) -> &Observer {
+        &self.observer
+    }
+
     pub(super) async fn unary<M: Method>(&self, request: M) -> MqResult<M::Response> {
-        let response = self.transport.call(self.encode(request, false)?).await?.next().await;
-        let response: M::Response =
-            decode(response.unwrap_or_else(|| Err(MqError::unknown("the call has no response"))))?;
+        let response = observed!(self, M::NAME, self.first_response(self.encode(request, false)));
+        let response: M::Response = decode(response)?;
         warn_of_failed_masters(M::PATH, &response);
         Ok(response)
     }
 
     pub(super) async fn stream<M: Method>(&self, request: M) -> MqResult<MqStream<M::Response>> {
-        Ok(self.transport.call(self.encode(request, true)?).await?.map(decode).boxed())
+        let call = self.encode(request, true);
+        let responses = observed!(self, M::NAME, { self.transport.call(call?).await });
+        Ok(responses?.map(decode).boxed())
+    }
+
+    async fn first_response(&self, call: MqResult<Call>) -> MqResult<Bytes> {
+        let response = self.transport.call(call?).await?.next().await;
+        response.unwrap_or_else(|| Err(MqError::unknown("the call has no response")))
     }
 
     fn encode<M: Method>(&self, request: M, streams: bool) -> MqResult<Call> {

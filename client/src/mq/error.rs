@@ -3,6 +3,7 @@
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
+use crate::observer::Failure;
 use crate::{Error, KvError, Refusal};
 
 const KIND_METADATA: &str = "flotilla-kind";
@@ -90,6 +91,12 @@ impl ErrorKind {
     /// The stable name that scripts see in `kv --json`.
     pub fn name(self) -> &'static str {
         KINDS[self as usize].1
+    }
+}
+
+impl Failure for MqError {
+    fn outcome(&self) -> &'static str {
+        self.kind.name()
     }
 }
 

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::log::unique_id;
 use super::{MqClient, MqError, MqResult, pb};
+use crate::observer::{observed, unreported};
 
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 /// Pairs of tenant and API that wait for the next flush.
@@ -41,7 +42,7 @@ impl MqClient {
         let (counters, outbox) = Default::default();
         let shared = Shared { mq: self.clone(), id: unique_id(), counters, outbox };
         let recorder = UsageRecorder(Arc::new(shared));
-        tokio::spawn(recorder.clone().run());
+        tokio::spawn(unreported(recorder.clone().run()));
         recorder
     }
 }
@@ -69,19 +70,25 @@ impl UsageRecorder {
 
     /// Returns when all that was recorded before is durable. An error loses nothing.
     pub async fn flush(&self) -> MqResult<()> {
-        let mut outbox = self.0.outbox.lock().await;
-        // First, so that the outbox does not grow during an outage.
-        self.send(&mut outbox).await?;
-        let (taken, mut counters) = (std::mem::take(&mut *self.0.counters.lock()), Vec::new());
-        for ((tenant, api), mut left) in taken {
-            while left > 0 {
-                let calls = left.min(u32::MAX.into());
-                counters.push(pb::UsageCounter { tenant: tenant.clone(), api: api.clone(), calls });
-                left -= calls;
+        observed!(self.0.mq, "usage_flush", {
+            let mut outbox = self.0.outbox.lock().await;
+            // First, so that the outbox does not grow during an outage.
+            self.send(&mut outbox).await?;
+            let (taken, mut counters) = (std::mem::take(&mut *self.0.counters.lock()), Vec::new());
+            for ((tenant, api), mut left) in taken {
+                while left > 0 {
+                    let calls = left.min(u32::MAX.into());
+                    counters.push(pb::UsageCounter {
+                        tenant: tenant.clone(),
+                        api: api.clone(),
+                        calls,
+                    });
+                    left -= calls;
+                }
             }
-        }
-        outbox.reports.extend(counters.chunks(Self::REPORT_COUNTERS_MAX).map(<[_]>::to_vec));
-        self.send(&mut outbox).await
+            outbox.reports.extend(counters.chunks(Self::REPORT_COUNTERS_MAX).map(<[_]>::to_vec));
+            self.send(&mut outbox).await
+        })
     }
 
     async fn send(&self, outbox: &mut Outbox) -> MqResult<()> {

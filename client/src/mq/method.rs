@@ -22,6 +22,8 @@ pub trait Method: prost::Message + Default + 'static {
     type Response: prost::Message + Default + 'static;
     /// Of the gRPC call.
     const PATH: &'static str;
+    /// Of the client's function, as an observer sees it.
+    const NAME: &'static str = Self::PATH;
     /// From its `idempotency_level`.
     const EFFECT: Effect;
 }

@@ -8,7 +8,8 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use rustc_hash::FxHashMap;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -17,7 +18,8 @@ use tonic::metadata::AsciiMetadataValue;
 use super::{
     Call, Effect, ErrorKind, MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCodec, Transport,
 };
-use crate::{Channel, Client, Credentials, background};
+use crate::observer::note_retry;
+use crate::{Channel, Client, Credentials, FORWARD_METADATA, background};
 
 /// A call that can be repeated has time for so many silent servers.
 const ATTEMPTS: u32 = 4;
@@ -41,6 +43,8 @@ struct Server {
 pub(super) struct Remote {
     /// Never empty. The first is in use; one that fails goes to the back.
     servers: Mutex<VecDeque<Server>>,
+    /// The connections to the relays of `cluster`, by address.
+    relays: Mutex<FxHashMap<String, Channel>>,
     /// Knows the stores and the cluster's id, unless the servers are fixed.
     cluster: Option<Client>,
     /// The cluster that fixed servers must belong to.
@@ -56,7 +60,7 @@ impl Remote {
     ) -> MqResult<Remote> {
         let cluster_id = cluster_id.map(parse_cluster_id).transpose()?;
         let servers = Mutex::new(servers(addresses, &credentials)?);
-        Ok(Remote { servers, cluster: None, cluster_id, credentials })
+        Ok(Remote { servers, relays: Mutex::default(), cluster: None, cluster_id, credentials })
     }
 
     pub(super) async fn discover(cluster: Client) -> MqResult<Remote> {
@@ -81,17 +85,27 @@ impl Remote {
         let (mut failures, mut uncertain) = (0, false);
         let is_optional = OPTIONAL_SERVICES.iter().any(|service| call.path.starts_with(service));
         let mut unimplemented = None;
+        let router = self.cluster.as_ref().map(Client::router);
+        let contact = router.map(|router| &router.context.contact);
         loop {
             let server = self.servers.lock()[0].clone();
-            let attempt = self.attempt(server.channel, &call);
+            let health = router.and_then(|router| router.health_at(&server.address));
+            if let Some(health) = &health {
+                let _ = timeout((deadline - Instant::now()) / ATTEMPTS, health.test_way()).await;
+            }
+            let attempt = self.attempt(&server, &call);
             let error = match timeout_at(deadline.min(Instant::now() + patience), attempt).await {
-                Ok(Ok(responses)) => return Ok(responses),
+                Ok(Ok(responses)) => {
+                    contact.inspect(|contact| contact.note_answer());
+                    return Ok(responses);
+                }
                 Ok(Err(error)) => error,
                 Err(_) => MqError::unknown("no answer in time"),
             };
             // A shortened attempt could turn the refusal into an unknown outcome.
             if error.is_transient && Instant::now() + PAUSE + patience < deadline {
                 tokio::time::sleep(PAUSE).await;
+                note_retry();
                 continue;
             }
             match error.kind {
@@ -105,6 +119,8 @@ impl Remote {
                 _ => return Err(error),
             }
             failures += 1;
+            health.inspect(|health| health.check());
+            contact.inspect(|contact| contact.doubt());
             let all_failed = failures % self.pass_over(&server.address) == 0;
             if is_optional && error.is_unimplemented() {
                 unimplemented = Some(format!("{}: {}", server.address, error.message));
@@ -118,19 +134,42 @@ impl Remote {
                 sleep_until(deadline.min(Instant::now() + PAUSE)).await;
             }
             if !repeatable || Instant::now() + PAUSE >= deadline {
-                let message = format!("{}: {}", server.address, error.message);
+                let message = contact.and_then(|contact| contact.other_cluster());
+                let message =
+                    message.unwrap_or_else(|| format!("{}: {}", server.address, error.message));
                 return Err(if uncertain { MqError::unknown } else { MqError::unavailable }(
                     message,
                 ));
             }
+            note_retry();
         }
     }
 
-    async fn attempt(&self, channel: Channel, call: &Call) -> MqResult<MqStream<Bytes>> {
+    /// The connection to the relay of the store at `address`, if it has one.
+    fn relay(&self, address: &str) -> Option<Channel> {
+        let way = self.cluster.as_ref()?.router().context.way_to(address);
+        if way == address {
+            return None;
+        }
+        let mut relays = self.relays.lock();
+        if !relays.contains_key(&way) {
+            relays.insert(way.clone(), Channel::lazy(&way, &self.credentials).ok()?);
+        }
+        relays.get(&way).cloned()
+    }
+
+    async fn attempt(&self, server: &Server, call: &Call) -> MqResult<MqStream<Bytes>> {
         let cluster_id = self.cluster_id()?;
+        let mut request = Request::new(call.request.clone());
+        let mut channel = server.channel.clone();
+        if let Some(relay) = self.relay(&server.address)
+            && let Ok(store) = server.address.parse()
+        {
+            request.metadata_mut().insert(FORWARD_METADATA, store);
+            channel = relay;
+        }
         let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         grpc.ready().await.map_err(|error| MqError::unavailable(error.to_string()))?;
-        let mut request = Request::new(call.request.clone());
         if let Some(id) = cluster_id {
             request.metadata_mut().insert("flotilla-cluster", id);
         }
@@ -164,6 +203,7 @@ impl Remote {
             && known.iter().all(|server| addresses.contains(&server.address));
         if !same && let Ok(found) = servers(addresses, &self.credentials) {
             *known = found;
+            self.relays.lock().clear();
         }
     }
 }
@@ -182,7 +222,7 @@ fn parse_cluster_id(id: &str) -> MqResult<AsciiMetadataValue> {
 
 /// In random order, so that clients spread over them; those that are down last.
 async fn stores(cluster: &Client) -> MqResult<Vec<String>> {
-    let mut stores = cluster.routes().await?.stores;
+    let mut stores = cluster.routes_by(cluster.deadline()).await?.stores;
     if stores.is_empty() {
         return Err(MqError::unavailable("the cluster has no store yet"));
     }

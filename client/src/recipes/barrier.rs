@@ -8,6 +8,7 @@ use futures::future::{BoxFuture, FutureExt, Shared};
 
 use super::waiter::Waiter;
 use crate::api::{counter, in_task, named};
+use crate::observer::observed;
 use crate::watch::Keys;
 use crate::{Client, Consistency, Error, KvResult, simulation};
 
@@ -32,28 +33,30 @@ impl Barrier {
     /// Arrives, and returns whether all parties have done so within `wait`. If not, the arrival still
     /// counts, and the next call goes on waiting. After an arrival of unknown outcome every call fails.
     pub async fn wait(&mut self, wait: Duration) -> KvResult<bool> {
-        let (key, parties) = (named(&self.name, "#barrier")?, i64::from(self.parties));
-        if parties == 0 {
-            return Err(Error::invalid("parties: 0, at least 1").into());
-        }
-        let mut over = pin!(tokio::time::sleep(wait));
-        let arrival = self.arrival.get_or_insert_with(|| {
-            let (client, key) = (self.client.clone(), key.clone());
-            in_task(async move { client.add(key, 1).await }).boxed().shared()
-        });
-        let count = arrival.clone().await;
-        if count.as_ref().is_err_and(|error| error.applied() == Some(false)) {
-            self.arrival = None;
-        }
-        let round = (count? - 1) / parties;
-        let mut waiter = Waiter::new(&self.client, Keys::key(key.clone()));
-        while counter(self.client.get_record(key.clone()).await?.as_ref())? / parties <= round {
-            simulation::select! {
-                woken = waiter.wait(|_| true) => woken?,
-                () = &mut over => return Ok(false),
+        observed!(self.client, "barrier_wait", {
+            let (key, parties) = (named(&self.name, "#barrier")?, i64::from(self.parties));
+            if parties == 0 {
+                return Err(Error::invalid("parties: 0, at least 1").into());
             }
-        }
-        self.arrival = None;
-        Ok(true)
+            let mut over = pin!(tokio::time::sleep(wait));
+            let arrival = self.arrival.get_or_insert_with(|| {
+                let (client, key) = (self.client.clone(), key.clone());
+                in_task(async move { client.add(key, 1).await }).boxed().shared()
+            });
+            let count = arrival.clone().await;
+            if count.as_ref().is_err_and(|error| error.applied() == Some(false)) {
+                self.arrival = None;
+            }
+            let round = (count? - 1) / parties;
+            let mut waiter = Waiter::new(&self.client, Keys::key(key.clone()));
+            while counter(self.client.get_record(key.clone()).await?.as_ref())? / parties <= round {
+                simulation::select! {
+                    woken = waiter.wait(|_| true) => woken?,
+                    () = &mut over => return Ok(false),
+                }
+            }
+            self.arrival = None;
+            Ok(true)
+        })
     }
 }

@@ -9,6 +9,7 @@ use super::lock::may_pass;
 use super::queue::RETRY_PAUSE;
 use super::waiter::Waiter;
 use crate::api::{LOCK, named};
+use crate::observer::observed;
 use crate::watch::Keys;
 use crate::{Client, Consistency, Holder, KvResult};
 
@@ -35,27 +36,33 @@ impl Election {
         context: impl Into<Bytes>,
         lease: Duration,
     ) -> KvResult<LockGuard> {
-        self.client.lock(self.name.clone()).context(context).lease(lease).acquire().await
+        observed!(
+            self.client,
+            "election_campaign",
+            self.client.lock(self.name.clone()).context(context).lease(lease).acquire()
+        )
     }
 
     /// Who leads now.
     pub async fn leader(&self) -> KvResult<Option<Holder>> {
-        self.client.lock_holder(self.name.clone()).await
+        observed!(self.client, "election_leader", self.client.lock_holder(self.name.clone()))
     }
 
     /// Waits for a leader with a greater token than this; for any, with 0. It waits through outages.
     pub async fn leader_after(&self, token: u64) -> KvResult<Holder> {
-        let mut waiter = Waiter::new(&self.client, Keys::key(named(&self.name, LOCK)?));
-        loop {
-            let woken = match self.leader().await {
-                Ok(Some(leader)) if leader.token > token => return Ok(leader),
-                Ok(_) => waiter.wait(|event| event.value.is_some()).await.map_err(Into::into),
-                Err(error) => Err(error),
-            };
-            match woken {
-                Err(error) if may_pass(&error) => tokio::time::sleep(RETRY_PAUSE).await,
-                other => other?,
+        observed!(self.client, "election_leader_after", {
+            let mut waiter = Waiter::new(&self.client, Keys::key(named(&self.name, LOCK)?));
+            loop {
+                let woken = match self.leader().await {
+                    Ok(Some(leader)) if leader.token > token => return Ok(leader),
+                    Ok(_) => waiter.wait(|event| event.value.is_some()).await.map_err(Into::into),
+                    Err(error) => Err(error),
+                };
+                match woken {
+                    Err(error) if may_pass(&error) => tokio::time::sleep(RETRY_PAUSE).await,
+                    other => other?,
+                }
             }
-        }
+        })
     }
 }

@@ -4,11 +4,13 @@
 //! Each acquisition has a session of its own. So whatever becomes of it, a lost answer or a dropped
 //! future, the end of that session cleans up. Waiters take turns in the order of `lock_queue`.
 
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -16,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::lock_queue::LockQueue;
 use super::waiter::Waiter;
 use crate::api::{LOCK, named};
+use crate::observer::observed;
 use crate::simulation::planted;
 use crate::watch::Keys;
 use crate::{
@@ -79,7 +82,9 @@ impl Client {
 
     /// Who holds the lock.
     pub async fn lock_holder(&self, name: impl Into<Bytes>) -> KvResult<Option<Holder>> {
-        Ok(self.get_record(named(&name.into(), LOCK)?).await?.map(Holder::from))
+        observed!(self, "lock_holder", {
+            Ok(self.get_record(named(&name.into(), LOCK)?).await?.map(Holder::from))
+        })
     }
 
     /// Releases the lock in the name of its holder.
@@ -87,7 +92,9 @@ impl Client {
     /// # Errors
     /// [`KvError::NotHolder`] unless it is held with this session and token.
     pub async fn unlock(&self, name: impl Into<Bytes>, session: u64, token: u64) -> KvResult<()> {
-        release(self, named(&name.into(), LOCK)?, session, token).await
+        observed!(self, "unlock", {
+            release(self, named(&name.into(), LOCK)?, session, token).await
+        })
     }
 }
 
@@ -114,13 +121,15 @@ impl Lock {
     /// [`KvError::LockHeld`] names the holder. Between two holders it names the first waiter, with
     /// the token 0.
     pub async fn try_acquire(&self) -> KvResult<LockGuard> {
-        let key = named(&self.name, LOCK)?;
-        self.attempt(&key, &self.session(&key)?, &self.queue()).await
+        observed!(self.client, "lock_try_acquire", {
+            let key = named(&self.name, LOCK)?;
+            self.attempt(&key, &self.session(&key)?, &self.queue()).await
+        })
     }
 
     /// Waits for the lock, through outages too. Waiters get it in the order of their arrival.
     pub async fn acquire(&self) -> KvResult<LockGuard> {
-        self.acquire_within(Duration::MAX).await
+        observed!(self.client, "lock_acquire", self.acquire_within(Duration::MAX))
     }
 
     /// The same for a limited time.
@@ -128,26 +137,30 @@ impl Lock {
     /// # Errors
     /// When that is over [`KvError::LockHeld`], or what else has failed the last attempt.
     pub async fn acquire_within(&self, wait: Duration) -> KvResult<LockGuard> {
-        match wait {
-            Duration::ZERO => self.try_acquire().await,
-            _ => self.acquire_until(sleep(wait)).await,
-        }
+        observed!(self.client, "lock_acquire", {
+            match wait {
+                Duration::ZERO => self.try_acquire().await,
+                _ => self.acquire_until(sleep(wait)).await,
+            }
+        })
     }
 
     /// The same until `stop` completes. It leaves the queue before it returns, whereas a dropped call
     /// leaves it in the background. Use this if the process exits next.
     pub async fn acquire_until(&self, stop: impl Future<Output = ()>) -> KvResult<LockGuard> {
-        let (key, mut queue) = (named(&self.name, LOCK)?, self.queue());
-        let result = self.wait_in(&mut queue, &key, stop).await;
-        queue.leave().await;
-        // A waiter in the middle of the queue does not see the holders change.
-        if let Err(KvError::LockHeld { .. }) = result
-            && let Ok(Ok(Some(record))) =
-                timeout(queue.patience(), self.client.get_record(key)).await
-        {
-            return Err(self.held_by(record));
-        }
-        result
+        observed!(self.client, "lock_acquire", {
+            let (key, mut queue) = (named(&self.name, LOCK)?, self.queue());
+            let result = self.wait_in(&mut queue, &key, stop).await;
+            queue.leave().await;
+            // A waiter in the middle of the queue does not see the holders change.
+            if let Err(KvError::LockHeld { .. }) = result
+                && let Ok(Ok(Some(record))) =
+                    timeout(queue.patience(), self.client.get_record(key)).await
+            {
+                return Err(self.held_by(record));
+            }
+            result
+        })
     }
 
     async fn wait_in(
@@ -310,27 +323,30 @@ impl LockGuard {
     pub async fn lost(&self) {
         let Held { client, key, session, token, monitor } = &*self.0;
         monitor.get_or_init(|| {
-            JoinSet::from_iter([expire_with_record(
-                client.clone(),
-                key.clone(),
-                *token,
-                session.clone(),
-            )])
+            client.spawn(expire_with_record(client.clone(), key.clone(), *token, session.clone()))
         });
         session.changed(SessionState::Alive).await;
     }
 
-    /// Gives up this guard, and the lock if it is the last.
+    /// Gives up this guard, and the lock if it is the last. If the call fails or is dropped, the lock
+    /// is not renewed any more, and its session is ended in the background.
     ///
     /// # Errors
     /// [`KvError::NotHolder`] if the lock was lost before.
     pub async fn release(self) -> KvResult<()> {
-        match Arc::into_inner(self.0) {
-            Some(Held { client, key, session, token, .. }) => {
-                release(&client, key, session.id(), token).await
+        observed!(self.0.client, "lock_release", {
+            match Arc::into_inner(self.0) {
+                Some(Held { client, key, session, token, .. }) => {
+                    let (id, mut releasing) = (session.id(), Releasing(Some(session)));
+                    let result = release(&client, key, id, token).await;
+                    releasing
+                        .0
+                        .take_if(|_| matches!(result, Ok(()) | Err(KvError::NotHolder { .. })));
+                    result
+                }
+                None => Ok(()),
             }
-            None => Ok(()),
-        }
+        })
     }
 }
 
@@ -356,13 +372,30 @@ async fn is_recorded(client: &Client, key: &Bytes, token: u64) -> KvResult<bool>
 }
 
 async fn expire_with_record(client: Client, key: Bytes, token: u64, session: Session) {
-    let mut waiter = Waiter::new(&client, Keys::key(key.clone()));
+    if AssertUnwindSafe(until_deleted(&client, &key, token)).catch_unwind().await.is_err() {
+        tracing::warn!(token, "a lock is given up: the task that watches it has panicked");
+    }
+    session.expire();
+}
+
+async fn until_deleted(client: &Client, key: &Bytes, token: u64) {
+    let mut waiter = Waiter::new(client, Keys::key(key.clone()));
     loop {
-        match is_recorded(&client, &key, token).await {
-            Ok(false) => return session.expire(),
+        match is_recorded(client, key, token).await {
+            Ok(false) => return,
             Ok(true) if waiter.wait(|_| true).await.is_ok() => {}
             _ => sleep(LOOK_AGAIN).await,
         }
+    }
+}
+
+/// Ends the session of a release that has failed or was dropped. Otherwise a clone of the session
+/// would keep the lock for ever.
+struct Releasing(Option<Session>);
+
+impl Drop for Releasing {
+    fn drop(&mut self) {
+        self.0.iter().for_each(Session::expire);
     }
 }
 

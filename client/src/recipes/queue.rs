@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::lock::{LockGuard, may_pass};
 use super::waiter::Waiter;
 use crate::api::{LOCK, named};
+use crate::observer::observed;
 use crate::watch::{Event, Keys};
 use crate::{Client, Consistency, KeyRange, KvError, KvResult, Op, Written};
 
@@ -51,7 +52,9 @@ impl Taken {
 
     /// Deletes the item. Returns `false` if another consumer has deleted it before.
     pub async fn acknowledge(self) -> KvResult<bool> {
-        Ok(self.client.txn(Op::delete(self.key)).await?.results[0].deleted > 0)
+        observed!(self.client, "queue_acknowledge", {
+            Ok(self.client.txn(Op::delete(self.key)).await?.results[0].deleted > 0)
+        })
     }
 }
 
@@ -65,15 +68,19 @@ impl Client {
 impl Queue {
     /// Adds an item at the end.
     pub async fn push(&self, item: impl Into<Bytes>) -> KvResult<Written> {
-        let push = Op::put_sequential(named(&self.name, SUFFIX)?, item);
-        self.client.txn(push).await.map(Written::from)
+        observed!(self.client, "queue_push", {
+            let push = Op::put_sequential(named(&self.name, SUFFIX)?, item);
+            self.client.txn(push).await.map(Written::from)
+        })
     }
 
     /// Locks the oldest item that no other consumer has taken; `None` if none comes within `wait`.
     /// It waits through outages. If the caller dies, the item is free again after `lease`.
     pub async fn take(&self, lease: Duration, wait: Duration) -> KvResult<Option<Taken>> {
-        let keys = Keys::prefix(named(&self.name, ITEMS_AND_LOCKS)?);
-        self.wait_for(keys, |_| true, wait, || self.try_take(lease), may_pass).await
+        observed!(self.client, "queue_take", {
+            let keys = Keys::prefix(named(&self.name, ITEMS_AND_LOCKS)?);
+            self.wait_for(keys, |_| true, wait, || self.try_take(lease), may_pass).await
+        })
     }
 
     async fn try_take(&self, lease: Duration) -> KvResult<Option<Taken>> {
@@ -106,28 +113,33 @@ impl Queue {
     /// Deletes and returns the oldest item, if there is one. The item is lost if the caller dies,
     /// drops the call or gets an unknown outcome. [`Queue::take`] loses none.
     pub async fn try_pop(&self) -> KvResult<Option<Bytes>> {
-        let deadline = self.client.deadline();
-        let mut left = Some(KeyRange::prefix(named(&self.name, SUFFIX)?));
-        // A split may have cut the queue.
-        while let Some(range) = left {
-            let pop = Op::delete(range.start.clone()).up_to(range.end.clone()).limit(1).previous();
-            let popped = self.client.until(deadline).txn(pop).await?;
-            left = popped.results[0].next.as_ref().and_then(|next| range.behind(next));
-            if let Some(item) = popped.into_record() {
-                return Ok(Some(item.value));
+        observed!(self.client, "queue_try_pop", {
+            let deadline = self.client.deadline();
+            let mut left = Some(KeyRange::prefix(named(&self.name, SUFFIX)?));
+            // A split may have cut the queue.
+            while let Some(range) = left {
+                let pop =
+                    Op::delete(range.start.clone()).up_to(range.end.clone()).limit(1).previous();
+                let popped = self.client.until(deadline).txn(pop).await?;
+                left = popped.results[0].next.as_ref().and_then(|next| range.behind(next));
+                if let Some(item) = popped.into_record() {
+                    return Ok(Some(item.value));
+                }
             }
-        }
-        Ok(None)
+            Ok(None)
+        })
     }
 
     /// Like [`Queue::try_pop`], but waits for an item; `None` if none comes within `wait`.
     /// It waits through outages, unless the outcome of its delete is unknown.
     pub async fn pop(&self, wait: Duration) -> KvResult<Option<Bytes>> {
-        let keys = Keys::prefix(named(&self.name, SUFFIX)?);
-        let started = Instant::now();
-        let attempt = || self.pop_if_present(wait.saturating_sub(started.elapsed()));
-        let repeats = |error: &KvError| may_pass(error) && error.applied() == Some(false);
-        self.wait_for(keys, |event| event.value.is_some(), wait, attempt, repeats).await
+        observed!(self.client, "queue_pop", {
+            let keys = Keys::prefix(named(&self.name, SUFFIX)?);
+            let started = Instant::now();
+            let attempt = || self.pop_if_present(wait.saturating_sub(started.elapsed()));
+            let repeats = |error: &KvError| may_pass(error) && error.applied() == Some(false);
+            self.wait_for(keys, |event| event.value.is_some(), wait, attempt, repeats).await
+        })
     }
 
     /// Reads first, so that an outage does not leave the outcome of a delete in doubt.

@@ -8,6 +8,7 @@
 //!    the operation of `join`.
 //!
 //! `listing` fetches all regions of a range; it and the cache keep their order by `ranges`.
+//! `monitor` notices that no server answers any more.
 
 pub(crate) mod attempt;
 mod attempt_errors;
@@ -15,6 +16,7 @@ mod budget;
 mod hedge;
 mod join;
 mod listing;
+mod monitor;
 mod query;
 mod ranges;
 mod region_cache;
@@ -23,6 +25,7 @@ mod retry_state;
 mod router;
 
 pub(crate) use hedge::hedged_get;
+pub(crate) use monitor::monitor;
 pub(crate) use ranges::is_before;
 pub(crate) use region_cache::RegionCache;
 pub(crate) use router::{Router, Target};

@@ -192,9 +192,9 @@ impl<'a> RouteQueries<'a> {
                 QueryStep::SeveralAddresses(addresses) => {
                     let (context, request) = (self.context, self.request);
                     let each = addresses.into_iter();
-                    self.running.prepend(
-                        each.map(|address| query_with_timeout(context, request, address).boxed()),
-                    );
+                    self.running.prepend(each.map(|address| {
+                        query_with_timeout(context, request, address, false).boxed()
+                    }));
                 }
             }
         }
@@ -207,24 +207,30 @@ async fn query_name(
     address: String,
 ) -> QueryStep {
     // Relays and the stores behind them are told apart by their names.
-    if !context.relays.is_empty() {
-        return query_with_timeout(context, request, address).await;
+    if !context.relays.is_empty()
+        || context.is_relayed(&address)
+        || context.may_need_relay(&address)
+    {
+        return query_with_timeout(context, request, address, true).await;
     }
     // When resolving fails or takes too long, the error of the connection reports it.
     match tokio::time::timeout(FETCH_TIMEOUT, dial::resolve(&address)).await {
         Ok(Ok(several)) if several.len() > 1 => {
             QueryStep::SeveralAddresses(several.iter().map(ToString::to_string).collect())
         }
-        _ => query_with_timeout(context, request, address).await,
+        _ => query_with_timeout(context, request, address, true).await,
     }
 }
 
+/// `is_named` is false for one of the IP addresses of a name, which no relay would know.
 async fn query_with_timeout(
     context: &ClientContext,
     request: &pb::RoutesRequest,
     address: String,
+    is_named: bool,
 ) -> QueryStep {
-    let step = tokio::time::timeout(FETCH_TIMEOUT, query(context, request, &address)).await;
+    let step =
+        tokio::time::timeout(FETCH_TIMEOUT, query(context, request, &address, is_named)).await;
     step.unwrap_or_else(|_| failed(format!("{address} does not answer")))
 }
 
@@ -234,7 +240,7 @@ async fn query_referred(
     request: &pb::RoutesRequest,
     (address, cluster): (String, String),
 ) -> QueryStep {
-    match query_with_timeout(context, request, address).await {
+    match query_with_timeout(context, request, address, true).await {
         QueryStep::Answer(Ok(other)) if other.routes.cluster != cluster => {
             failed(format!("{} belongs to another cluster now", other.address))
         }
@@ -243,8 +249,17 @@ async fn query_referred(
     }
 }
 
-async fn query(context: &ClientContext, request: &pb::RoutesRequest, address: &str) -> QueryStep {
-    let routes = match context.routes(address, request.clone()).await {
+async fn query(
+    context: &ClientContext,
+    request: &pb::RoutesRequest,
+    address: &str,
+    is_named: bool,
+) -> QueryStep {
+    let answer = match is_named && context.may_need_relay(address) {
+        true => context.routes_on_any_way(address, request).await,
+        false => context.routes(address, request.clone()).await,
+    };
+    let routes = match answer {
         Ok(routes) => routes,
         Err(error) => {
             let cause = if error.is_tls { Cause::Tls } else { Cause::Other };

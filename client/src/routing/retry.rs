@@ -17,6 +17,7 @@ use super::join;
 use super::region_cache::Region;
 use super::retry_state::{NextAttempt, RetryState};
 use super::router::{Router, Target};
+use crate::observer::note_retry;
 use crate::operation::{OpResponse, Operation, Outcome};
 use crate::simulation::planted;
 use crate::stamp::Settling;
@@ -89,6 +90,9 @@ async fn retry_until_done(
 async fn retry(router: &Router, state: &mut RetryState, mut last: Attempt) -> Result<OpResponse> {
     loop {
         let mut left_store = None;
+        // A look-up and the preparation of a stamp belong to the attempt that follows them.
+        let has_failed =
+            matches!(&last, Attempt::Finished(_, outcome) if !matches!(outcome, Outcome::Ready(_)));
         let (operation, next) = match last {
             Attempt::NoRoute(operation) => (operation, NextAttempt::AfterLookup),
             Attempt::Finished(target, Outcome::Done(answer)) => {
@@ -117,6 +121,9 @@ async fn retry(router: &Router, state: &mut RetryState, mut last: Attempt) -> Re
             }
         };
         state.pause(router, operation.key(), next).await?;
+        if has_failed {
+            note_retry();
+        }
         // Routes that lag behind have named the same store again.
         if let Some(Target { region, connection }) = left_store {
             region.forget_leader(connection.health.store);

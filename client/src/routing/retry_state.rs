@@ -324,7 +324,7 @@ impl RetryState {
     fn deadline_exceeded(&mut self, router: &Router) -> Error {
         self.errors.record_suspects(router);
         let spent = format!(" ({} attempts in {:?})", self.attempts, self.timeout);
-        std::mem::take(&mut self.errors).into_error(&spent)
+        router.explain(std::mem::take(&mut self.errors).into_error(&spent))
     }
 }
 

@@ -197,6 +197,20 @@ impl Router {
         self.connections.load().get(&store).cloned()
     }
 
+    /// Has each store probed.
+    pub(super) fn check_stores(&self) {
+        self.connections.load().values().for_each(|to| to.health.check());
+    }
+
+    pub(crate) fn health_at(&self, address: &str) -> Option<Arc<Health>> {
+        self.connections
+            .load()
+            .values()
+            .map(|to| &to.health)
+            .find(|it| it.address == address)
+            .cloned()
+    }
+
     /// In turn, the `wanted` stores of `region` that answer.
     pub(super) fn pick_replica(
         &self,
@@ -312,9 +326,20 @@ impl Router {
         deadline: Instant,
     ) -> Result<pb::RoutesResponse> {
         let list = listing::list(&self.context, self.sources(&[]), start, end);
-        let routes = timeout_at(deadline, list).await.map_err(|_| self.no_routes_in_time())??;
+        let routes =
+            timeout_at(deadline, list).await.unwrap_or_else(|_| Err(self.no_routes_in_time()));
+        let routes = routes.map_err(|error| self.explain(error))?;
         self.apply_routes(&routes);
         Ok(routes)
+    }
+
+    /// For the error of a call that has found no server: says so if only another cluster answers.
+    pub(crate) fn explain(&self, error: Error) -> Error {
+        self.context.contact.doubt();
+        match self.context.contact.other_cluster() {
+            Some(why) => error.with_context(&why),
+            None => error,
+        }
     }
 
     fn no_routes_in_time(&self) -> Error {
@@ -352,15 +377,20 @@ impl Router {
         self.seeds.iter().cloned().chain(stores.filter(|at| !self.seeds.contains(at))).collect()
     }
 
+    /// The same, beginning with the server that has given the last routes.
+    pub(super) fn sources_by_last_answer(&self) -> Vec<String> {
+        let (mut sources, last) = (self.sources(&[]), self.last_answered.lock());
+        sources.sort_by_key(|address| *address != *last);
+        sources
+    }
+
     /// The same for a refresh. Those that should know the key take turns at being first, and with
     /// them one other store, to which the region may have moved without their knowledge. Suspect stores
     /// come last, because a silent one would delay the retry.
     fn sources_for(&self, key: &[u8]) -> Vec<String> {
         let cache = self.region_cache.load();
         let Some(region) = cache.find(key) else {
-            let (mut sources, last) = (self.sources(&[]), self.last_answered.lock());
-            sources.sort_by_key(|address| *address != *last);
-            return sources;
+            return self.sources_by_last_answer();
         };
         let mut sources = self.sources(&region.stores);
         let likely = sources.len().min(self.seeds.len() + region.stores.len() + 1);

@@ -1,33 +1,55 @@
 //! The driver of the Rust client. `client/python/tests/suite/README.md` has the protocol.
 
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_client::mq::{MqClient, MqError, pb};
+use flotilla_client::security::{CA_FILE, CERT_FILE, KEY_FILE};
 use flotilla_client::watch::{Event, Keys, WatchError, Watcher};
 use flotilla_client::{
-    Client, Condition, KeyValue, KvError, LockGuard, Op, Session, SessionState, Taken, Txn,
+    Cache, CallReport, Client, Condition, ConnectionState, Credentials, KeyValue, KvError,
+    LockGuard, Op, Session, SessionState, Taken, Txn,
 };
-use futures::FutureExt;
+use futures::future::join_all;
+use futures::{FutureExt, TryStreamExt};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 
 /// The number and the records of an answer.
 type Answer = Result<(u64, Vec<Value>), Outcome>;
 
-/// Any outcome except `ok`.
-struct Outcome(&'static str);
+/// Any outcome except `ok`, and the text of its error.
+struct Outcome(&'static str, String);
 
-const NOT_APPLIED: Outcome = Outcome("not_applied");
+const NOT_APPLIED: Outcome = Outcome("not_applied", String::new());
 
-impl<E: Into<KvError>> From<E> for Outcome {
-    fn from(error: E) -> Outcome {
-        let error = error.into();
+impl Outcome {
+    fn new(kind: &'static str, error: &dyn Error) -> Outcome {
         eprintln!("{error}");
-        match error.kind() {
-            kind @ ("invalid" | "cross_region" | "denied" | "unknown") => Outcome(kind),
-            _ => NOT_APPLIED,
-        }
+        let is_named = ["invalid", "cross_region", "denied", "unknown"].contains(&kind);
+        Outcome(if is_named { kind } else { "not_applied" }, error.to_string())
+    }
+}
+
+impl From<flotilla_client::Error> for Outcome {
+    fn from(error: flotilla_client::Error) -> Outcome {
+        Outcome::new(error.kind(), &error)
+    }
+}
+
+impl From<KvError> for Outcome {
+    fn from(error: KvError) -> Outcome {
+        Outcome::new(error.kind(), &error)
+    }
+}
+
+impl From<MqError> for Outcome {
+    fn from(error: MqError) -> Outcome {
+        Outcome::new(error.kind.name(), &error)
     }
 }
 
@@ -51,8 +73,21 @@ fn event_row(event: &Event) -> Value {
     row(&event.key, event.value.as_deref().unwrap_or_default(), event.mod_revision)
 }
 
-async fn connect(addresses: &str, timeout: Duration) -> flotilla_client::Result<Client> {
-    Client::builder().timeout(timeout).connect(&addresses.split(',').collect::<Vec<_>>()).await
+fn credentials(security: &Value) -> flotilla_client::Result<Credentials> {
+    if security["ca"].is_null() {
+        return Ok(Credentials::plaintext());
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    for (field, name) in [("ca", CA_FILE), ("cert", CERT_FILE), ("key", KEY_FILE)] {
+        if let Some(file) = security[field].as_str() {
+            std::fs::copy(file, dir.path().join(name)).expect("a PEM file");
+        }
+    }
+    let credentials = match security["cert"].is_null() {
+        true => Credentials::from_ca(text(&security["ca"]))?,
+        false => Credentials::from_dir(dir.path())?,
+    };
+    security["token"].as_str().into_iter().try_fold(credentials, Credentials::with_token)
 }
 
 #[derive(Clone, Copy)]
@@ -69,6 +104,11 @@ struct Worker {
     session: Option<Session>,
     taken: Option<Taken>,
     watcher: Option<Watcher>,
+    cache: Option<Cache>,
+    last_error: String,
+    calls: Arc<Mutex<Vec<CallReport>>>,
+    states: Arc<Mutex<Vec<ConnectionState>>>,
+    listeners: JoinSet<()>,
 }
 
 impl Worker {
@@ -77,7 +117,10 @@ impl Worker {
         while let Some(line) = lines.next_line().await? {
             let answer = match self.call(&serde_json::from_str(&line)?).await {
                 Ok((number, rows)) => json!(["ok", number, rows]),
-                Err(Outcome(outcome)) => json!([outcome, 0, []]),
+                Err(Outcome(outcome, error)) => {
+                    self.last_error = error;
+                    json!([outcome, 0, []])
+                }
             };
             lines.get_mut().write_all(format!("{answer}\n").as_bytes()).await?;
         }
@@ -91,7 +134,13 @@ impl Worker {
         let time = |at: usize| seconds(&request[at]);
         let mut number = 0;
         match text(&request[0]).as_str() {
-            "connect" => self.client = connect(&key, time(2).expect("a timeout")).await?,
+            "connect" => {
+                let calls = self.calls.clone();
+                let builder = Client::builder().timeout(time(2).expect("a timeout"));
+                let builder = builder.observer(move |call| calls.lock().push(*call));
+                self.client =
+                    builder.credentials(credentials(&request[3])?).connect(&[key]).await?;
+            }
             "put" => match time(3) {
                 Some(ttl) => number = client.put_with_ttl(key, value, ttl).await?.revision,
                 None => number = client.put(key, value).await?.revision,
@@ -139,9 +188,68 @@ impl Worker {
             "acknowledge" => {
                 number = self.taken.take().ok_or(NOT_APPLIED)?.acknowledge().await?.into();
             }
-            method => return Ok((0, self.read(method, request).await?)),
+            method => return self.inspect(method, request).await,
         }
         Ok((number, Vec::new()))
+    }
+
+    /// The methods for callbacks, the connection state, the observer and the cache.
+    async fn inspect(&mut self, method: &str, request: &Value) -> Answer {
+        let (client, key) = (self.client.clone(), text(&request[1]));
+        let (mut number, mut rows) = (0, Vec::new());
+        let named = |state: &ConnectionState| json!(["", state.name(), 0]);
+        match method {
+            "last_error" => rows.push(json!(["", self.last_error, 0])),
+            "chains" => {
+                let client = &client;
+                let chain = |key: String| async move {
+                    client.get(key.clone()).await?;
+                    client.put(key, "x").await
+                };
+                let keys = (0..request[2].as_u64().expect("a count")).map(|n| format!("{key}{n}"));
+                number = join_all(keys.map(chain)).await.iter().flatten().count() as u64;
+            }
+            "abandon_lost" | "await_lost" => {
+                let lost = self.guard.as_ref().ok_or(NOT_APPLIED)?.lost();
+                let wait = seconds(&request[1]).unwrap_or_default();
+                number = tokio::time::timeout(wait, lost).await.is_ok().into();
+            }
+            "connection_state" => rows.push(named(&client.connection_state())),
+            "listen" => {
+                let (mut listener, states) = (client.connection_listener(), self.states.clone());
+                let puts = request[1].is_string();
+                self.listeners.spawn(async move {
+                    while let Some(state) = listener.next().await {
+                        if puts && state == ConnectionState::Connected {
+                            let _ = client.put(key.clone(), "x").await;
+                        }
+                        states.lock().push(state);
+                    }
+                });
+            }
+            "states" => rows.extend(self.states.lock().iter().map(named)),
+            "observed" => {
+                for call in self.calls.lock().drain(..) {
+                    number += call.duration.as_micros() as u64;
+                    rows.push(json!([call.operation, call.outcome, call.attempts]));
+                }
+            }
+            "mq_create_topic" => {
+                let (read_queues, write_queues, name) = (Some(1), Some(1), text(&request[2]));
+                let config =
+                    Some(pb::TopicConfig { read_queues, write_queues, ..Default::default() });
+                let put = pb::PutTopicRequest { cluster: key, name, config, ..Default::default() };
+                MqClient::of(client).await?.put_topic(put).await?;
+            }
+            "cache" => self.cache = Some(client.cache(Keys::prefix(key)).await?),
+            "cache_get" => {
+                let cache = self.cache.as_ref().ok_or(NOT_APPLIED)?;
+                number = cache.age().as_millis() as u64;
+                rows.extend(cache.get(key)?.iter().map(record_row));
+            }
+            _ => rows = self.read(method, request).await?,
+        }
+        Ok((number, rows))
     }
 
     async fn read(&mut self, method: &str, request: &Value) -> Result<Vec<Value>, Outcome> {
@@ -179,12 +287,25 @@ impl Worker {
             }
             "poll" => match tokio::time::timeout(self.times.poll, watcher?.next()).await {
                 Ok(Ok(changes)) => rows.extend(changes.events.iter().map(event_row)),
-                Ok(Err(WatchError::Compacted { .. })) => return Err(Outcome("compacted")),
+                Ok(Err(WatchError::Compacted { .. })) => {
+                    return Err(Outcome("compacted", String::new()));
+                }
                 Ok(Err(error)) => return Err(flotilla_client::Error::from(error).into()),
                 Err(_) => {}
             },
+            "mq_topics" => {
+                let list = pb::ListConfigsRequest {
+                    cluster: key,
+                    kind: "topic".into(),
+                    ..Default::default()
+                };
+                let mut pages = MqClient::of(client.clone()).await?.list_configs(list).await?;
+                while let Some(page) = pages.try_next().await? {
+                    rows.extend(page.configs.iter().map(|topic| json!([topic.name, "", 0])));
+                }
+            }
             "watch_token" => rows.push(json!(["", watcher?.token().to_string(), 0])),
-            _ => return Err(Outcome("no such method")),
+            _ => return Err(Outcome("no such method", String::new())),
         }
         Ok(rows)
     }
@@ -204,13 +325,24 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let time = |text: &str| text.parse().map(Duration::from_secs_f64);
     let times = Times { timeout: time(timeout)?, lease: time(lease)?, poll: time(poll)? };
-    let client = connect(addresses, times.timeout).await?;
+    let client = Client::builder().timeout(times.timeout).connect(&[addresses]).await?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("{}", listener.local_addr()?.port());
     loop {
         let client = client.clone();
-        let worker =
-            Worker { client, times, guard: None, session: None, taken: None, watcher: None };
+        let worker = Worker {
+            client,
+            times,
+            guard: None,
+            session: None,
+            taken: None,
+            watcher: None,
+            cache: None,
+            last_error: String::new(),
+            calls: Arc::default(),
+            states: Arc::default(),
+            listeners: JoinSet::new(),
+        };
         tokio::spawn(worker.serve(listener.accept().await?.0));
     }
 }

@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use super::client::Client;
 use super::placement::Effect;
+use crate::observer::observed;
 use crate::pb::change_users_request::{Change, Empty, Grants};
 use crate::pb::users_client::UsersClient;
 pub use crate::pb::{AuthMode, Quotas};
@@ -63,27 +64,31 @@ impl Client {
 impl Auth<'_> {
     /// Adds a user without grants.
     pub async fn add_user(&self, name: &str) -> Result<pb::ChangeUsersResponse> {
-        self.change(name, Change::Add(Empty {})).await
+        observed!(self.client, "auth_add_user", self.change(name, Change::Add(Empty {})))
     }
 
     /// Removes a user with its grants and tokens. Its records and sessions stay.
     pub async fn remove_user(&self, name: &str) -> Result<pb::ChangeUsersResponse> {
-        self.change(name, Change::Remove(Empty {})).await
+        observed!(self.client, "auth_remove_user", self.change(name, Change::Remove(Empty {})))
     }
 
     /// Adds grants to a user.
     pub async fn grant(&self, name: &str, grants: &[Grant]) -> Result<pb::ChangeUsersResponse> {
-        self.change(name, Change::Grant(as_text(grants))).await
+        observed!(self.client, "auth_grant", self.change(name, Change::Grant(as_text(grants))))
     }
 
     /// Removes grants. If the user lacks one of them, nothing is changed.
     pub async fn revoke(&self, name: &str, grants: &[Grant]) -> Result<pb::ChangeUsersResponse> {
-        self.change(name, Change::Revoke(as_text(grants))).await
+        observed!(self.client, "auth_revoke", self.change(name, Change::Revoke(as_text(grants))))
     }
 
     /// Creates a token, which only this answer shows. A user has at most two.
     pub async fn create_token(&self, name: &str) -> Result<pb::ChangeUsersResponse> {
-        self.change(name, Change::CreateToken(Empty {})).await
+        observed!(
+            self.client,
+            "auth_create_token",
+            self.change(name, Change::CreateToken(Empty {}))
+        )
     }
 
     /// Creates a token that servers reject after `lifetime`, each by its own clock.
@@ -92,70 +97,91 @@ impl Auth<'_> {
         name: &str,
         lifetime: Duration,
     ) -> Result<pb::ChangeUsersResponse> {
-        let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
-        if lifetime_ms == 0 {
-            return Err(Error::invalid("the lifetime of a token must be greater than 0"));
-        }
-        if self.client.routes_in("", "\0").await?.feature_level < EXPIRY_LEVEL {
-            let message = format!(
-                "a token that expires needs feature level {EXPIRY_LEVEL}: upgrade all servers"
-            );
-            return Err(Error::NotApplied { kind: Refusal::Refused, message });
-        }
-        self.submit(name, Change::CreateToken(Empty {}), lifetime_ms).await
+        observed!(self.client, "auth_create_expiring_token", {
+            let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
+            if lifetime_ms == 0 {
+                return Err(Error::invalid("the lifetime of a token must be greater than 0"));
+            }
+            if self.client.routes_in("", "\0").await?.feature_level < EXPIRY_LEVEL {
+                let message = format!(
+                    "a token that expires needs feature level {EXPIRY_LEVEL}: upgrade all servers"
+                );
+                return Err(Error::NotApplied { kind: Refusal::Refused, message });
+            }
+            self.submit(name, Change::CreateToken(Empty {}), lifetime_ms).await
+        })
     }
 
     /// Removes the token with this id.
     pub async fn remove_token(&self, name: &str, id: &str) -> Result<pb::ChangeUsersResponse> {
-        self.change(name, Change::RemoveToken(id.to_owned())).await
+        observed!(
+            self.client,
+            "auth_remove_token",
+            self.change(name, Change::RemoveToken(id.to_owned()))
+        )
     }
 
     /// Replaces all quotas of a user.
     pub async fn set_quotas(&self, name: &str, quotas: Quotas) -> Result<pb::ChangeUsersResponse> {
-        self.change(name, Change::SetQuotas(quotas)).await
+        observed!(self.client, "auth_set_quotas", self.change(name, Change::SetQuotas(quotas)))
     }
 
     /// Sets whether servers check roles. [`AuthMode::On`] needs the TLS mode `require` on all servers.
     pub async fn set_mode(&self, mode: AuthMode) -> Result<pb::ChangeUsersResponse> {
-        self.change("", Change::SetMode(mode.into())).await
+        observed!(self.client, "auth_set_mode", self.change("", Change::SetMode(mode.into())))
     }
 
     /// The mode, and all users by name.
     pub async fn list(&self) -> Result<pb::ListUsersResponse> {
-        let mut all = self.page(pb::ListUsersRequest::default()).await?;
-        while let Some(last) = all.users.last().filter(|_| all.more) {
-            let request = pb::ListUsersRequest { after: last.name.clone(), name: String::new() };
-            let page = self.page(request).await?;
-            all.more = page.more;
-            all.users.extend(page.users);
-        }
-        Ok(all)
+        observed!(self.client, "auth_list", {
+            let mut all = self.page(pb::ListUsersRequest::default()).await?;
+            while let Some(last) = all.users.last().filter(|_| all.more) {
+                let request =
+                    pb::ListUsersRequest { after: last.name.clone(), name: String::new() };
+                let page = self.page(request).await?;
+                all.more = page.more;
+                all.users.extend(page.users);
+            }
+            Ok(all)
+        })
     }
 
     /// The user with this name.
     pub async fn user(&self, name: &str) -> Result<Option<pb::User>> {
-        check_user_name(name)?;
-        let request = pb::ListUsersRequest { after: String::new(), name: name.to_owned() };
-        Ok(self.page(request).await?.users.pop())
+        observed!(self.client, "auth_user", {
+            check_user_name(name)?;
+            let request = pb::ListUsersRequest { after: String::new(), name: name.to_owned() };
+            Ok(self.page(request).await?.users.pop())
+        })
     }
 
     /// The servers that hold a copy of the users.
     pub async fn servers(&self) -> Result<Vec<pb::UsersServer>> {
-        let ask = |to, request| async { UsersClient::new(to).list_servers(request).await };
-        Ok(self.client.ask_placement(Effect::Reads, pb::ListServersRequest {}, ask).await?.servers)
+        observed!(self.client, "auth_servers", {
+            let ask = |to, request| async { UsersClient::new(to).list_servers(request).await };
+            Ok(self
+                .client
+                .ask_placement(Effect::Reads, pb::ListServersRequest {}, ask)
+                .await?
+                .servers)
+        })
     }
 
     /// The latest changes, the newest first; at most 1,000.
     pub async fn history(&self, limit: u32) -> Result<Vec<pb::UserChange>> {
-        let ask = |to, request| async { UsersClient::new(to).get_history(request).await };
-        let request = pb::UserHistoryRequest { limit };
-        Ok(self.client.ask_placement(Effect::Reads, request, ask).await?.changes)
+        observed!(self.client, "auth_history", {
+            let ask = |to, request| async { UsersClient::new(to).get_history(request).await };
+            let request = pb::UserHistoryRequest { limit };
+            Ok(self.client.ask_placement(Effect::Reads, request, ask).await?.changes)
+        })
     }
 
     /// Who the servers take this client for.
     pub async fn whoami(&self) -> Result<pb::WhoAmIResponse> {
-        let ask = |to, request| async { UsersClient::new(to).who_am_i(request).await };
-        self.client.ask_placement(Effect::Reads, pb::WhoAmIRequest {}, ask).await
+        observed!(self.client, "auth_whoami", {
+            let ask = |to, request| async { UsersClient::new(to).who_am_i(request).await };
+            self.client.ask_placement(Effect::Reads, pb::WhoAmIRequest {}, ask).await
+        })
     }
 
     async fn page(&self, request: pb::ListUsersRequest) -> Result<pb::ListUsersResponse> {

@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::client::Client;
+use crate::observer::{note_retry, observed};
 use crate::{Error, KeyRange, KeyValue, Refusal, Result, pb};
 use link::{Failure, Link};
 
@@ -36,7 +37,7 @@ pub struct Moment {
     description: pb::BackupMoment,
     /// By store. Each region of `description` has its store here.
     links: BTreeMap<u64, Link>,
-    timeout: Duration,
+    client: Client,
     renewals: JoinHandle<()>,
 }
 
@@ -75,8 +76,10 @@ impl Client {
     /// [`Error::Unavailable`], which names a region, if no attempt succeeds. [`Refusal::Refused`] without
     /// the admin role, or if the stores run version 0.2.
     pub async fn capture_moment(&self) -> Result<Moment> {
-        let (description, links) = capture::capture(self).await?;
-        Ok(Moment::new(self, description, links))
+        observed!(self, "capture_moment", {
+            let (description, links) = capture::capture(self).await?;
+            Ok(Moment::new(self, description, links))
+        })
     }
 
     /// Continues with a moment that another client has captured.
@@ -84,26 +87,29 @@ impl Client {
     /// # Errors
     /// See [`is_moment_lost`]. [`Error::Unavailable`] if a store does not answer.
     pub async fn resume_moment(&self, description: pb::BackupMoment) -> Result<Moment> {
-        if description.cluster != self.cluster_id() {
-            let (theirs, own) = (&description.cluster, self.cluster_id());
-            return Err(refused(format!("the moment is of cluster {theirs}, not of {own}")));
-        }
-        if capture::first_flaw(&description.regions).is_some() {
-            return Err(Error::invalid("the regions of the moment do not cover the key space"));
-        }
-        let stores = self.all_stores().await?;
-        let needed: BTreeSet<u64> = description.regions.iter().map(|region| region.store).collect();
-        let (stores, id) = (&stores, description.id);
-        let open = |needed: u64| async move {
-            let Some(store) = stores.iter().find(|store| store.store == needed) else {
-                return Err(refused(format!("store {needed} has left the cluster")));
+        observed!(self, "resume_moment", {
+            if description.cluster != self.cluster_id() {
+                let (theirs, own) = (&description.cluster, self.cluster_id());
+                return Err(refused(format!("the moment is of cluster {theirs}, not of {own}")));
+            }
+            if capture::first_flaw(&description.regions).is_some() {
+                return Err(Error::invalid("the regions of the moment do not cover the key space"));
+            }
+            let stores = self.all_stores().await?;
+            let needed: BTreeSet<u64> =
+                description.regions.iter().map(|region| region.store).collect();
+            let (stores, id) = (&stores, description.id);
+            let open = |needed: u64| async move {
+                let Some(store) = stores.iter().find(|store| store.store == needed) else {
+                    return Err(refused(format!("store {needed} has left the cluster")));
+                };
+                let link = Link::open(self, store).await.map_err(Failure::into_error)?;
+                link.renew(id).await.map_err(Failure::into_error)?;
+                Ok(link)
             };
-            let link = Link::open(self, store).await.map_err(Failure::into_error)?;
-            link.renew(id).await.map_err(Failure::into_error)?;
-            Ok(link)
-        };
-        let links = try_join_all(needed.into_iter().map(open)).await?;
-        Ok(Moment::new(self, description, links))
+            let links = try_join_all(needed.into_iter().map(open)).await?;
+            Ok(Moment::new(self, description, links))
+        })
     }
 
     /// Tells all stores that the backup of the moment at `unix_ms` is complete. They export the time
@@ -112,7 +118,11 @@ impl Client {
     /// # Errors
     /// If no store has recorded it.
     pub async fn report_backup(&self, unix_ms: u64) -> Result<()> {
-        self.report_to_stores(pb::LastBackup { unix_ms, ..Default::default() }).await
+        observed!(
+            self,
+            "report_backup",
+            self.report_to_stores(pb::LastBackup { unix_ms, ..Default::default() })
+        )
     }
 
     /// Tells all stores whether the complete backup of the moment at `unix_ms` was copied to another
@@ -124,7 +134,7 @@ impl Client {
         let (copied_unix_ms, copy_failed_unix_ms) =
             if is_copied { (unix_ms, 0) } else { (0, unix_ms) };
         let last = pb::LastBackup { unix_ms: 0, copied_unix_ms, copy_failed_unix_ms };
-        self.report_to_stores(last).await
+        observed!(self, "report_backup_copy", self.report_to_stores(last))
     }
 
     async fn report_to_stores(&self, last: pb::LastBackup) -> Result<()> {
@@ -139,15 +149,17 @@ impl Client {
     /// # Errors
     /// If no store answers, or without the monitor role.
     pub async fn last_backup(&self) -> Result<Option<u64>> {
-        let stores = self.all_stores().await?;
-        let ask = |store| async move {
-            match Link::open(self, store).await?.last().await {
-                Err(Failure::Unsupported(_)) => Ok(pb::LastBackup::default()),
-                answer => answer,
-            }
-        };
-        let unix_ms = latest(join_all(stores.iter().map(ask)).await)?;
-        Ok((unix_ms != 0).then_some(unix_ms))
+        observed!(self, "last_backup", {
+            let stores = self.all_stores().await?;
+            let ask = |store| async move {
+                match Link::open(self, store).await?.last().await {
+                    Err(Failure::Unsupported(_)) => Ok(pb::LastBackup::default()),
+                    answer => answer,
+                }
+            };
+            let unix_ms = latest(join_all(stores.iter().map(ask)).await)?;
+            Ok((unix_ms != 0).then_some(unix_ms))
+        })
     }
 
     async fn all_stores(&self) -> Result<Vec<pb::Store>> {
@@ -182,7 +194,7 @@ impl Moment {
             }
         });
         let links = links.into_iter().map(|link| (link.store, link)).collect();
-        Moment { description, links, timeout: client.timeout(), renewals }
+        Moment { description, links, client: client.clone(), renewals }
     }
 
     /// Its time and its regions, and what [`Client::resume_moment`] needs.
@@ -196,17 +208,22 @@ impl Moment {
     /// # Errors
     /// See [`is_moment_lost`]. [`Error::Unavailable`] if the store fails until the client's deadline.
     pub async fn page(&self, from: impl Into<Bytes>) -> Result<MomentPage> {
-        let (start, regions): (Bytes, _) = (from.into(), &self.description.regions);
+        observed!(self.client, "moment_page", self.read_page(from.into()))
+    }
+
+    async fn read_page(&self, start: Bytes) -> Result<MomentPage> {
+        let regions = &self.description.regions;
         // The first region begins with the empty key, so at least one region matches.
         let region = regions[regions.partition_point(|region| region.start <= start) - 1].clone();
         let request =
             pb::BackupReadRequest { moment: self.description.id, region: region.region, start };
-        let deadline = Instant::now() + self.timeout;
+        let deadline = self.client.deadline();
         let page = loop {
             match self.links[&region.store].read(request.clone()).await {
                 Ok(page) => break page,
                 Err(Failure::Other(_) | Failure::Unsupported(_)) if Instant::now() < deadline => {
                     sleep(RETRY_PAUSE).await;
+                    note_retry();
                 }
                 Err(failure) => return Err(failure.into_error()),
             }

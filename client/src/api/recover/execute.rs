@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use super::{GroupRecovery, KeyRange, Plan, Resumption};
 use crate::api::admin::{Admin, AdminTarget, OnLostReply};
+use crate::observer::observed;
 use crate::pb::admin_client::AdminClient;
 use crate::pb::recovery_client::RecoveryClient;
 use crate::{Error, Refusal, Result, pb};
@@ -56,14 +57,16 @@ impl Admin<'_> {
         recovery: &GroupRecovery,
         operation: &str,
     ) -> Result<()> {
-        if recovery.survivor.is_none() || !plan.claims.has(recovery.group) {
-            return self.force(plan, recovery, operation).await;
-        }
-        let plan = Plan { fates: vec![recovery.clone()], ..plan.clone() };
-        let without_damaged = !recovery.unable.is_empty();
-        self.recover_groups(&plan, Some(recovery.group), without_damaged, operation)
-            .await?
-            .into_result()
+        observed!(self.client, "admin_recover", {
+            if recovery.survivor.is_none() || !plan.claims.has(recovery.group) {
+                return self.force(plan, recovery, operation).await;
+            }
+            let plan = Plan { fates: vec![recovery.clone()], ..plan.clone() };
+            let without_damaged = !recovery.unable.is_empty();
+            self.recover_groups(&plan, Some(recovery.group), without_damaged, operation)
+                .await?
+                .into_result()
+        })
     }
 
     /// Recovers all groups, or `group` and those that its log splits off, and resumes every fenced
@@ -79,40 +82,45 @@ impl Admin<'_> {
         without_damaged: bool,
         operation: &str,
     ) -> Result<Report> {
-        let is_meant = |plan: &Plan, other: u64| {
-            let is_new = plan.claims.has(other) && !first.claims.has(other);
-            group.is_none_or(|group| group == other || is_new)
-        };
-        let refusal = |plan: &Plan, recovery: &GroupRecovery| {
-            let right = recovery.group;
-            let waits = |left| format!("group {right} is being merged: recover group {left} first");
-            recovery.refusal(without_damaged).or(plan.claims.awaited_by(right).map(waits))
-        };
-        let (mut plan, mut groups) = (first.clone(), BTreeMap::new());
-        for pass in 0..PASSES_MAX {
-            let tried = groups.len();
-            for recovery in plan.fates.iter().filter(|recovery| is_meant(&plan, recovery.group)) {
-                if !groups.contains_key(&recovery.group) && refusal(&plan, recovery).is_none() {
-                    let outcome = self.force(&plan, recovery, operation).await;
-                    groups.insert(recovery.group, (recovery.clone(), outcome));
+        observed!(self.client, "admin_recover_groups", {
+            let is_meant = |plan: &Plan, other: u64| {
+                let is_new = plan.claims.has(other) && !first.claims.has(other);
+                group.is_none_or(|group| group == other || is_new)
+            };
+            let refusal = |plan: &Plan, recovery: &GroupRecovery| {
+                let right = recovery.group;
+                let waits =
+                    |left| format!("group {right} is being merged: recover group {left} first");
+                recovery.refusal(without_damaged).or(plan.claims.awaited_by(right).map(waits))
+            };
+            let (mut plan, mut groups) = (first.clone(), BTreeMap::new());
+            for pass in 0..PASSES_MAX {
+                let tried = groups.len();
+                for recovery in plan.fates.iter().filter(|recovery| is_meant(&plan, recovery.group))
+                {
+                    if !groups.contains_key(&recovery.group) && refusal(&plan, recovery).is_none() {
+                        let outcome = self.force(&plan, recovery, operation).await;
+                        groups.insert(recovery.group, (recovery.clone(), outcome));
+                    }
                 }
+                if plan.claims.is_empty() || (pass > 0 && groups.len() == tried) {
+                    break;
+                }
+                plan = self.plan_again(&plan).await?;
             }
-            if plan.claims.is_empty() || (pass > 0 && groups.len() == tried) {
-                break;
+            let resumptions = self.resume_fenced(&plan, without_damaged).await?;
+            if !resumptions.is_empty() {
+                plan = self.plan_again(&plan).await?;
             }
-            plan = self.plan_again(&plan).await?;
-        }
-        let resumptions = self.resume_fenced(&plan, without_damaged).await?;
-        if !resumptions.is_empty() {
-            plan = self.plan_again(&plan).await?;
-        }
-        for recovery in plan.fates.iter().filter(|recovery| is_meant(&plan, recovery.group)) {
-            let late = || format!("group {} has no quorum either: run this again", recovery.group);
-            let outcome = refused(refusal(&plan, recovery).unwrap_or_else(late));
-            groups.entry(recovery.group).or_insert((recovery.clone(), outcome));
-        }
-        let lost_keys = if group.is_none() { plan.lost_keys() } else { Vec::new() };
-        Ok(Report { groups: groups.into_values().collect(), resumptions, lost_keys })
+            for recovery in plan.fates.iter().filter(|recovery| is_meant(&plan, recovery.group)) {
+                let late =
+                    || format!("group {} has no quorum either: run this again", recovery.group);
+                let outcome = refused(refusal(&plan, recovery).unwrap_or_else(late));
+                groups.entry(recovery.group).or_insert((recovery.clone(), outcome));
+            }
+            let lost_keys = if group.is_none() { plan.lost_keys() } else { Vec::new() };
+            Ok(Report { groups: groups.into_values().collect(), resumptions, lost_keys })
+        })
     }
 
     async fn plan_again(&self, plan: &Plan) -> Result<Plan> {

@@ -34,6 +34,7 @@ pub use execute::Report;
 
 use super::admin::{Admin, StoreReplicas, max_replica_id};
 use super::placement::Effect;
+use crate::observer::observed;
 use crate::pb::stores_client::StoresClient;
 use crate::simulation::planted;
 use crate::{Error, Refusal, Result, pb};
@@ -131,10 +132,12 @@ impl Admin<'_> {
     /// answer, or nobody knows of a lost one; [`Error::Unavailable`] when nobody tells which stores
     /// there are.
     pub async fn plan_recovery(&self, lost: &[u64], group: Option<u64>) -> Result<Plan> {
-        // Any other group may have keys of this one.
-        let mut plan = self.survey(lost, lost).await?;
-        plan.fates.retain(|recovery| group.is_none_or(|group| recovery.group == group));
-        Ok(plan)
+        observed!(self.client, "admin_plan_recovery", {
+            // Any other group may have keys of this one.
+            let mut plan = self.survey(lost, lost).await?;
+            plan.fates.retain(|recovery| group.is_none_or(|group| recovery.group == group));
+            Ok(plan)
+        })
     }
 
     /// The plan for all groups. Of the `lost` stores, those that are `unchecked` must be known.
@@ -176,14 +179,18 @@ impl Admin<'_> {
     /// [`Error::NotApplied`] with [`Refusal::Refused`] when one of them is not down (`force`
     /// overrules that), or none of the client's addresses is placement's.
     pub async fn give_up_stores(&self, stores: &[u64], force: bool) -> Result<()> {
-        let ask = |to, request| async { StoresClient::new(to).give_up(request).await };
-        let request = pb::GiveUpRequest { stores: stores.to_vec(), force };
-        let message = match self.client.ask_placement(Effect::Idempotent, request, ask).await {
-            Ok(pb::AdminResponse { error: None }) => return Ok(()),
-            Ok(pb::AdminResponse { error: Some(error) }) => error.message,
-            Err(why) => format!("no placement member took the order, name one: {}", why.message()),
-        };
-        Err(Error::NotApplied { kind: Refusal::Refused, message })
+        observed!(self.client, "admin_give_up_stores", {
+            let ask = |to, request| async { StoresClient::new(to).give_up(request).await };
+            let request = pb::GiveUpRequest { stores: stores.to_vec(), force };
+            let message = match self.client.ask_placement(Effect::Idempotent, request, ask).await {
+                Ok(pb::AdminResponse { error: None }) => return Ok(()),
+                Ok(pb::AdminResponse { error: Some(error) }) => error.message,
+                Err(why) => {
+                    format!("no placement member took the order, name one: {}", why.message())
+                }
+            };
+            Err(Error::NotApplied { kind: Refusal::Refused, message })
+        })
     }
 }
 

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::api::client::{Client, Written, unexpected_response};
 use crate::limits::check_range;
+use crate::observer::observed;
 use crate::operation::{OpResponse, Operation};
 use crate::pb::op::Kind;
 use crate::routing::retry;
@@ -36,32 +37,39 @@ impl Client {
     /// [`KvError::SessionExpired`] if none of them has it, or if it has expired for some keys of
     /// `range` that it is known to have joined.
     pub async fn renew_session(&self, id: u64, range: KeyRange) -> KvResult<Renewal> {
-        check_range(&range.start, &range.end).map_err(Error::invalid)?;
-        let message = match summarize(&range, self.renew_one(id, None, range.clone()).await?) {
-            (Renewal { renewed: 0, .. }, _) => {
-                "the session has expired, or was never opened: open a new one".to_owned()
-            }
-            (_, Some(key)) => format!(
-                "the session has expired for the keys from '{}' on: end it, and open a new one",
-                key.escape_ascii()
-            ),
-            (renewal, None) => return Ok(renewal),
-        };
-        Err(KvError::SessionExpired { message })
+        observed!(self, "renew_session", {
+            check_range(&range.start, &range.end).map_err(Error::invalid)?;
+            let message = match summarize(&range, self.renew_one(id, None, range.clone()).await?) {
+                (Renewal { renewed: 0, .. }, _) => {
+                    "the session has expired, or was never opened: open a new one".to_owned()
+                }
+                (_, Some(key)) => format!(
+                    "the session has expired for the keys from '{}' on: end it, and open a new one",
+                    key.escape_ascii()
+                ),
+                (renewal, None) => return Ok(renewal),
+            };
+            Err(KvError::SessionExpired { message })
+        })
     }
 
     /// Ends a session in the regions of `range`, each with its own deadline; its owner hears of it
     /// with its next renewal. Returns how many records that has deleted, `None` if it was not there.
     /// A region that is asked again after a lost answer counts as not having it.
     pub async fn end_session(&self, id: u64, range: KeyRange) -> KvResult<Option<u64>> {
-        let (mut regions, mut deleted) = (0, 0);
-        let end = |rest: KeyRange| Txn::from(Op::new(Kind::EndSession, rest.start, 0)).session(id);
-        let count = |ended: &TxnResult| {
-            regions += u64::from(ended.succeeded);
-            deleted += ended.results[0].deleted;
-        };
-        self.walk(range, end, count).await.map_err(|error| error.in_part(regions, "regions"))?;
-        Ok((regions > 0).then_some(deleted))
+        observed!(self, "end_session", {
+            let (mut regions, mut deleted) = (0, 0);
+            let end =
+                |rest: KeyRange| Txn::from(Op::new(Kind::EndSession, rest.start, 0)).session(id);
+            let count = |ended: &TxnResult| {
+                regions += u64::from(ended.succeeded);
+                deleted += ended.results[0].deleted;
+            };
+            self.walk(range, end, count)
+                .await
+                .map_err(|error| error.in_part(regions, "regions"))?;
+            Ok((regions > 0).then_some(deleted))
+        })
     }
 
     /// Sets a key that is deleted when the session ends.
@@ -75,7 +83,7 @@ impl Client {
         value: impl Into<Bytes>,
     ) -> KvResult<Written> {
         let put = Txn::from(Op::put(key, value).ephemeral());
-        self.txn(put.session(session)).await.map(Written::from)
+        observed!(self, "put_ephemeral", self.txn(put.session(session))).map(Written::from)
     }
 
     /// Asks every region of `range`, also when one of them fails. Returns the answers, each with the

@@ -11,6 +11,7 @@ use prost::Message;
 use super::Session;
 use crate::api::client::Client;
 use crate::limits::check_range;
+use crate::observer::observed;
 use crate::{Error, KeyRange, KvError, KvResult, pb};
 
 /// Each range costs a request in every renewal.
@@ -66,21 +67,23 @@ impl Client {
     /// # Errors
     /// [`KvError::SessionExpired`] if it has ever expired for one of these keys.
     pub async fn renew_session_handle(&self, handle: &SessionHandle) -> KvResult<usize> {
-        let renew = |pb::Joined { start, end, ticket }| {
-            self.renew_one(handle.id(), Some(ticket), KeyRange { start, end })
-        };
-        let results = join_all(handle.0.joined.clone().into_iter().map(renew)).await;
-        let mut answers = results.iter().flatten().flatten();
-        if let Some((part, _)) = answers.find(|(_, answer)| !answer.missing.is_empty()) {
-            let message = format!(
-                "the session has expired for the keys from '{}' on: end it, and open a new one",
-                part.start.escape_ascii()
-            );
-            return Err(KvError::SessionExpired { message });
-        }
-        let mut regions = results.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
-        regions.dedup_by_key(|(_, answer)| answer.region_end.clone());
-        Ok(regions.len())
+        observed!(self, "renew_session_handle", {
+            let renew = |pb::Joined { start, end, ticket }| {
+                self.renew_one(handle.id(), Some(ticket), KeyRange { start, end })
+            };
+            let results = join_all(handle.0.joined.clone().into_iter().map(renew)).await;
+            let mut answers = results.iter().flatten().flatten();
+            if let Some((part, _)) = answers.find(|(_, answer)| !answer.missing.is_empty()) {
+                let message = format!(
+                    "the session has expired for the keys from '{}' on: end it, and open a new one",
+                    part.start.escape_ascii()
+                );
+                return Err(KvError::SessionExpired { message });
+            }
+            let mut regions = results.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
+            regions.dedup_by_key(|(_, answer)| answer.region_end.clone());
+            Ok(regions.len())
+        })
     }
 }
 

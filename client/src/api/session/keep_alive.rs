@@ -4,6 +4,7 @@
 //! rounds goes to the regions that have the range by then, all at once, and begins on time even if the
 //! last has not ended. So splits and merges need no bookkeeping, and no region waits for another.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::Shared;
 use crate::api::Client;
+use crate::observer::unreported;
 use crate::simulation::planted;
 use crate::{KeyRange, Result, pb, simulation};
 
@@ -53,7 +55,9 @@ impl KeepAlive {
     /// Starts the task, which ends after this handle and its work.
     pub(crate) fn start() -> Self {
         let (work, incoming) = mpsc::unbounded();
-        tokio::spawn(incoming.for_each_concurrent(None, std::convert::identity));
+        // A panic ends only the work that it happens in.
+        let run = |work: BoxFuture<'static, ()>| AssertUnwindSafe(work).catch_unwind().map(drop);
+        tokio::spawn(unreported(incoming.for_each_concurrent(None, run)));
         KeepAlive { cohorts: Arc::default(), work, ending: Semaphore::new(ENDING_MAX) }
     }
 
@@ -66,17 +70,45 @@ impl KeepAlive {
     pub(super) fn add(&self, session: &Arc<Shared>, range: KeyRange, ticket: u64) {
         let key = (range, INTERVAL_MAX.min(session.ttl / ROUNDS));
         let mut cohorts = self.cohorts.lock();
-        let members = cohorts.entry(key).or_insert_with_key(|key| {
-            self.run(keep(self.cohorts.clone(), key.clone()));
-            Vec::new()
-        });
-        members.push(Member { session: Arc::downgrade(session), id: session.id, ticket });
+        let is_new = !cohorts.contains_key(&key);
+        let member = Member { session: Arc::downgrade(session), id: session.id, ticket };
+        cohorts.entry(key.clone()).or_default().push(member);
+        drop(cohorts);
+        if is_new {
+            self.run(keep(Cohort { cohorts: self.cohorts.clone(), key, is_removed: false }));
+        }
+    }
+}
+
+/// The duty to renew a cohort. If it is dropped early, the sessions expire, so that their owners know.
+struct Cohort {
+    cohorts: Arc<Cohorts>,
+    key: (KeyRange, Duration),
+    is_removed: bool,
+}
+
+impl Drop for Cohort {
+    fn drop(&mut self) {
+        if self.is_removed {
+            return;
+        }
+        let members = self.cohorts.lock().remove(&self.key).unwrap_or_default();
+        for session in members.iter().filter_map(|member| member.session.upgrade()) {
+            if session.lease.lock().is_kept_alive() {
+                tracing::warn!(
+                    session = session.id,
+                    "a session is lost: its renewals have stopped"
+                );
+                session.expire();
+            }
+        }
     }
 }
 
 /// Renews a cohort until it has no members.
-async fn keep(cohorts: Arc<Cohorts>, key: (KeyRange, Duration)) {
-    let (range, interval) = &key;
+async fn keep(mut cohort: Cohort) {
+    let Cohort { cohorts, key, is_removed } = &mut cohort;
+    let (range, interval) = &*key;
     let mut ticks = tokio::time::interval_at(Instant::now() + *interval, *interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut rounds = FuturesUnordered::new();
@@ -86,12 +118,13 @@ async fn keep(cohorts: Arc<Cohorts>, key: (KeyRange, Duration)) {
             Some(()) = rounds.next() => continue,
         }
         let mut cohorts = cohorts.lock();
-        let members = cohorts.get_mut(&key).expect("only this loop removes its cohort");
+        let members = cohorts.get_mut(key).expect("only this loop removes its cohort");
         members.retain(|member| {
             member.session.upgrade().is_some_and(|session| session.lease.lock().is_kept_alive())
         });
         let Some(any) = members.iter().find_map(|member| member.session.upgrade()) else {
-            cohorts.remove(&key);
+            cohorts.remove(key);
+            *is_removed = true;
             return;
         };
         let client = any.client.with_timeout(ROUND_TIMEOUT_MIN.max(*interval));

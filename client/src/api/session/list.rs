@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::limits::check_range;
+use crate::observer::observed;
 use crate::{Client, Error, KeyRange, KvResult, Refusal, pb};
 
 /// A session in the result of [`Client::list_sessions`].
@@ -38,28 +39,34 @@ impl Client {
         range: KeyRange,
         with_ttls: bool,
     ) -> KvResult<Vec<SessionInfo>> {
-        check_range(&range.start, &range.end).map_err(Error::invalid)?;
-        let (mut sessions, mut left) = (BTreeMap::new(), Some(range));
-        while let Some(part) = &left {
-            let (found, region_end) = self.list_first_region(part, with_ttls).await?;
-            for session in found {
-                let remaining = Duration::from_millis(session.remaining_ms);
-                let listed = sessions.entry(session.id).or_insert_with(|| SessionInfo {
-                    id: session.id,
-                    ttl: Duration::from_millis(session.ttl_ms),
-                    remaining,
-                    records: 0,
-                    regions: 0,
-                    start: session.held.first().map(|held| held.start.clone()).unwrap_or_default(),
-                    is_ttl: session.transient,
-                });
-                listed.remaining = listed.remaining.min(remaining);
-                listed.records += session.records;
-                listed.regions += 1;
+        observed!(self, "list_sessions", {
+            check_range(&range.start, &range.end).map_err(Error::invalid)?;
+            let (mut sessions, mut left) = (BTreeMap::new(), Some(range));
+            while let Some(part) = &left {
+                let (found, region_end) = self.list_first_region(part, with_ttls).await?;
+                for session in found {
+                    let remaining = Duration::from_millis(session.remaining_ms);
+                    let listed = sessions.entry(session.id).or_insert_with(|| SessionInfo {
+                        id: session.id,
+                        ttl: Duration::from_millis(session.ttl_ms),
+                        remaining,
+                        records: 0,
+                        regions: 0,
+                        start: session
+                            .held
+                            .first()
+                            .map(|held| held.start.clone())
+                            .unwrap_or_default(),
+                        is_ttl: session.transient,
+                    });
+                    listed.remaining = listed.remaining.min(remaining);
+                    listed.records += session.records;
+                    listed.regions += 1;
+                }
+                left = part.behind(&region_end);
             }
-            left = part.behind(&region_end);
-        }
-        Ok(sessions.into_values().collect())
+            Ok(sessions.into_values().collect())
+        })
     }
 
     /// The sessions of the first region of `range`, and the end of that region.

@@ -34,6 +34,7 @@ pub use list::SessionInfo;
 
 use super::client::{Client, Written};
 use crate::limits::{TTL_MS, check_range, check_txn};
+use crate::observer::observed;
 use crate::routing::retry::join;
 use crate::simulation::planted;
 use crate::txn::{new_session_id, ttl_ms};
@@ -86,7 +87,8 @@ impl Session {
 
     /// Sets a key that is deleted when the session ends.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> KvResult<Written> {
-        self.txn(Op::put(key, value).ephemeral()).await.map(Written::from)
+        observed!(self.0.client, "session_put", self.txn(Op::put(key, value).ephemeral()))
+            .map(Written::from)
     }
 
     /// Runs a transaction if the session still lives in its region. What its
@@ -95,44 +97,50 @@ impl Session {
     /// # Errors
     /// [`KvError::SessionExpired`], and those of [`Client::txn`].
     pub async fn txn(&self, txn: impl Into<Txn>) -> KvResult<TxnResult> {
-        let deadline = self.0.client.deadline();
-        let mut txn = pb::Txn::from(txn.into());
-        let own = pb::Session { id: self.id(), ..Default::default() };
-        if txn.session.replace(own.into()).is_some_and(|other| other.id != self.id()) {
-            let message =
-                "session: the transaction has another, or a time to live; use Client::txn";
-            return Err(Error::invalid(message).into());
-        }
-        check_txn(&txn).map_err(Error::invalid)?;
-        let (_, ticket) = self.join_at(&txn.first_key(), None, deadline).await?;
-        // After a merge one region has keys that it has joined and others.
-        let keys: Vec<_> = txn.ops().filter(|op| op.ephemeral).map(pb::Op::routing_key).collect();
-        for key in keys {
-            self.join_at(&key, None, deadline).await?;
-        }
-        txn.session.get_or_insert_default().ticket = ticket;
-        self.note_expiry(self.0.client.until(deadline).txn(txn).await)
+        observed!(self.0.client, "session_txn", {
+            let deadline = self.0.client.deadline();
+            let mut txn = pb::Txn::from(txn.into());
+            let own = pb::Session { id: self.id(), ..Default::default() };
+            if txn.session.replace(own.into()).is_some_and(|other| other.id != self.id()) {
+                let message =
+                    "session: the transaction has another, or a time to live; use Client::txn";
+                return Err(Error::invalid(message).into());
+            }
+            check_txn(&txn).map_err(Error::invalid)?;
+            let (_, ticket) = self.join_at(&txn.first_key(), None, deadline).await?;
+            // After a merge one region has keys that it has joined and others.
+            let keys: Vec<_> =
+                txn.ops().filter(|op| op.ephemeral).map(pb::Op::routing_key).collect();
+            for key in keys {
+                self.join_at(&key, None, deadline).await?;
+            }
+            txn.session.get_or_insert_default().ticket = ticket;
+            self.note_expiry(self.0.client.until(deadline).txn(txn).await)
+        })
     }
 
     /// Joins the regions of `range` now, each with its own deadline, so that others can write there
     /// under its id. The owner's own writes need no such call.
     pub async fn join(&self, range: KeyRange) -> KvResult<()> {
-        check_range(&range.start, &range.end).map_err(Error::invalid)?;
-        let parts = self.0.client.router().parts(&range);
-        // The regions remember the whole range, so that a renewal by id notices the loss of a part.
-        // A session that is in use does not name it: such a renewal would fail until the last join.
-        let joining = self.valid_until().is_none().then_some(&range);
-        let join_part = |part: KeyRange| async move {
-            let mut left = Some(part);
-            while let Some(part) = left {
-                let (end, _) = self.join_at(&part.start, joining, self.0.client.deadline()).await?;
-                left = part.behind(&end);
-            }
-            KvResult::Ok(())
-        };
-        let mut joins = stream::iter(parts).map(join_part).buffer_unordered(REGIONS_AT_A_TIME);
-        while joins.next().await.transpose()?.is_some() {}
-        Ok(())
+        observed!(self.0.client, "session_join", {
+            check_range(&range.start, &range.end).map_err(Error::invalid)?;
+            let parts = self.0.client.router().parts(&range);
+            // The regions remember the whole range, so that a renewal by id notices the loss of a part.
+            // A session that is in use does not name it: such a renewal would fail until the last join.
+            let joining = self.valid_until().is_none().then_some(&range);
+            let join_part = |part: KeyRange| async move {
+                let mut left = Some(part);
+                while let Some(part) = left {
+                    let (end, _) =
+                        self.join_at(&part.start, joining, self.0.client.deadline()).await?;
+                    left = part.behind(&end);
+                }
+                KvResult::Ok(())
+            };
+            let mut joins = stream::iter(parts).map(join_part).buffer_unordered(REGIONS_AT_A_TIME);
+            while joins.next().await.transpose()?.is_some() {}
+            Ok(())
+        })
     }
 
     /// What is known of it now.
@@ -170,24 +178,29 @@ impl Session {
     /// # Errors
     /// [`KvError::SessionExpired`].
     pub async fn renew(&self) -> KvResult<()> {
-        let spans = self.0.lease.lock().spans().ok_or_else(|| self.expiry())?;
-        let renew = |(range, ticket): (KeyRange, u64)| async move {
-            let sent = Instant::now();
-            let answers = self.0.client.renew_one(self.id(), Some(ticket), range.clone()).await?;
-            if answers.iter().any(|(_, answer)| !answer.missing.is_empty()) {
-                return Err(self.expiry());
-            }
-            self.0.extend(&range, sent);
-            Ok(())
-        };
-        self.note_expiry(try_join_all(spans.into_iter().map(renew)).await.map(drop))
+        observed!(self.0.client, "session_renew", {
+            let spans = self.0.lease.lock().spans().ok_or_else(|| self.expiry())?;
+            let renew = |(range, ticket): (KeyRange, u64)| async move {
+                let sent = Instant::now();
+                let answers =
+                    self.0.client.renew_one(self.id(), Some(ticket), range.clone()).await?;
+                if answers.iter().any(|(_, answer)| !answer.missing.is_empty()) {
+                    return Err(self.expiry());
+                }
+                self.0.extend(&range, sent);
+                Ok(())
+            };
+            self.note_expiry(try_join_all(spans.into_iter().map(renew)).await.map(drop))
+        })
     }
 
     /// Ends it, and returns how many records that has deleted. After a failure it can be called again.
     pub async fn end(&self) -> KvResult<u64> {
-        let deleted = end_in(&self.0.client, self.id(), self.0.close()).await?;
-        self.0.lease.lock().unended.clear();
-        Ok(deleted)
+        observed!(self.0.client, "session_end", {
+            let deleted = end_in(&self.0.client, self.id(), self.0.close()).await?;
+            self.0.lease.lock().unended.clear();
+            Ok(deleted)
+        })
     }
 
     /// This client neither renews nor ends it any more. Returns its id, for whoever does.

@@ -31,6 +31,7 @@ pub use watcher::Watcher;
 
 use super::client::Client;
 use crate::Result;
+use crate::observer::observed;
 
 impl Client {
     /// Watches from now: no write that ended before the call is seen, and every write that begins after
@@ -40,7 +41,7 @@ impl Client {
     /// Every variant of [`Error`](crate::Error) but `Unknown`;
     /// [`Refusal::Refused`](crate::Refusal::Refused) if the stores' programs are too old.
     pub async fn watch(&self, keys: Keys) -> Result<Watcher> {
-        Watcher::start(self.clone(), Token::new(keys, 0), true).await
+        observed!(self, "watch", Watcher::start(self.clone(), Token::new(keys, 0), true))
     }
 
     /// Watches the changes after `revision`: that of a get, a page or a transaction whose region had all
@@ -49,7 +50,7 @@ impl Client {
     /// # Errors
     /// As [`watch_from`](Self::watch_from).
     pub async fn watch_after(&self, keys: Keys, revision: u64) -> Result<Watcher> {
-        self.watch_from(Token::new(keys, revision)).await
+        observed!(self, "watch_after", self.watch_from(Token::new(keys, revision)))
     }
 
     /// Goes on where the watcher or snapshot was that gave `token`.
@@ -57,7 +58,7 @@ impl Client {
     /// # Errors
     /// As [`watch`](Self::watch). If the token is too old, [`Watcher::next`] says so.
     pub async fn watch_from(&self, token: Token) -> Result<Watcher> {
-        Watcher::start(self.clone(), token, false).await
+        observed!(self, "watch_from", Watcher::start(self.clone(), token, false))
     }
 
     /// Reads all records of `keys`, those of each region at one revision.

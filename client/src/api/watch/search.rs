@@ -10,6 +10,7 @@ use super::event::WatchError;
 use crate::api::client::Client;
 use crate::connection::SUSPECT_AFTER_BREAK;
 use crate::connection::watch::End;
+use crate::observer::note_retry;
 use crate::operation::Operation;
 use crate::pb::error::{Kind, Reason};
 use crate::routing::Target;
@@ -206,9 +207,10 @@ impl Search {
                 ))
                 .into(),
                 Some((_, compacted @ WatchError::Compacted { .. })) => compacted,
-                _ => error.into(),
+                _ => client.router().explain(error).into(),
             });
         }
+        note_retry();
         self.last_error = Some(error);
         if hinted && self.attempts <= QUICK_ATTEMPTS {
             return Ok(Retry::default());

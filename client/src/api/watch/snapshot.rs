@@ -15,6 +15,7 @@ use super::watcher::Watcher;
 use crate::api::client::Client;
 use crate::connection::watch::{End, connect, within};
 use crate::connection::{Channel, Hedged};
+use crate::observer::observed;
 use crate::pb::watch_client::WatchClient;
 use crate::routing::Target;
 use crate::{Consistency, Error, Refusal, Result, pb};
@@ -56,7 +57,7 @@ pub struct Snapshot {
     position: Option<Bytes>,
     /// The region that is being read.
     current: Option<Pages>,
-    /// Its own, by address, so that its pages delay no watcher.
+    /// Its own, by the address of the store or relay, so that its pages delay no watcher.
     connections: Mutex<FxHashMap<String, WatchClient<Channel>>>,
 }
 
@@ -73,28 +74,41 @@ impl Snapshot {
     /// As [`Client::watch`].
     pub async fn page(&mut self) -> Result<Option<SnapshotPage>> {
         let Some(start) = self.position.clone() else { return Ok(None) };
-        let first = self.current.is_none();
-        let page = match &mut self.current {
-            None => self.begin(&start).await?,
-            Some((target, pages)) => match next(pages, self.client.timeout()).await {
-                Ok(page) => page,
-                Err(end) => {
-                    let message =
-                        format!("the snapshot of region {} broke off: {end}", target.region.region);
-                    self.current = None;
-                    return Err(Error::unavailable(message));
-                }
-            },
-        };
-        let (keys, region) =
-            (self.token.keys(), &self.current.as_ref().expect("it gave the page").0.region);
-        let (region, end, revision) = (region.region, keys.end_within(&region.end), page.revision);
-        if !page.more {
-            self.token.advance(&start, &end, revision);
-            (self.position, self.current) = ((end != keys.end).then(|| end.clone()), None);
-        }
-        let records = page.records.into_iter().map(Event::from).collect();
-        Ok(Some(SnapshotPage { region, start, end, revision, records, first, last: !page.more }))
+        observed!(self.client, "snapshot_page", {
+            let first = self.current.is_none();
+            let page = match &mut self.current {
+                None => self.begin(&start).await?,
+                Some((target, pages)) => match next(pages, self.client.timeout()).await {
+                    Ok(page) => page,
+                    Err(end) => {
+                        let message = format!(
+                            "the snapshot of region {} broke off: {end}",
+                            target.region.region
+                        );
+                        self.current = None;
+                        return Err(Error::unavailable(message));
+                    }
+                },
+            };
+            let (keys, region) =
+                (self.token.keys(), &self.current.as_ref().expect("it gave the page").0.region);
+            let (region, end, revision) =
+                (region.region, keys.end_within(&region.end), page.revision);
+            if !page.more {
+                self.token.advance(&start, &end, revision);
+                (self.position, self.current) = ((end != keys.end).then(|| end.clone()), None);
+            }
+            let records = page.records.into_iter().map(Event::from).collect();
+            Ok(Some(SnapshotPage {
+                region,
+                start,
+                end,
+                revision,
+                records,
+                first,
+                last: !page.more,
+            }))
+        })
     }
 
     /// Where the changes after it begin; `None` before its last page.
@@ -146,7 +160,10 @@ impl Snapshot {
         page.map_err(|_| {
             let error =
                 search.last_error.unwrap_or_else(|| Error::unavailable("a store does not answer"));
-            error.with_context(&format!("no snapshot within {:?}", client.timeout()))
+            client
+                .router()
+                .explain(error)
+                .with_context(&format!("no snapshot within {:?}", client.timeout()))
         })?
     }
 
@@ -170,9 +187,12 @@ impl Snapshot {
             }
             attempts.next().await.inspect(|_| connection.health.check())
         };
+        let health = &target.connection.health;
+        let rerouted = health.rerouted();
         tokio::select! {
             biased;
-            opened = self.ask(target, start) => opened,
+            opened = health.checking(Box::pin(self.ask(target, start))) => opened,
+            () = rerouted => Err(End::Replaced("the way to the store has changed")),
             Some(opened) = others => Ok(opened),
         }
     }
@@ -185,16 +205,20 @@ impl Snapshot {
         let (address, Keys { end, keys_only, .. }) =
             (&connection.health.address, self.token.keys());
         let context = &self.client.router().context;
-        let known = self.connections.lock().remove(address);
+        let way = context.way_to(address);
+        let known = self.connections.lock().remove(&way);
         let mut service = match known {
             Some(service) => service,
-            None => connect(context, address).await?,
+            None => connect(context, &way).await?,
         };
         let target = Target { region: region.clone(), connection: connection.clone() };
         let (region, epoch, start) = (region.region, Some(region.epoch), start.clone());
         let request = pb::RangeSnapshotRequest { region, epoch, start, end, keys_only };
-        let mut pages = service.snapshot(context.request_to(address, request)).await?.into_inner();
-        self.connections.lock().insert(address.clone(), service);
+        let mut pages = service
+            .snapshot(context.request_for((way != *address).then_some(address), request))
+            .await?
+            .into_inner();
+        self.connections.lock().insert(way, service);
         Ok((next(&mut pages, self.client.timeout()).await?, (target, pages)))
     }
 }

@@ -46,7 +46,7 @@ struct Part {
 
 enum State {
     Waiting(Instant),
-    Subscribed { subscription: Subscription, target: Target, confirmed: bool },
+    Subscribed { subscription: Subscription, target: Target, confirmed: Option<Instant> },
 }
 
 impl Part {
@@ -59,7 +59,7 @@ impl Part {
     }
 
     fn is_confirmed(&self) -> bool {
-        matches!(self.state, State::Subscribed { confirmed: true, .. })
+        matches!(self.state, State::Subscribed { confirmed: Some(_), .. })
     }
 }
 
@@ -89,7 +89,11 @@ impl Watcher {
             Err(_) => {
                 let error = watcher.parts.into_values().find_map(|part| part.search.last_error);
                 let error = error.unwrap_or_else(|| Error::unavailable("a store does not answer"));
-                Err(error.with_context(&format!("no watch within {limit:?}")))
+                Err(watcher
+                    .client
+                    .router()
+                    .explain(error)
+                    .with_context(&format!("no watch within {limit:?}")))
             }
         }
     }
@@ -144,6 +148,19 @@ impl Watcher {
         self.client.snapshot(self.token.keys())
     }
 
+    /// A time up to which the caller has all that the stores have sent. `None` while changes wait, or a
+    /// region has no subscription.
+    pub(crate) fn current_at(&self) -> Option<Instant> {
+        let heard = |part: &Part| match &part.state {
+            // The changes that were missed come only after the confirmation.
+            State::Subscribed { subscription, confirmed: Some(since), .. } => {
+                subscription.heard().filter(|heard| heard > since)
+            }
+            _ => None,
+        };
+        self.parts.values().map(heard).min()?.filter(|_| self.inbox.is_empty())
+    }
+
     async fn confirm_all(&mut self) -> Result<(), WatchError> {
         // The search for changes that one replica lacks can take long, so `next` continues it.
         while !self.parts.values().all(|part| part.is_confirmed() || part.search.has_met_gap()) {
@@ -183,7 +200,8 @@ impl Watcher {
             _ => return Ok(None),
         };
         let (region, part_end) = (target.region.region, part.end.clone());
-        let was_confirmed = std::mem::replace(confirmed, true);
+        let was_confirmed = confirmed.is_some();
+        confirmed.get_or_insert_with(Instant::now);
         match end {
             Some(end) => {
                 part.search.lossy = self.lossy;
@@ -238,7 +256,7 @@ impl Watcher {
         let (router, store) = (self.client.router(), &target.connection.health);
         let subscription =
             router.watch_streams.subscribe(&router.context, store, request, &self.inbox);
-        let state = State::Subscribed { subscription, target, confirmed: false };
+        let state = State::Subscribed { subscription, target, confirmed: None };
         self.parts.insert(start, Part { end, state, search });
         Ok(())
     }

@@ -36,6 +36,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{ErrorKind, Method, MqClient, MqError, MqResult, pb};
+use crate::observer::unreported;
 pub use role::Role;
 #[doc(hidden)]
 pub use role::RoleTracker;
@@ -147,7 +148,9 @@ impl Member {
         let mut tasks = JoinSet::new();
         for server in &servers {
             let server = server.with_timeout(shared.options.timeout);
-            tasks.spawn(Arc::clone(&shared).heartbeats(server, timeout_ms, Arc::clone(&broker)));
+            let heartbeats =
+                Arc::clone(&shared).heartbeats(server, timeout_ms, Arc::clone(&broker));
+            tasks.spawn(unreported(heartbeats));
         }
         tasks.spawn(Arc::clone(&shared).pass_roles(broker));
         Ok(Member { shared, servers, _tasks: tasks })
@@ -200,6 +203,7 @@ impl Shared {
         timeout_ms: u64,
         broker: Arc<impl Broker>,
     ) {
+        let _fence = FenceOnDrop(&self);
         let (id, process, priority) = (self.id, self.process, self.options.priority);
         let interval = self.options.timeout.min(self.options.lease) / HEARTBEATS;
         while !self.tracker.lock().is_fenced() {
@@ -231,7 +235,7 @@ impl Shared {
     }
 
     async fn pass_roles(self: Arc<Self>, broker: Arc<impl Broker>) {
-        let _fence = FenceOnDrop(&self.tracker);
+        let _fence = FenceOnDrop(&self);
         loop {
             let now = self.started.elapsed();
             let next = self.tracker.lock().next_role(now);
@@ -248,11 +252,15 @@ impl Shared {
 }
 
 /// A broker whose callback has panicked must not go on looking alive.
-struct FenceOnDrop<'a>(&'a Mutex<RoleTracker>);
+struct FenceOnDrop<'a>(&'a Shared);
 
 impl Drop for FenceOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.lock().fence();
+        if std::thread::panicking() {
+            tracing::warn!("this broker leaves its set: a callback has panicked");
+        }
+        self.0.tracker.lock().fence();
+        self.0.answered.notify_one();
     }
 }
 
