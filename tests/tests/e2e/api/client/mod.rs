@@ -5,6 +5,8 @@ mod forwarding;
 mod lifetimes;
 mod lock_order;
 mod model;
+mod one_address;
+mod outages;
 mod recipes;
 mod sessions;
 

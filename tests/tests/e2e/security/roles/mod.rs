@@ -6,6 +6,7 @@ mod console;
 mod grants;
 mod incidents;
 mod monitoring;
+mod relays;
 mod restores;
 mod revoked;
 mod stops;
