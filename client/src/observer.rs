@@ -24,8 +24,8 @@ tokio::task_local! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CallReport {
-    /// The name of the method, such as `get`, `txn` or `put_topic`. Methods of other types than the
-    /// clients have a prefix, as in `lock_acquire`. A page of a scanner is a `scan`.
+    /// The name of the method, such as `get`, `txn` or `put_topic`. Administrative methods
+    /// have a prefix, as in `auth_grant`. A page of a scanner is a `scan`.
     pub operation: &'static str,
     /// From its start to its end, with all retries and waits.
     pub duration: Duration,

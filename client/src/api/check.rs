@@ -8,7 +8,7 @@ use tonic::Code;
 
 use super::admin::Admin;
 use crate::connection::denial;
-use crate::observer::observed;
+use crate::observer::{note_retry, observed};
 use crate::pb::checks_client::ChecksClient;
 use crate::pb::error::Kind;
 use crate::{Error, Refusal, Result, pb};
@@ -73,6 +73,7 @@ impl Admin<'_> {
                     });
                 }
                 attempts += 1;
+                note_retry();
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         })

@@ -4,12 +4,16 @@
 use std::fmt;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, broadcast};
+use tokio::time::Instant;
 
 /// So many changes wait for a listener.
 const EVENTS_MAX: usize = 64;
+/// An answer of another cluster counts so long, so that one slow round does not change the state.
+const FOREIGN_FOR: Duration = Duration::from_secs(10);
 
 /// Whether a [`Client`](crate::Client) reaches its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -78,8 +82,8 @@ pub(crate) struct Contact {
     changes: broadcast::Sender<ConnectionState>,
     /// The cluster has answered in this round of the monitor.
     answered: AtomicBool,
-    /// What a server of another cluster has said in this round.
-    foreign: Mutex<Option<String>>,
+    /// What a server of another cluster has said last, and when.
+    foreign: Mutex<Option<(String, Instant)>>,
     /// The caller has asked for the state, so it must stay current without calls.
     is_polled: AtomicBool,
     doubted: Notify,
@@ -125,7 +129,7 @@ impl Contact {
 
     /// A server of another cluster has answered. `text` names that cluster.
     pub(super) fn note_other_cluster(&self, text: String) {
-        *self.foreign.lock() = Some(text);
+        *self.foreign.lock() = Some((text, Instant::now()));
     }
 
     /// Something has failed, so the monitor makes a round.
@@ -143,8 +147,9 @@ impl Contact {
     }
 
     pub(crate) fn begin_round(&self) {
-        self.answered.store(false, Relaxed);
-        *self.foreign.lock() = None;
+        if self.answered.swap(false, Relaxed) {
+            *self.foreign.lock() = None;
+        }
     }
 
     pub(crate) fn has_answer(&self) -> bool {
@@ -153,8 +158,10 @@ impl Contact {
 
     /// No server of `cluster` has answered for long enough.
     pub(crate) fn lose(&self, cluster: &str, why: &str) {
-        let foreign = self.foreign.lock().take();
-        let Some(foreign) = foreign else { return self.enter(ConnectionState::Disconnected, why) };
+        let foreign = self.foreign.lock().clone().filter(|(_, at)| at.elapsed() < FOREIGN_FOR);
+        let Some((foreign, _)) = foreign else {
+            return self.enter(ConnectionState::Disconnected, why);
+        };
         let why = format!(
             "this client belongs to cluster {cluster}, and only another cluster answers ({foreign}); \
              start the old cluster again, or create a new client to use the new one"

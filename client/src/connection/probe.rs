@@ -16,6 +16,8 @@ use crate::pb;
 
 /// The direct way starts this long before the first relay, and each relay before the next.
 const HEAD_START: Duration = Duration::from_millis(150);
+/// The time for a relay that may be the only way, such as a slow tunnel. It fits into that of a probe.
+const TUNNEL_TIME: Duration = Duration::from_millis(1_800);
 /// It fills a packet, so that a path which drops only large packets fails the probe.
 static LONG_KEY: [u8; 1_500] = [0xff; 1_500];
 
@@ -52,9 +54,13 @@ pub(super) async fn find_way(
     };
     match failure {
         Failure::Refused(why) => Err(why),
-        // The store may have started again meanwhile, so a silent relay gets little time.
         Failure::Unreached(why) => {
-            timeout(4 * HEAD_START, &mut relayed).await.ok().flatten().map(Some).ok_or(why)
+            let detours = &context.detours;
+            let needs_seed = detours.is_unproven(address)
+                || detours.relay(address).is_some_and(|relay| !detours.is_store(&relay));
+            // Otherwise a silent relay gets little time, because the store may have started again.
+            let limit = if needs_seed { TUNNEL_TIME } else { 4 * HEAD_START };
+            timeout(limit, &mut relayed).await.ok().flatten().map(Some).ok_or(why)
         }
     }
 }
@@ -120,7 +126,7 @@ impl ClientContext {
             let _ = timeout(HEAD_START, direct.clone()).await;
             let seed = self.detours.best_seed()?;
             let routes = self.routes_through(&seed, address, request.clone());
-            timeout(4 * HEAD_START, routes).await.ok()?.ok()?.ok()
+            timeout(TUNNEL_TIME, routes).await.ok()?.ok()?.ok()
         };
         let is_reached = direct.clone().map(|answer| match answer {
             Ok(routes) => !routes.is_err_and(|status| is_unreached(&status)),

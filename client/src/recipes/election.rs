@@ -38,19 +38,19 @@ impl Election {
     ) -> KvResult<LockGuard> {
         observed!(
             self.client,
-            "election_campaign",
+            "campaign",
             self.client.lock(self.name.clone()).context(context).lease(lease).acquire()
         )
     }
 
     /// Who leads now.
     pub async fn leader(&self) -> KvResult<Option<Holder>> {
-        observed!(self.client, "election_leader", self.client.lock_holder(self.name.clone()))
+        observed!(self.client, "leader", self.client.lock_holder(self.name.clone()))
     }
 
     /// Waits for a leader with a greater token than this; for any, with 0. It waits through outages.
     pub async fn leader_after(&self, token: u64) -> KvResult<Holder> {
-        observed!(self.client, "election_leader_after", {
+        observed!(self.client, "leader_after", {
             let mut waiter = Waiter::new(&self.client, Keys::key(named(&self.name, LOCK)?));
             loop {
                 let woken = match self.leader().await {
@@ -59,7 +59,9 @@ impl Election {
                     Err(error) => Err(error),
                 };
                 match woken {
-                    Err(error) if may_pass(&error) => tokio::time::sleep(RETRY_PAUSE).await,
+                    Err(error) if may_pass(&self.client, &error) => {
+                        tokio::time::sleep(RETRY_PAUSE).await
+                    }
                     other => other?,
                 }
             }

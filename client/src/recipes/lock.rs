@@ -121,15 +121,16 @@ impl Lock {
     /// [`KvError::LockHeld`] names the holder. Between two holders it names the first waiter, with
     /// the token 0.
     pub async fn try_acquire(&self) -> KvResult<LockGuard> {
-        observed!(self.client, "lock_try_acquire", {
+        observed!(self.client, "acquire", {
             let key = named(&self.name, LOCK)?;
             self.attempt(&key, &self.session(&key)?, &self.queue()).await
         })
     }
 
-    /// Waits for the lock, through outages too. Waiters get it in the order of their arrival.
+    /// Waits for the lock, through outages too. Waiters get it in the order of their arrival. It fails if
+    /// only [another cluster](crate::ConnectionState::OtherCluster) answers.
     pub async fn acquire(&self) -> KvResult<LockGuard> {
-        observed!(self.client, "lock_acquire", self.acquire_within(Duration::MAX))
+        observed!(self.client, "acquire", self.acquire_within(Duration::MAX))
     }
 
     /// The same for a limited time.
@@ -137,7 +138,7 @@ impl Lock {
     /// # Errors
     /// When that is over [`KvError::LockHeld`], or what else has failed the last attempt.
     pub async fn acquire_within(&self, wait: Duration) -> KvResult<LockGuard> {
-        observed!(self.client, "lock_acquire", {
+        observed!(self.client, "acquire", {
             match wait {
                 Duration::ZERO => self.try_acquire().await,
                 _ => self.acquire_until(sleep(wait)).await,
@@ -148,7 +149,7 @@ impl Lock {
     /// The same until `stop` completes. It leaves the queue before it returns, whereas a dropped call
     /// leaves it in the background. Use this if the process exits next.
     pub async fn acquire_until(&self, stop: impl Future<Output = ()>) -> KvResult<LockGuard> {
-        observed!(self.client, "lock_acquire", {
+        observed!(self.client, "acquire", {
             let (key, mut queue) = (named(&self.name, LOCK)?, self.queue());
             let result = self.wait_in(&mut queue, &key, stop).await;
             queue.leave().await;
@@ -175,7 +176,7 @@ impl Lock {
         loop {
             let acquired = self.acquired.notified();
             let error = match self.attempt(key, &session, queue).await {
-                Err(error) if may_pass(&error) => error,
+                Err(error) if may_pass(&self.client, &error) => error,
                 ended => return ended,
             };
             let token = match &error {
@@ -334,7 +335,7 @@ impl LockGuard {
     /// # Errors
     /// [`KvError::NotHolder`] if the lock was lost before.
     pub async fn release(self) -> KvResult<()> {
-        observed!(self.0.client, "lock_release", {
+        observed!(self.0.client, "release", {
             match Arc::into_inner(self.0) {
                 Some(Held { client, key, session, token, .. }) => {
                     let (id, mut releasing) = (session.id(), Releasing(Some(session)));
@@ -357,12 +358,13 @@ impl std::fmt::Debug for LockGuard {
 }
 
 /// Whether waiting may help.
-pub(super) fn may_pass(error: &KvError) -> bool {
+pub(super) fn may_pass(client: &Client, error: &KvError) -> bool {
     match error {
         KvError::Call(Error::Invalid { .. } | Error::NotApplied { kind: Refusal::Refused, .. }) => {
             false
         }
-        KvError::Call(_) | KvError::LockHeld { .. } | KvError::SessionExpired { .. } => true,
+        KvError::Call(_) => client.router().context.contact.other_cluster().is_none(),
+        KvError::LockHeld { .. } | KvError::SessionExpired { .. } => true,
         _ => false,
     }
 }

@@ -52,7 +52,7 @@ impl Taken {
 
     /// Deletes the item. Returns `false` if another consumer has deleted it before.
     pub async fn acknowledge(self) -> KvResult<bool> {
-        observed!(self.client, "queue_acknowledge", {
+        observed!(self.client, "acknowledge", {
             Ok(self.client.txn(Op::delete(self.key)).await?.results[0].deleted > 0)
         })
     }
@@ -68,7 +68,7 @@ impl Client {
 impl Queue {
     /// Adds an item at the end.
     pub async fn push(&self, item: impl Into<Bytes>) -> KvResult<Written> {
-        observed!(self.client, "queue_push", {
+        observed!(self.client, "push", {
             let push = Op::put_sequential(named(&self.name, SUFFIX)?, item);
             self.client.txn(push).await.map(Written::from)
         })
@@ -77,7 +77,7 @@ impl Queue {
     /// Locks the oldest item that no other consumer has taken; `None` if none comes within `wait`.
     /// It waits through outages. If the caller dies, the item is free again after `lease`.
     pub async fn take(&self, lease: Duration, wait: Duration) -> KvResult<Option<Taken>> {
-        observed!(self.client, "queue_take", {
+        observed!(self.client, "take", {
             let keys = Keys::prefix(named(&self.name, ITEMS_AND_LOCKS)?);
             self.wait_for(keys, |_| true, wait, || self.try_take(lease), may_pass).await
         })
@@ -113,7 +113,7 @@ impl Queue {
     /// Deletes and returns the oldest item, if there is one. The item is lost if the caller dies,
     /// drops the call or gets an unknown outcome. [`Queue::take`] loses none.
     pub async fn try_pop(&self) -> KvResult<Option<Bytes>> {
-        observed!(self.client, "queue_try_pop", {
+        observed!(self.client, "try_pop", {
             let deadline = self.client.deadline();
             let mut left = Some(KeyRange::prefix(named(&self.name, SUFFIX)?));
             // A split may have cut the queue.
@@ -133,11 +133,13 @@ impl Queue {
     /// Like [`Queue::try_pop`], but waits for an item; `None` if none comes within `wait`.
     /// It waits through outages, unless the outcome of its delete is unknown.
     pub async fn pop(&self, wait: Duration) -> KvResult<Option<Bytes>> {
-        observed!(self.client, "queue_pop", {
+        observed!(self.client, "pop", {
             let keys = Keys::prefix(named(&self.name, SUFFIX)?);
             let started = Instant::now();
             let attempt = || self.pop_if_present(wait.saturating_sub(started.elapsed()));
-            let repeats = |error: &KvError| may_pass(error) && error.applied() == Some(false);
+            let repeats = |client: &Client, error: &KvError| {
+                may_pass(client, error) && error.applied() == Some(false)
+            };
             self.wait_for(keys, |event| event.value.is_some(), wait, attempt, repeats).await
         })
     }
@@ -163,7 +165,7 @@ impl Queue {
         wanted: fn(&Event) -> bool,
         wait: Duration,
         attempt: impl Fn() -> F,
-        repeats: fn(&KvError) -> bool,
+        repeats: fn(&Client, &KvError) -> bool,
     ) -> KvResult<Option<T>> {
         let mut waiter = Waiter::new(&self.client, keys);
         let mut over = pin!(tokio::time::sleep(wait));
@@ -171,7 +173,7 @@ impl Queue {
             let result = attempt().await;
             let failed = match &result {
                 Ok(None) => false,
-                Err(error) if repeats(error) => true,
+                Err(error) if repeats(&self.client, error) => true,
                 _ => return result,
             };
             let pause = async {

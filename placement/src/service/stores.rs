@@ -100,14 +100,14 @@ impl Relay {
         let window = account(request.extensions()).charge(WINDOW_BYTES as usize)?;
         let connection = request.extensions().get().expect("the port adds it to each request");
         let channel = self.channel(connection, address)?;
-        if is_counted_by_store(&request) {
+        let caller = Caller::of(request.extensions());
+        if is_counted_by_store(&request) && !caller.is_relayed() {
             Caller::mark_uncounted(request.headers_mut());
         }
         // Another cluster may have taken the address.
         let cluster = self.shared.cluster.to_string().parse().expect("it is hexadecimal");
         request.headers_mut().insert("flotilla-cluster", cluster);
         request.headers_mut().insert(FORWARDED, HeaderValue::from_static("1"));
-        let caller = Caller::of(request.extensions());
         let request = request.map(|body| {
             Body::from_stream(body.into_data_stream().take_until(self.end_of(caller.clone())))
         });

@@ -87,7 +87,7 @@ impl Session {
 
     /// Sets a key that is deleted when the session ends.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> KvResult<Written> {
-        observed!(self.0.client, "session_put", self.txn(Op::put(key, value).ephemeral()))
+        observed!(self.0.client, "put", self.txn(Op::put(key, value).ephemeral()))
             .map(Written::from)
     }
 
@@ -97,7 +97,7 @@ impl Session {
     /// # Errors
     /// [`KvError::SessionExpired`], and those of [`Client::txn`].
     pub async fn txn(&self, txn: impl Into<Txn>) -> KvResult<TxnResult> {
-        observed!(self.0.client, "session_txn", {
+        observed!(self.0.client, "txn", {
             let deadline = self.0.client.deadline();
             let mut txn = pb::Txn::from(txn.into());
             let own = pb::Session { id: self.id(), ..Default::default() };
@@ -122,7 +122,7 @@ impl Session {
     /// Joins the regions of `range` now, each with its own deadline, so that others can write there
     /// under its id. The owner's own writes need no such call.
     pub async fn join(&self, range: KeyRange) -> KvResult<()> {
-        observed!(self.0.client, "session_join", {
+        observed!(self.0.client, "join_session", {
             check_range(&range.start, &range.end).map_err(Error::invalid)?;
             let parts = self.0.client.router().parts(&range);
             // The regions remember the whole range, so that a renewal by id notices the loss of a part.
@@ -178,7 +178,7 @@ impl Session {
     /// # Errors
     /// [`KvError::SessionExpired`].
     pub async fn renew(&self) -> KvResult<()> {
-        observed!(self.0.client, "session_renew", {
+        observed!(self.0.client, "renew_session", {
             let spans = self.0.lease.lock().spans().ok_or_else(|| self.expiry())?;
             let renew = |(range, ticket): (KeyRange, u64)| async move {
                 let sent = Instant::now();
@@ -196,7 +196,7 @@ impl Session {
 
     /// Ends it, and returns how many records that has deleted. After a failure it can be called again.
     pub async fn end(&self) -> KvResult<u64> {
-        observed!(self.0.client, "session_end", {
+        observed!(self.0.client, "end_session", {
             let deleted = end_in(&self.0.client, self.id(), self.0.close()).await?;
             self.0.lease.lock().unended.clear();
             Ok(deleted)

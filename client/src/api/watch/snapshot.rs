@@ -74,7 +74,7 @@ impl Snapshot {
     /// As [`Client::watch`].
     pub async fn page(&mut self) -> Result<Option<SnapshotPage>> {
         let Some(start) = self.position.clone() else { return Ok(None) };
-        observed!(self.client, "snapshot_page", {
+        observed!(self.client, "snapshot", {
             let first = self.current.is_none();
             let page = match &mut self.current {
                 None => self.begin(&start).await?,

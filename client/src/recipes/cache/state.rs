@@ -76,9 +76,12 @@ impl State {
         }
     }
 
-    /// The records were current at the time `at`.
+    /// The records were current at the time `at`. That ends an outage.
     pub(super) fn confirm(&mut self, at: Instant) {
-        self.current_at = self.current_at.max(at);
+        if at > self.current_at {
+            self.current_at = at;
+            self.listeners.iter_mut().for_each(|(_, backlog)| backlog.outage = None);
+        }
     }
 
     pub(super) fn report(&mut self, outage: &Error) {

@@ -44,6 +44,7 @@ async fn a_client_reports_the_loss_the_replacement_and_the_return_of_its_cluster
         assert!(["another cluster", own_id, other_id].iter().all(says), "{error}");
         assert_eq!(error.kind(), "unavailable");
     }
+    assert!(soon(quick.lock("a").acquire()).await.unwrap_err().message().contains(other_id));
     proxy.abort();
     proxy.await.unwrap_err();
 
@@ -87,10 +88,10 @@ async fn the_observer_sees_each_call_once_even_if_it_panics() {
         ("put", "ok"),
         ("get", "invalid"),
         ("put_if", "conflict"),
-        ("lock_acquire", "ok"),
-        ("lock_release", "ok"),
+        ("acquire", "ok"),
+        ("release", "ok"),
         ("barrier_wait", "ok"),
-        ("queue_pop", "cancelled"),
+        ("pop", "cancelled"),
         ("delete", "ok"),
         ("put_topic", "ok"),
     ];
