@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use slab::Slab;
+use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
 use super::client::{ClientInner, Got, Written};
@@ -164,7 +165,8 @@ impl Pipeline {
                 outcome => self.retry_rest(attempt, outcome),
             }
         }
-        while let Poll::Ready(Some(one)) = self.retries.poll_next_unpin(cx) {
+        // Within tokio's budget only 128 retries would advance, and all others be polled in vain.
+        while let Poll::Ready(Some(one)) = unconstrained(self.retries.next()).poll_unpin(cx) {
             ended.push(one);
         }
         let count = ended.len() - before;

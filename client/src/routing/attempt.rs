@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use tokio::sync::oneshot;
+use tokio::task::coop::{Unconstrained, unconstrained};
 use tokio::time::Instant;
 
 use super::router::{Router, Target};
@@ -58,13 +59,13 @@ pub(super) async fn send(
 }
 
 /// Queues one attempt on the store's connection. It always reports an outcome, unless its runtime
-/// was shut down.
+/// was shut down. The wait ignores tokio's budget, which would make thousands of calls in one task quadratic.
 pub(super) fn submit(
     router: &Router,
     target: &Target,
     mut operation: Operation,
     expires: Instant,
-) -> oneshot::Receiver<Outcome> {
+) -> Unconstrained<oneshot::Receiver<Outcome>> {
     operation.clip_to_region(&target.region.start, &target.region.end);
     let (answer, outcome) = oneshot::channel();
     let (region, epoch) = (target.region.region, target.region.epoch);
@@ -76,7 +77,7 @@ pub(super) fn submit(
         expires,
         reply_to: ReplyTo::Call(answer),
     });
-    outcome
+    unconstrained(outcome)
 }
 
 /// The deadline of an attempt that starts `now`, after `losses` attempts without an answer.
