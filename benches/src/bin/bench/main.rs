@@ -1,6 +1,6 @@
 //! `bench`: all programs that measure, and the demo, as subcommands of one: so that only one is
 //! linked. Each but `api`, `backup`, `compare`, `demo-pulsar`, `demo-rocketmq`, `failover`, `grow`, `isolation`, `mq`,
-//! `oxia`, `oxia-gates`, `soak`, `timeline` and `ttls` can also be run by its own name (`../alias.rs`; `demo` is a program of its own).
+//! `overload`, `oxia`, `oxia-gates`, `soak`, `timeline` and `ttls` can also be run by its own name (`../alias.rs`; `demo` is a program of its own).
 //!
 //! Exit codes: 0 done, 1 no result, 2 wrong usage.
 
@@ -19,6 +19,7 @@ mod inside;
 mod isolation;
 mod moved;
 mod mq;
+mod overload;
 mod oxia;
 mod oxia_gates;
 mod profile;
@@ -65,6 +66,7 @@ enum Cli {
     Isolation(isolation::Cli),
     Moved(moved::Cli),
     Mq(mq::Cli),
+    Overload(overload::Cli),
     Oxia(oxia::Cli),
     OxiaGates(oxia_gates::Cli),
     Profile(profile::Cli),
@@ -104,6 +106,7 @@ fn main() -> ExitCode {
         Cli::Isolation(cli) => block_on(or_interrupted(isolation::run(&cli))),
         Cli::Moved(cli) => block_on(or_interrupted(moved::run(&cli))),
         Cli::Mq(cli) => block_on(or_interrupted(mq::run(&cli))),
+        Cli::Overload(cli) => block_on(or_interrupted(overload::run(&cli))),
         Cli::Oxia(cli) => block_on(or_interrupted(oxia::run(&cli))),
         Cli::OxiaGates(cli) => block_on(or_interrupted(oxia_gates::run(&cli))),
         Cli::Profile(cli) => block_on(or_interrupted(profile::run(&cli))),

@@ -66,6 +66,16 @@ fn metadata_and_ttls_are_measured() {
 }
 
 #[test]
+fn an_overload_is_measured() {
+    let line = "overload --in-flight 16,64 --repeats 1 --seconds 1 --warmup 0";
+    let output = command("bench").args(line.split(' ')).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    for part in ["| 16 |", "| 64 |", "the goal"] {
+        assert!(text(&output.stdout).contains(part), "{}", text(&output.stdout));
+    }
+}
+
+#[test]
 fn a_row_of_isolation_is_measured() {
     let line = "isolation --rows neighbours --seconds 1";
     let output = command("bench").args(line.split(' ')).output().unwrap();
