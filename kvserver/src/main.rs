@@ -195,7 +195,6 @@ fn recover_cluster(args: &RecoverClusterArgs) -> Result<(), Failure> {
     let settings = Settings::load(args.store.clone()).map_err(|e| Failure::wrong_usage(&e))?;
     let level = args.store.log_level.as_deref().unwrap_or("error");
     start_logging(level, settings.log_format).map_err(|e| Failure::other(&e))?;
-    flotilla_server::budget::configure(settings.memory_budget_mib);
     recover_cluster::run(args, settings).map_err(|error| match error {
         RecoveryError::Refused(_) => Failure::other(&error),
         RecoveryError::Unfinished(_) => Failure(error.to_string(), 3),
@@ -207,7 +206,6 @@ fn run(args: RunArgs) -> Result<(), Failure> {
     let settings = Settings::load(args.clone()).map_err(|e| Failure::wrong_usage(&e))?;
     start_logging(&settings.log_level, settings.log_format).map_err(|e| Failure::other(&e))?;
     flotilla_server::diagnostics::set_settings(&settings);
-    flotilla_server::budget::configure(settings.memory_budget_mib);
     flotilla_server::requests::set_threshold_ms(settings.slow_request_ms);
     node::enable_reload(args);
     if let Err(error) = free_in_background() {

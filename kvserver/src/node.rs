@@ -35,6 +35,7 @@ use flotilla_raftstore::{Fatal, LogError, StartError, Store};
 use flotilla_server::describe;
 use flotilla_server::folder::FolderError;
 use flotilla_server::health::Phase;
+use flotilla_server::resources::Resources;
 use member::PlacementMember;
 use open::OpenedStore;
 use running::RunningStore;
@@ -144,12 +145,15 @@ pub(crate) fn run_secured(
     let listener = bind(&settings.addr)?;
     let member_port = settings.placement_member.as_ref().map(member::bind).transpose()?;
     let folder = Folder::open(&settings.dir, settings.storage, settings.log.engine)?;
+    let resources = Arc::<Resources>::default();
+    resources.configure(settings.memory_budget_mib);
+    *reload::NODE.lock() = Arc::downgrade(&resources);
     let member = settings.placement_member.clone().zip(member_port);
-    let member =
-        member.map(|(settings, port)| PlacementMember::start(settings, port)).transpose()?;
+    let start = |(settings, port)| PlacementMember::start(settings, port, Arc::clone(&resources));
+    let member = member.map(start).transpose()?;
     let runtime = runtime(settings.server.worker_threads)
         .map_err(|source| NodeError::Io { what: "starting the runtime", source })?;
-    let result = runtime.block_on(run_store(settings, listener, folder, embedder));
+    let result = runtime.block_on(run_store(settings, listener, folder, resources, embedder));
     // Blocking calls may still run; nothing is lost if they are cut off.
     runtime.shutdown_timeout(FINISH_TIMEOUT);
     if let Some(member) = member {
@@ -186,6 +190,7 @@ async fn run_store(
     settings: Settings,
     listener: TcpListener,
     folder: Folder,
+    resources: Arc<Resources>,
     embedder: impl FnOnce(Embedded),
 ) -> Result<(), NodeError> {
     let stop = process::ignore_hangups().and_then(|()| Stop::listen());
@@ -195,10 +200,10 @@ async fn run_store(
     let placement = settings.placement.iter().map(Address::to_string).collect::<Vec<_>>();
     let client = PlacementClient::connect(placement.clone()).map_err(AgentError::Address)?;
     let witness = Witness::load(folder.files())?;
-    let server = StoreServer::open(&settings, listener, folder.identity(), witness)?;
+    let server = StoreServer::open(&settings, listener, folder.identity(), witness, &resources)?;
 
     let own = settings.clone();
-    let mut opened = run_blocking(&stop, move || OpenedStore::new(&own, folder)).await?;
+    let mut opened = run_blocking(&stop, move || OpenedStore::new(&own, folder, resources)).await?;
 
     let waits = format!("waiting for placement at {}", placement.join(", "));
     server.health.enter(Phase::Waiting, waits);

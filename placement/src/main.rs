@@ -6,6 +6,7 @@ use flotilla_placement::folder;
 use flotilla_placement::node::{self, Node, NodeError};
 use flotilla_server::process::{self, Program, Stop, start_logging};
 use flotilla_server::reload::{self, Common};
+use flotilla_server::resources::Resources;
 use flotilla_server::sources::Sources;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -67,12 +68,15 @@ fn main() {
         // As clap ends where it finds the mistake itself.
         Err(error) => fail(&sources, &error, 2),
     };
+    let resources = Arc::<Resources>::default();
+    let reloaded = Arc::clone(&resources);
     reload::enable(args.config.clone(), &[], move || {
         let Settings { log_level, slow_request_ms, memory_budget_mib, .. } =
             Settings::load(RunArgs::clone(&args)).map_err(|error| error.to_string())?;
+        reloaded.configure(memory_budget_mib);
         Ok(Common { log_level, slow_request_ms, memory_budget_mib })
     });
-    match run(&settings) {
+    match run(&settings, resources) {
         Ok(()) => process::exit(0),
         Err(error) => {
             let removed = matches!(error.downcast_ref(), Some(NodeError::Removed { .. }));
@@ -97,10 +101,10 @@ fn trust(dir: &Path) -> ! {
     process::exit_with_message(&format!("error: {error}"), 1)
 }
 
-fn run(settings: &Settings) -> Result<(), Box<dyn std::error::Error>> {
+fn run(settings: &Settings, resources: Arc<Resources>) -> Result<(), Box<dyn std::error::Error>> {
     start_logging(&settings.log_level, settings.log_format)?;
     flotilla_server::diagnostics::set_settings(settings);
-    flotilla_server::budget::configure(settings.memory_budget_mib);
+    resources.configure(settings.memory_budget_mib);
     flotilla_server::requests::set_threshold_ms(settings.slow_request_ms);
     flotilla_server::start_security(&settings.tls, Some(&settings.dir))?;
     // The port comes first: nothing is touched when another process has it.
@@ -116,7 +120,7 @@ fn run(settings: &Settings) -> Result<(), Box<dyn std::error::Error>> {
         let stop = stop.map_err(|e| format!("cannot listen to signals: {e}"))?;
         let on_fatal = Arc::new(|fatal| PROGRAM.exit_on_fatal(&fatal));
         let mut node = tokio::select! {
-            node = Node::start(settings, listener, on_fatal) => node?,
+            node = Node::start(settings, listener, resources, on_fatal) => node?,
             _ = stop.requested() => return Ok(()),
         };
         let addr = settings.addr.as_str();

@@ -47,6 +47,7 @@ use flotilla_server::health::{Health, Phase};
 use flotilla_server::hosts::AllowedHosts;
 use flotilla_server::http_pages;
 use flotilla_server::reflection;
+use flotilla_server::resources::Resources;
 use flotilla_server::router::ServerRouter;
 use flotilla_server::user_service::user_service;
 use flotilla_server::users::{self, users};
@@ -149,6 +150,7 @@ impl Node {
     pub async fn start(
         settings: &Settings,
         listener: TcpListener,
+        resources: Arc<Resources>,
         on_fatal: OnFatal,
     ) -> Result<Node, NodeError> {
         let signals = describe::listen()?;
@@ -168,7 +170,7 @@ impl Node {
         let router = ServerRouter::new(&health, early);
         let own = settings.members.iter().chain([&settings.addr, &settings.advertise_addr]);
         router.allow_hosts(AllowedHosts::new(own, &settings.allowed_hosts));
-        let connections = Connections::new(None);
+        let connections = Connections::new(None, resources);
         let (stop, server) = router.serve(connections.accept(listener), None);
         let (mut folder, recovered) =
             open::open_folder(settings, locked, &newcomer, &health).await?;

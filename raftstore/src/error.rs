@@ -5,6 +5,18 @@ use crate::members::{ChangeRefusal, ReplicaDesc, ReplicaRole};
 use crate::types::{GroupId, ReplicaId, StoreId};
 pub use flotilla_base::Fatal;
 
+/// The values of `what` in [`Error::Busy`] that stand for a limit of load.
+#[doc(hidden)]
+pub mod limit {
+    pub const LOG: &str = "the store's log is full";
+    pub const PROPOSALS: &str = "too many bytes of commands are under way";
+    pub const GROUP_PROPOSALS: &str = "too many bytes of commands of this group are under way";
+    pub const GROUP_UNCOMMITTED: &str = "too many uncommitted bytes in this group";
+    pub const APPLY: &str = "the apply queue is full";
+    pub const GROUP_APPLY: &str = "the group's part of the apply queue is full";
+    pub const GROUP_READS: &str = "too many reads wait in this group";
+}
+
 /// Why a request was not answered with a result.
 ///
 /// Every variant but [`Error::Unknown`] and [`Error::Failed`] means: *not applied*, now or later.

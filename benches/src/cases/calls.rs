@@ -251,11 +251,12 @@ async fn serve(
     if let Some(level) = level {
         directory.features().raise(level);
     }
+    let connections = Connections::new(None, Arc::clone(machine.resources()));
     let kv = KvService::new(store.clone(), machine, directory, Limits::default(), Arc::default());
     let router = ServerRouter::new(&Health::new(&[]), Routes::default());
     router.set_routes(Routes::new(kv_service(kv.clone())));
     kv.set_shortcuts(&router);
-    let (open, _task) = router.serve(Connections::new(None).accept(listener), None);
+    let (open, _task) = router.serve(connections.accept(listener), None);
     (address, open)
 }
 

@@ -5,7 +5,9 @@ use crate::write_fence::WriteFence;
 use bytes::Bytes;
 use flotilla_client::scheduling::KeyGroup;
 use flotilla_client::{Client, KeyRange};
+use flotilla_server::budget::Budget;
 use flotilla_server::drain::Drain;
+use flotilla_server::resources::Resources;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, Registry};
 use std::collections::BTreeSet;
@@ -33,6 +35,7 @@ pub struct Context {
     pub write_fence: Arc<WriteFence>,
     pub(crate) drain: Drain,
     pub(crate) replicas: LocalReplicas,
+    pub(crate) resources: Arc<Resources>,
     declared: Arc<Mutex<BTreeSet<Vec<u8>>>>,
     running: watch::Receiver<()>,
 }
@@ -48,21 +51,24 @@ impl Context {
         let (keep_running, running) = watch::channel(());
         let (name, settings, declared) = (name.into(), Arc::new(settings), Arc::default());
         let write_fence = Arc::new(WriteFence::new(kv.clone()));
-        let (drain, replicas) = Default::default();
-        (
-            Context {
-                kv,
-                name,
-                settings,
-                metrics,
-                write_fence,
-                drain,
-                replicas,
-                declared,
-                running,
-            },
-            keep_running,
-        )
+        let (drain, replicas, resources) = Default::default();
+        let context = Context {
+            kv,
+            name,
+            settings,
+            metrics,
+            write_fence,
+            drain,
+            replicas,
+            resources,
+            declared,
+            running,
+        };
+        (context, keep_running)
+    }
+
+    pub(crate) fn budget(&self) -> &Arc<Budget> {
+        &self.resources.budget
     }
 
     /// A new counter among this server's metrics.

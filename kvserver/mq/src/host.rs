@@ -14,6 +14,7 @@ use flotilla_client::mq::{MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCod
 use flotilla_client::{Client, background};
 use flotilla_server::access::Caller;
 use flotilla_server::requests::{Micros, Reason, Timer, Trace};
+use flotilla_server::resources::Resources;
 use flotilla_server::router::account;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -34,6 +35,8 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(200);
 
 /// The services of one process.
 pub struct Host {
+    #[doc(hidden)]
+    pub resources: Arc<Resources>,
     name: String,
     settings: Settings,
     /// Placement members or stores.
@@ -49,7 +52,19 @@ pub struct Host {
 impl Host {
     /// Takes RocketMQ's and Oxia's ports, if they are set. The cluster is found through `addresses`.
     pub fn bind(name: String, settings: Settings, addresses: Vec<String>) -> MqResult<Arc<Host>> {
+        Host::bind_in(Arc::default(), name, settings, addresses)
+    }
+
+    /// The same in a node whose other ports share `resources`.
+    #[doc(hidden)]
+    pub fn bind_in(
+        resources: Arc<Resources>,
+        name: String,
+        settings: Settings,
+        addresses: Vec<String>,
+    ) -> MqResult<Arc<Host>> {
         Ok(Arc::new(Host {
+            resources,
             ports: Mutex::new(Ports::bind(&settings)?),
             name,
             settings,
@@ -132,6 +147,7 @@ impl Host {
         let services = self.connect().await.and_then(|kv| {
             let mut context = Context::new(kv, &self.name, self.settings.clone(), self.metrics());
             context.0.replicas = Arc::clone(&self.replicas);
+            context.0.resources = Arc::clone(&self.resources);
             Services::start_on(std::mem::take(&mut *self.ports.lock()), context)
         });
         assert!(self.services.set(services).is_ok(), "the services start once");

@@ -9,6 +9,7 @@ use flotilla_server::health::{Health, Phase};
 use flotilla_server::hosts::AllowedHosts;
 use flotilla_server::process::{self, Program, Stop};
 use flotilla_server::reload::{self, Common};
+use flotilla_server::resources::Resources;
 use flotilla_server::router::ServerRouter;
 use flotilla_server::users::{self, users};
 use flotilla_server::{http_pages, reflection};
@@ -49,18 +50,26 @@ fn main() {
     let (name, common) = name
         .and_then(|name| Ok((name, cli.reloadable()?)))
         .unwrap_or_else(|error| process::exit_with_message(&format!("error: setting {error}"), 2));
-    let args = cli.clone();
-    reload::enable(cli.gate_config.clone(), &[], move || args.reloadable());
-    match run(cli, name, common) {
+    let resources = Arc::<Resources>::default();
+    let (args, reloaded) = (cli.clone(), Arc::clone(&resources));
+    reload::enable(cli.gate_config.clone(), &[], move || {
+        args.reloadable().inspect(|common| reloaded.configure(common.memory_budget_mib))
+    });
+    match run(cli, name, common, resources) {
         Ok(()) => process::exit(0),
         Err(error) => process::exit_with_message(&format!("error: {error}"), 1),
     }
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn run(cli: GateArgs, name: String, common: Common) -> Result<(), String> {
+async fn run(
+    cli: GateArgs,
+    name: String,
+    common: Common,
+    node: Arc<Resources>,
+) -> Result<(), String> {
     process::start_logging(&common.log_level, cli.log_format.unwrap_or_default())?;
-    flotilla_server::budget::configure(common.memory_budget_mib);
+    node.configure(common.memory_budget_mib);
     flotilla_server::requests::set_threshold_ms(common.slow_request_ms);
     flotilla_server::start_security(&cli.tls, None)?;
     let stop = process::ignore_hangups().and_then(|()| Stop::listen());
@@ -70,7 +79,7 @@ async fn run(cli: GateArgs, name: String, common: Common) -> Result<(), String> 
     users().start(users::Server { address: name.clone(), cluster, seeds });
     let own = cli.placement.iter().flatten().chain(&cli.addr).chain(&cli.advertise_addr);
     let hosts = AllowedHosts::new(own, &cli.allowed_hosts);
-    let host = Host::bind(name.clone(), cli.settings, addresses).map_err(|error| error.message)?;
+    let host = Host::bind_in(node, name.clone(), cli.settings, addresses).map_err(|e| e.message)?;
     let health = Health::new(&[]);
     health.enter(Phase::Waiting, "waiting for the cluster");
     let routes = host.routes(cli.cluster_id);
@@ -107,7 +116,7 @@ async fn listen(
     let listener = listener.map_err(|error| {
         format!("address {address} cannot be used: {error}; choose another --addr")
     })?;
-    let connections = Connections::new(None);
+    let connections = Connections::new(None, Arc::clone(&host.resources));
     let (state, registries) = (health.clone(), [host.metrics(), connections.metrics()]);
     let host = Arc::clone(host);
     let status = move || {

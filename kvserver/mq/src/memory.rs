@@ -1,9 +1,10 @@
-//! Charges the memory of the services to the process's budget.
+//! Charges the memory of the services to the node's budget.
 
 use bytes::Bytes;
 use flotilla_client::mq::{MqError, MqResult};
-use flotilla_server::budget::{Account, Busy, Charge, budget};
+use flotilla_server::budget::{Account, Budget, Busy, Charge};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 /// Decoded JSON takes up to about so many times the bytes of its text.
 pub(crate) const DECODED_FACTOR: usize = 12;
@@ -13,8 +14,8 @@ pub(crate) fn busy(busy: Busy) -> MqError {
 }
 
 /// Charges memory that this server needs for the answer of another program.
-pub(crate) fn for_answer(bytes: usize) -> MqResult<Charge> {
-    budget().connection(Ipv4Addr::UNSPECIFIED.into()).charge(bytes).map_err(|_| {
+pub(crate) fn for_answer(budget: &Arc<Budget>, bytes: usize) -> MqResult<Charge> {
+    budget.connection(Ipv4Addr::UNSPECIFIED.into()).charge(bytes).map_err(|_| {
         MqError::busy(format!(
             "an answer needs {} MiB, which the memory budget does not have: try later, or raise \
              --memory-budget-mib",
@@ -24,8 +25,8 @@ pub(crate) fn for_answer(bytes: usize) -> MqResult<Charge> {
 }
 
 /// The same for the decoded form of an answer's body.
-pub(crate) fn for_decoding(body: &[u8]) -> MqResult<Charge> {
-    for_answer(DECODED_FACTOR * body.len())
+pub(crate) fn for_decoding(budget: &Arc<Budget>, body: &[u8]) -> MqResult<Charge> {
+    for_answer(budget, DECODED_FACTOR * body.len())
 }
 
 /// The same response, which `account` pays for until it is dropped. Only the response of a method that
@@ -43,13 +44,12 @@ pub(crate) fn charged(account: &Account, response: Bytes, may_refuse: bool) -> M
 mod tests {
     use super::*;
     use flotilla_client::mq::ErrorKind;
-    use flotilla_server::budget::Budget;
 
     #[test]
     fn waiting_responses_are_charged_and_only_those_of_reads_are_refused() {
-        static BUDGET: Budget = Budget::new(16 << 20);
+        let budget = Budget::new(16 << 20);
         let (account, large) =
-            (BUDGET.connection([127, 0, 0, 1].into()), Bytes::from(vec![7; 8 << 20]));
+            (budget.connection([127, 0, 0, 1].into()), Bytes::from(vec![7; 8 << 20]));
         let waiting = charged(&account, large.clone(), true).unwrap();
         assert_eq!(charged(&account, large.clone(), true).unwrap_err().kind, ErrorKind::Busy);
         assert_eq!(charged(&account, large.clone(), false).unwrap().len(), large.len());

@@ -5,15 +5,19 @@
 //! exceed the limit here. A dropped answer makes the outcome unknown; it changes no replicated state.
 
 use bytes::Bytes;
-use flotilla_server::budget::budget;
+use flotilla_server::resources::Resources;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 /// A smaller answer is not counted.
 const SMALL_BYTES: usize = 2 << 10;
 
-static HELD: AtomicUsize = AtomicUsize::new(0);
+pub(super) struct AnswerMemory {
+    pub(super) resources: Arc<Resources>,
+    pub(super) held: Arc<AtomicUsize>,
+}
 
-struct Counted(Bytes, &'static AtomicUsize);
+struct Counted(Bytes, Arc<AtomicUsize>);
 
 impl AsRef<[u8]> for Counted {
     fn as_ref(&self) -> &[u8] {
@@ -27,19 +31,18 @@ impl Drop for Counted {
     }
 }
 
-/// `answer`, or no bytes if the answers would exceed what clients can reserve.
-#[inline]
-pub(super) fn bounded(answer: Bytes) -> Bytes {
-    if answer.len() <= SMALL_BYTES {
-        answer
-    } else {
-        count(answer, &HELD, budget().limit() / 8 * 7)
+impl AnswerMemory {
+    /// `answer`, or no bytes if the answers would exceed what clients can reserve.
+    #[inline]
+    pub(super) fn bounded(&self, answer: Bytes) -> Bytes {
+        let max = || self.resources.budget.limit() / 8 * 7;
+        if answer.len() <= SMALL_BYTES { answer } else { count(answer, &self.held, max()) }
     }
 }
 
-fn count(answer: Bytes, held: &'static AtomicUsize, max: usize) -> Bytes {
+fn count(answer: Bytes, held: &Arc<AtomicUsize>, max: usize) -> Bytes {
     let total = held.fetch_add(answer.len(), Relaxed) + answer.len();
-    let counted = Counted(answer, held);
+    let counted = Counted(answer, Arc::clone(held));
     if total <= max { Bytes::from_owner(counted) } else { Bytes::new() }
 }
 
@@ -49,8 +52,8 @@ mod tests {
 
     #[test]
     fn answers_beyond_the_limit_are_dropped_until_earlier_ones_are_sent() {
-        static HELD: AtomicUsize = AtomicUsize::new(0);
-        let answer = || count("abc".into(), &HELD, 5);
+        let held = Arc::default();
+        let answer = || count("abc".into(), &held, 5);
         let first = answer();
         assert_eq!((&first[..], &answer()[..]), (&b"abc"[..], &b""[..]));
         drop(first);

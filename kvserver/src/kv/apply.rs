@@ -1,6 +1,7 @@
 //! Applies committed entries of one group: a pure function of region, state and entries.
 
 use super::answer::{ApplyResult, PAGE_BYTES_MAX, RESULT_BYTES, Refusal};
+use super::answer_memory::AnswerMemory;
 use super::check;
 use super::command::{self, Command, Malformed};
 use super::journal::Journal;
@@ -60,6 +61,7 @@ pub(super) struct ApplyInput<'a> {
     pub(super) engine: Views<'a>,
     /// Finds another region of the store, for splits and merges.
     pub(super) local: &'a dyn Fn(GroupId) -> Option<Region>,
+    pub(super) memory: &'a AnswerMemory,
     pub(super) group: &'a Group,
     pub(super) state: GroupState,
     pub(super) work: WorkLimit,
@@ -96,7 +98,7 @@ pub(super) enum Abort {
 
 /// Applies some `entries` of `task`, and fills in the results for the callers.
 pub(super) fn apply(
-    ApplyInput { engine, local, group: known, state, work }: ApplyInput<'_>,
+    ApplyInput { engine, local, memory, group: known, state, work }: ApplyInput<'_>,
     task: &mut GroupApply,
     entries: Range<usize>,
 ) -> Result<ApplyOutput, Abort> {
@@ -134,7 +136,7 @@ pub(super) fn apply(
             if task.answer {
                 answer.put(&mut answers);
                 answers.extend_from_slice(&context.found);
-                task.answers.push(super::answer_memory::bounded(answers.split().freeze()));
+                task.answers.push(memory.bounded(answers.split().freeze()));
             }
             Ok(())
         });

@@ -16,6 +16,7 @@ mod settle;
 mod turn;
 mod write;
 
+use super::answer_memory::AnswerMemory;
 use super::catalog::{SharedCatalog, SyncPoint};
 use super::check::Checks;
 use super::garbage::GarbageTracker;
@@ -35,6 +36,7 @@ use flotilla_raftstore::reshape::Reshape;
 use flotilla_raftstore::{
     AppliedState, Fatal, GroupApply, GroupId, LeaderStop, LogPosition, StateMachine,
 };
+use flotilla_server::resources::Resources;
 use parking_lot::Mutex;
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -57,13 +59,27 @@ pub struct KvStateMachine {
     watches: Watches,
     checks: Checks,
     receipts: Receipts,
+    memory: AnswerMemory,
     /// See `restore.rs`; 0 if the cluster was never restored.
     restore_floor: AtomicU64,
 }
 
 impl KvStateMachine {
-    /// Loads regions and applied states from the engine's `System` column.
+    /// As [`Self::with_resources`], with resources of its own.
     pub fn new(engine: Arc<dyn Engine>) -> Result<Arc<Self>, Fatal> {
+        Self::with_resources(engine, Arc::default())
+    }
+
+    /// The memory budget and the quotas of the store's node.
+    pub fn resources(&self) -> &Arc<Resources> {
+        &self.memory.resources
+    }
+
+    /// Loads regions and applied states from the engine's `System` column.
+    pub fn with_resources(
+        engine: Arc<dyn Engine>,
+        resources: Arc<Resources>,
+    ) -> Result<Arc<Self>, Fatal> {
         let (catalog, watches) = (SharedCatalog::default(), Watches::default());
         for group in engine.groups()? {
             let view = engine.view(group);
@@ -93,6 +109,7 @@ impl KvStateMachine {
             watches,
             checks: Checks::default(),
             receipts: Receipts::default(),
+            memory: AnswerMemory { resources, held: Arc::default() },
             restore_floor: AtomicU64::new(0),
         }))
     }

@@ -6,6 +6,7 @@ use crate::{PROGRAM, process};
 use flotilla_placement::config::Settings;
 use flotilla_placement::node::{Node, NodeError as MemberError};
 use flotilla_placement::relay;
+use flotilla_server::resources::Resources;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use tokio::runtime::{Builder, Runtime};
@@ -38,14 +39,18 @@ pub(super) fn relay(settings: Option<&Settings>) -> Result<relay::Router, NodeEr
 }
 
 impl PlacementMember {
-    pub(super) fn start(settings: Settings, listener: TcpListener) -> Result<Self, NodeError> {
+    pub(super) fn start(
+        settings: Settings,
+        listener: TcpListener,
+        resources: Arc<Resources>,
+    ) -> Result<Self, NodeError> {
         let mut builder = Builder::new_multi_thread();
         let runtime = builder.worker_threads(2).thread_name("placement").enable_all().build();
         let runtime =
             runtime.map_err(|source| NodeError::Io { what: "starting placement", source })?;
         let (keep_running, stop) = oneshot::channel();
         let task = runtime.spawn(async move {
-            match run(&settings, listener, stop).await {
+            match run(&settings, listener, resources, stop).await {
                 Ok(()) => {}
                 Err(MemberError::Removed { .. }) => process::exit_with_message(
                     "error: this peer was removed from placement: keep its data directory, and start with a new --dir to join again",
@@ -68,11 +73,12 @@ impl PlacementMember {
 async fn run(
     settings: &Settings,
     listener: TcpListener,
+    resources: Arc<Resources>,
     mut stop: oneshot::Receiver<()>,
 ) -> Result<(), MemberError> {
     let on_fatal = Arc::new(|fatal| PROGRAM.exit_on_fatal(&fatal));
     let mut node = tokio::select! {
-        node = Node::start(settings, listener, on_fatal) => node?,
+        node = Node::start(settings, listener, resources, on_fatal) => node?,
         _ = &mut stop => return Ok(()),
     };
     let ended = tokio::select! {

@@ -9,6 +9,7 @@ use flotilla_raftstore::disk::file_system_bytes;
 use flotilla_raftstore::log::{self, LogOptions};
 use flotilla_raftstore::{LogStore, SnapshotDir};
 use flotilla_server::budget::process_memory;
+use flotilla_server::resources::Resources;
 use std::sync::Arc;
 
 /// A locked folder whose log, data and snapshots are open.
@@ -20,11 +21,16 @@ pub(super) struct OpenedStore {
 }
 
 impl OpenedStore {
-    pub(super) fn new(settings: &Settings, folder: Folder) -> Result<OpenedStore, NodeError> {
+    pub(super) fn new(
+        settings: &Settings,
+        folder: Folder,
+        resources: Arc<Resources>,
+    ) -> Result<OpenedStore, NodeError> {
         let identity = folder.identity();
         let options = LogOptions { sync: settings.log.sync };
         let (log, _) = log::open(&folder.log_dir(), Some(identity.log_engine), options)?;
-        let machine = KvStateMachine::new(open_engine(identity.storage, settings, &folder)?)?;
+        let engine = open_engine(identity.storage, settings, &folder)?;
+        let machine = KvStateMachine::with_resources(engine, resources)?;
         let snapshots = SnapshotDir::open(&folder.snapshots_dir()).map_err(|source| {
             NodeError::Io { what: "opening the directory of snapshots", source }
         })?;

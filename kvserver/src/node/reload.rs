@@ -8,8 +8,10 @@ use crate::config::{RunArgs, Settings};
 use crate::disk::check_reserve;
 use flotilla_server::connections::Connections;
 use flotilla_server::reload::{self, Common};
+use flotilla_server::resources::Resources;
+use parking_lot::Mutex;
 use std::convert::Infallible;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Weak};
 use tokio::sync::watch;
 
 /// What [`RunningStore::apply`] changes.
@@ -26,6 +28,8 @@ const RELOADABLE: [&str; 7] = [
 /// The settings of the last successful reload.
 static RELOADED: LazyLock<watch::Sender<Option<Settings>>> =
     LazyLock::new(|| watch::Sender::new(None));
+/// The node that has started last. Its budget changes at once, also while it starts.
+pub(super) static NODE: Mutex<Weak<Resources>> = Mutex::new(Weak::new());
 
 /// From now on SIGHUP reloads the settings file that `args` names.
 pub fn enable_reload(args: RunArgs) {
@@ -33,6 +37,7 @@ pub fn enable_reload(args: RunArgs) {
         let settings = Settings::load(args.clone()).map_err(|error| error.to_string())?;
         RELOADED.send_replace(Some(settings.clone()));
         let Settings { log_level, slow_request_ms, memory_budget_mib, .. } = settings;
+        NODE.lock().upgrade().inspect(|node| node.configure(memory_budget_mib));
         Ok(Common { log_level, slow_request_ms, memory_budget_mib })
     });
 }
@@ -50,6 +55,7 @@ impl RunningStore {
     }
 
     fn apply(&self, settings: &Settings, connections: &Connections) {
+        connections.resources.configure(settings.memory_budget_mib);
         connections.set_max(settings.server.connections_max);
         check_reserve(self.identity.storage, &self.settings, settings.server.disk_reserve_mib);
         self.disk.set_reserve(settings.server.disk_reserve_bytes());

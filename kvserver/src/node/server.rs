@@ -16,6 +16,7 @@ use flotilla_server::connections::Connections;
 use flotilla_server::health::{Health, Phase};
 use flotilla_server::hosts::AllowedHosts;
 use flotilla_server::http_pages;
+use flotilla_server::resources::Resources;
 use flotilla_server::router::ServerRouter;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -50,15 +51,16 @@ impl StoreServer {
         listener: TcpListener,
         identity: &Identity,
         witness: Witness,
+        resources: &Arc<Resources>,
     ) -> Result<StoreServer, NodeError> {
         let address = settings.addr.clone();
         let listener = tokio::net::TcpListener::from_std(listener)
             .map_err(|e| NodeError::Serve { address: address.clone(), reason: e.to_string() })?;
         let cluster =
             settings.placement.iter().chain([&settings.advertise]).map(Address::to_string);
-        let mq =
-            Host::bind(settings.advertise.to_string(), settings.mq.clone(), cluster.collect())?;
-        let connections = Connections::new(settings.server.connections_max);
+        let name = settings.advertise.to_string();
+        let mq = Host::bind_in(resources.clone(), name, settings.mq.clone(), cluster.collect())?;
+        let connections = Connections::new(settings.server.connections_max, resources.clone());
         let health = Health::new(&[KV_SERVICE, ADMIN_SERVICE]);
         let begun = Instant::now();
         let status = Arc::new(basic_status(settings, identity, &health, begun));

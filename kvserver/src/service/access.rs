@@ -2,43 +2,19 @@
 
 use crate::kv::command::writes;
 use flotilla_client::pb;
-use flotilla_server::access::{Access, Allowed, Caller, Denial, Grants, wide};
-use flotilla_server::quota;
-use flotilla_server::users::{State, guard, users};
+use flotilla_server::access::{Access, Allowed, Caller, Denial, Grants};
+use flotilla_server::users::guard;
 use futures::{Stream, StreamExt, stream};
 use prost::Message;
 use std::sync::{Arc, OnceLock};
 use tonic::{Request, Status};
-
-/// Without TLS, this is one load of an atomic and one comparison.
-#[inline]
-pub(super) fn check(
-    caller: &Caller,
-    only_renews: bool,
-    request: &pb::Request,
-) -> Result<(), Box<pb::Error>> {
-    if users().state() != State::Off {
-        if only_renews && !is_renewal(request) {
-            let message = "a call with the metadata flotilla-renewals takes only renewals";
-            return Err(super::refuse::error(pb::error::Kind::Invalid, message).into());
-        }
-        if !(is_renewal(request) && quota::allows_renewal(caller)) {
-            quota::count_request(caller)?;
-        }
-        check_with_roles(caller, request).map_err(|denial| Box::new(pb::Error::from(denial)))?;
-    }
-    if caller.is_audited() {
-        wide::request(caller, request);
-    }
-    Ok(())
-}
 
 /// A request that also has another operation is refused later.
 pub(super) fn is_renewal(request: &pb::Request) -> bool {
     request.renew.as_ref().is_some_and(|renew| renew.list.is_none())
 }
 
-fn check_with_roles(caller: &Caller, request: &pb::Request) -> Result<(), Denial> {
+pub(super) fn check(caller: &Caller, request: &pb::Request) -> Result<(), Denial> {
     caller.check(|grants| needs(grants, request))?;
     let endangers = |txn| guard::endangers_roles(txn, caller.is_node());
     match request.txns.iter().any(endangers) || writes_mode(request) {

@@ -5,8 +5,8 @@
 
 use super::access::audited;
 use super::core::Core;
-use super::refuse::error;
 use super::repeated::contradicts;
+use super::request::error;
 use crate::directory::Directory;
 use crate::kv::answer::ApplyResult;
 use crate::kv::reshape::{self, Part, Raise, ReshapeCommand, Step};

@@ -1,9 +1,8 @@
 //! Reads that have missed the caches. Each waits for its load without a thread and without a lock,
 //! and is then read again (`engine/misses.rs`). Its read barrier stays valid: a later view is newer.
 
-use super::core::{Core, InflightRequest};
-use crate::engine::{ATTEMPTS_MAX, Miss, Priority};
-use flotilla_raftstore::GroupId;
+use super::request::InflightRequest;
+use crate::engine::{Loader, Priority};
 use std::sync::OnceLock;
 use tokio::sync::mpsc;
 
@@ -20,6 +19,20 @@ type LoadedRead = (usize, Box<dyn FnOnce() + Send>);
 pub(super) struct Pacer(OnceLock<mpsc::UnboundedSender<LoadedRead>>);
 
 impl Pacer {
+    /// Loads the misses of `read`, and then passes it to `done` in its turn.
+    pub(super) fn load_then(
+        &self,
+        loader: &Loader,
+        mut read: InflightRequest,
+        done: impl FnOnce(Box<InflightRequest>) + Send + Sync + 'static,
+    ) {
+        let ((misses, attempt), read) = (read.begin_load(), Box::new(read));
+        let (pacer, keys) = (self.sender(), misses.len());
+        // The send fails only when the runtime has ended.
+        let loaded = move || drop(pacer.send((keys, Box::new(|| done(read)))));
+        loader.start(misses, attempt, Priority::Read, loaded);
+    }
+
     /// The first call starts the task, which ends with the last sender.
     fn sender(&self) -> mpsc::UnboundedSender<LoadedRead> {
         let start = || {
@@ -43,58 +56,13 @@ async fn pace(mut loaded: mpsc::UnboundedReceiver<LoadedRead>) {
     }
 }
 
-/// The state of a read that has had a miss.
-#[derive(Debug, Default)]
-pub(super) struct Cold {
-    /// Those of its last attempt, until their load starts.
-    pub(super) misses: Vec<(GroupId, Miss)>,
-    loads: u32,
-    /// Its last attempt has given up, because a scan was too long to hold the region's lock.
-    pub(super) is_long: bool,
-}
-
-impl InflightRequest {
-    /// Whether its last attempt has left misses to load.
-    pub(super) fn needs_load(&self) -> bool {
-        self.cold.as_ref().is_some_and(|cold| !cold.misses.is_empty())
+/// Loads the misses of all `reads` at once.
+pub(super) async fn load(loader: &Loader, reads: &mut [InflightRequest]) {
+    let (running, mut ended) = mpsc::unbounded_channel::<()>();
+    for read in reads.iter_mut().filter(|read| read.needs_load()) {
+        let ((misses, attempt), running) = (read.begin_load(), running.clone());
+        loader.start(misses, attempt, Priority::Read, || drop(running));
     }
-
-    /// Whether loads do not help, so that the next attempt reads the disk itself, without the lock.
-    #[inline]
-    pub(super) fn reads_disk(&self) -> bool {
-        self.cold.as_ref().is_some_and(|cold| cold.is_long || cold.loads >= ATTEMPTS_MAX)
-    }
-
-    /// The misses to load, and the number of earlier loads.
-    fn begin_load(&mut self) -> (Vec<(GroupId, Miss)>, u32) {
-        let cold = self.cold.get_or_insert_default();
-        cold.loads += 1;
-        (std::mem::take(&mut cold.misses), cold.loads - 1)
-    }
-}
-
-impl Core {
-    /// Loads the misses of `read`, and then passes it to `done` in its turn.
-    pub(super) fn load_then(
-        &self,
-        mut read: InflightRequest,
-        done: impl FnOnce(Box<InflightRequest>) + Send + Sync + 'static,
-    ) {
-        let ((misses, attempt), read) = (read.begin_load(), Box::new(read));
-        let (pacer, keys) = (self.pacer.sender(), misses.len());
-        // The send fails only when the runtime has ended.
-        let loaded = move || drop(pacer.send((keys, Box::new(|| done(read)))));
-        self.machine.loader().start(misses, attempt, Priority::Read, loaded);
-    }
-
-    /// Loads the misses of all `reads` at once.
-    pub(super) async fn load(&self, reads: &mut [InflightRequest]) {
-        let (running, mut ended) = mpsc::unbounded_channel::<()>();
-        for read in reads.iter_mut().filter(|read| read.needs_load()) {
-            let ((misses, attempt), running) = (read.begin_load(), running.clone());
-            self.machine.loader().start(misses, attempt, Priority::Read, || drop(running));
-        }
-        drop(running);
-        ended.recv().await;
-    }
+    drop(running);
+    ended.recv().await;
 }

@@ -4,19 +4,17 @@
 //! three outcomes mean what they always do. Only stores of the directory are ever dialled.
 
 use super::access::is_renewal;
-use super::core::Core;
-use super::measure::KvSeries;
-use super::refuse::{error, refused};
+use super::request::{error, refused};
 use crate::config::MESSAGE_BYTES_MAX;
+use crate::directory::Directory;
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::kv_client::KvClient;
-use flotilla_client::pb::request::Consistency;
 use flotilla_client::pb::watch_client::WatchClient;
 use flotilla_client::{
     Channel, Credentials, FORWARD_METADATA, RENEWALS_METADATA, pb, settled_status, was_not_accepted,
 };
 use flotilla_server::access::Caller;
-use flotilla_server::quota::promises_renewals;
+use flotilla_server::budget::Budget;
 use parking_lot::Mutex;
 use prost::Message;
 use rustc_hash::FxHashMap;
@@ -28,6 +26,8 @@ use tonic::codegen::{Service, http};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Request, Status};
 
+/// Where a request names its cluster.
+pub(super) const CLUSTER_METADATA: &str = "flotilla-cluster";
 /// Bytes of requests under way to one store; more are answered `Busy`.
 const BYTES_MAX: usize = 64 << 20;
 /// What a request counts at least, which makes 2,048 of them.
@@ -64,91 +64,25 @@ impl Lane {
 }
 
 /// The store that the metadata of a call names.
-#[derive(Default)]
 pub(super) enum Addressee {
-    #[default]
     Unnamed,
     This,
     Other(Arc<Hop>),
 }
 
-/// What the metadata of a call says about its requests.
-pub(super) struct Target {
-    pub(super) addressee: Addressee,
-    /// Where the requests are counted.
-    pub(super) series: &'static KvSeries,
-    /// The call has passed the user's quotas by promising this.
-    pub(super) only_renews: bool,
-}
-
-#[cfg(test)]
-impl Default for Target {
-    fn default() -> Target {
-        Target {
-            addressee: Addressee::Unnamed,
-            series: KvSeries::of(&MetadataMap::new()),
-            only_renews: false,
-        }
-    }
-}
-
-impl Core {
-    /// Checks the metadata of a call.
-    #[inline]
-    pub(super) fn target(&self, metadata: &MetadataMap) -> Result<Target, Status> {
-        let only_renews = promises_renewals(metadata.as_ref());
-        Ok(Target {
-            addressee: self.addressee(metadata)?,
-            series: KvSeries::of(metadata),
-            only_renews,
-        })
-    }
-
-    /// Checks the cluster of a call, and says for which of its stores it is.
-    pub(super) fn addressee(&self, metadata: &MetadataMap) -> Result<Addressee, Status> {
-        self.check_cluster(metadata)?;
-        let Some(named) = metadata.get(FORWARD_METADATA) else { return Ok(Addressee::Unnamed) };
-        let address = String::from_utf8_lossy(named.as_bytes());
-        if self.directory.address(self.directory.store()).as_deref() == Some(&address) {
-            return Ok(Addressee::This);
-        }
-        self.hop_to(&address).map(Addressee::Other).ok_or_else(|| {
-            Status::invalid_argument(format!(
-                "{FORWARD_METADATA}: '{address}' is no store of this cluster; take an address from Routes"
-            ))
-        })
-    }
-
-    /// Where `request` goes, unless it is served or refused here.
-    pub(super) fn next_hop(&self, request: &pb::Request, named: &Addressee) -> Option<Arc<Hop>> {
-        match named {
-            _ if !request.forward => None,
-            Addressee::This => None,
-            Addressee::Other(hop) => Some(hop.clone()),
-            _ if matches!(request.consistency(), Consistency::Follower | Consistency::Stale) => {
-                None
-            }
-            Addressee::Unnamed => {
-                let region = self.machine.region(request.region)?;
-                let leader = self.directory.leader(&region, &self.store);
-                let leader = leader.filter(|leader| *leader != self.directory.store())?;
-                self.hop_to(&self.directory.address(leader)?)
-            }
-        }
-    }
-
-    pub(super) fn hop_to(&self, address: &str) -> Option<Arc<Hop>> {
-        if !self.directory.has_store_at(address) {
+impl Hops {
+    pub(super) fn to(&self, directory: &Directory, address: &str) -> Option<Arc<Hop>> {
+        if !directory.has_store_at(address) {
             return None;
         }
-        let mut hops = self.hops.0.lock();
+        let mut hops = self.0.lock();
         if !hops.contains_key(address) {
-            hops.retain(|known, _| self.directory.has_store_at(known));
+            hops.retain(|known, _| directory.has_store_at(known));
             let channel = || Channel::lazy(address, &Credentials::process_default()).ok();
             let lane = || Some(Lane { channel: channel()?, room: Semaphore::new(BYTES_MAX) });
             let hop = Hop {
                 address: address.to_owned(),
-                cluster: self.directory.cluster().to_string().parse().ok()?,
+                cluster: directory.cluster().to_string().parse().ok()?,
                 channel: channel()?,
                 requests: lane()?,
                 renewals: lane()?,
@@ -165,7 +99,7 @@ impl Hop {
     pub(super) fn request<T>(&self, caller: &Caller, message: T) -> Request<T> {
         let mut request = Request::new(message);
         caller.pass_on(request.metadata_mut().as_mut());
-        request.metadata_mut().insert(super::core::CLUSTER_METADATA, self.cluster.clone());
+        request.metadata_mut().insert(CLUSTER_METADATA, self.cluster.clone());
         request
     }
 
@@ -178,7 +112,7 @@ impl Hop {
         Caller::of(call.extensions()).pass_on(call.headers_mut());
         let mut metadata = MetadataMap::from_headers(std::mem::take(call.headers_mut()));
         metadata.remove(FORWARD_METADATA);
-        metadata.insert(super::core::CLUSTER_METADATA, self.cluster.clone());
+        metadata.insert(CLUSTER_METADATA, self.cluster.clone());
         *call.headers_mut() = metadata.into_headers();
         self.channel.clone().call(call).await.unwrap_or_else(|error| {
             let status = Status::from_error(error.into());
@@ -198,7 +132,12 @@ impl Hop {
     }
 
     /// The other store's response, or what is known without one.
-    pub(super) async fn call(&self, request: pb::Request, caller: &Caller) -> pb::Response {
+    pub(super) async fn call(
+        &self,
+        request: pb::Request,
+        caller: &Caller,
+        budget: &Budget,
+    ) -> pb::Response {
         let id = request.id;
         let failed = |kind, why: &str| {
             refused(id, error(kind, format!("forwarding to {}: {why}", self.address)))
@@ -207,6 +146,7 @@ impl Hop {
         let renews = is_renewal(&request);
         let lane = if renews { &self.renewals } else { &self.requests };
         let Ok(_room) = lane.room.try_acquire_many(bytes as u32) else {
+            budget.count_busy("forwarding");
             return failed(Kind::Busy, "too many requests are under way");
         };
         let mut request = self.request(caller, pb::Request { forward: false, ..request });

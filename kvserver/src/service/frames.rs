@@ -1,20 +1,17 @@
-//! The frames of `Kv.Stream` on the wire.
+//! The request frames of `Kv.Stream` on the wire.
 //!
 //! The generated codec would keep buffers as large as the largest frame for as long as a stream is open.
 //! Here each frame has a buffer of its own, which is charged to the memory budget while it exists.
 
 use bytes::Bytes;
 use flotilla_client::{UnaryBody, pb};
-use flotilla_server::budget::{Charge, Intake, Meter, Paused, Received, off_thread};
-use futures::stream::BoxStream;
-use futures::{Stream, StreamExt};
-use http_body::Frame;
+use flotilla_server::budget::{Charge, Intake, Paused, Received};
+use futures::Stream;
 use prost::Message;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::task::JoinSet;
 use tonic::Status;
-use tonic::codegen::http::HeaderMap;
 
 /// The buffer of a smaller frame is covered by the charges of its requests.
 const SMALL_FRAME_BYTES: usize = 2 << 10;
@@ -99,54 +96,10 @@ impl Stream for RequestFrames {
             };
             items.set(item_bytes);
             let mut decoding = JoinSet::new();
-            decoding.spawn(off_thread(|| decode(bytes)));
+            decoding.spawn(meter.account().budget().off_thread(|| decode(bytes)));
             let (requests, _held) = (Vec::new().into_iter(), (items, meter.pause()));
             self.heavy =
                 Some(Box::new(HeavyFrame { decoding, requests, must_yield: false, _held }));
         }
-    }
-}
-
-type Frames = BoxStream<'static, Result<pb::ResponseFrame, Status>>;
-
-/// The frames for a client, and then the status.
-pub(super) struct ResponseFrames {
-    /// `None` after the status.
-    frames: Option<Frames>,
-    meter: Meter,
-    _call: Charge,
-}
-
-impl ResponseFrames {
-    pub(super) fn new(frames: Frames, meter: Meter, call: Charge) -> Self {
-        ResponseFrames { frames: Some(frames), meter, _call: call }
-    }
-}
-
-impl http_body::Body for ResponseFrames {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(frames) = &mut self.frames else { return Poll::Ready(None) };
-        let status = match ready!(frames.poll_next_unpin(context)) {
-            Some(Ok(frame)) => {
-                return Poll::Ready(Some(Ok(Frame::data(
-                    self.meter.send(UnaryBody::encode(&frame)),
-                ))));
-            }
-            Some(Err(status)) => status,
-            None => Status::ok(""),
-        };
-        self.frames = None;
-        let mut trailers = HeaderMap::new();
-        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.frames.is_none()
     }
 }

@@ -4,9 +4,7 @@
 
 use crate::kv::command::writes;
 use flotilla_client::{INTERNAL_METADATA, pb};
-use flotilla_server::access::Caller;
 use flotilla_server::requests::{Api, Micros, Reason, Series, Trace, txn_key};
-use prost::Message;
 use std::sync::LazyLock;
 use tonic::metadata::MetadataMap;
 
@@ -80,10 +78,4 @@ pub(super) fn failure(response: &pb::Response) -> Option<Reason> {
         Some(error) => Some(Reason::of_kv(error)),
         None => response.results.iter().find_map(|txn| txn.error.as_deref()).map(Reason::of_kv),
     }
-}
-
-/// Counts a request whose response is ready at `now`.
-#[inline]
-pub(super) fn finish(trace: &Trace, now: Micros, response: &pb::Response, caller: &Caller) {
-    trace.finish(now, failure(response), || (caller.name(), response.encoded_len()));
 }

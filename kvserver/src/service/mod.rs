@@ -1,11 +1,11 @@
 //! The public gRPC services of a store (`client/proto/kv.proto` and `admin.proto`).
 //!
-//! 1. A message comes in by `Call` (`unary.rs`, `kv.rs`) or on a `Stream` (`stream.rs`).
-//! 2. `access.rs` checks the grants. `core.rs` checks limits, region and epoch, and says what to submit to the store.
-//! 3. The outcome comes back through a completion; reads are done then, in a view of that moment.
+//! 1. A message comes in by `Call` (`unary.rs`, `kv.rs`) or on a `Stream` (`stream.rs`). `call.rs` has its life cycle.
+//! 2. `access.rs` checks the grants. `prepare.rs` checks limits, region and epoch, and says what to submit to the store.
+//! 3. The outcome comes back through a completion; `read.rs` reads then, in a view of that moment.
 //! 4. `refuse.rs` converts errors to those of the API, with hints from the directory.
 //!
-//! `answers.rs` keeps answers within the memory budget. `forward.rs` and `relayed.rs` pass on what a client means for another store.
+//! `answers.rs` has the sizes for the memory budget. `forward.rs` and `relayed.rs` pass on what a client means for another store.
 //! `admin.rs` serves operators in the same way; `not_serving.rs` refuses all calls until the store
 //! serves. `watch` streams changes and snapshots. `backup` takes one moment of all regions, for which
 //! `pause.rs` holds writes. `admission` lets the writes of heavy senders take turns.
@@ -16,22 +16,26 @@
 mod access;
 mod actor;
 mod admin;
-mod admission;
+#[doc(hidden)]
+pub mod admission;
 mod answers;
 mod backup;
+mod call;
 mod check;
 mod cold;
 mod core;
 mod forward;
 mod frames;
-mod inflight;
 mod kv;
 mod measure;
 mod not_serving;
 mod pause;
+mod prepare;
+mod read;
 mod refuse;
 mod relayed;
 mod repeated;
+mod request;
 mod restore;
 mod settle;
 mod stream;

@@ -1,6 +1,6 @@
 //! The clients' service of a store that does not serve yet: every call is refused at once, and nothing was done.
 
-use super::refuse::{error, refused};
+use super::request::{error, refused};
 use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::kv_server::Kv;

@@ -1,22 +1,34 @@
 //! Converts refusals and errors to those of the public API.
 
+use super::admission;
 use super::core::Core;
+use super::request::error;
 use crate::kv::Epoch;
 use crate::kv::answer::Refusal;
 use crate::kv::reader::ReadError;
 use crate::kv::reshape::CHILDREN_MAX;
 use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;
+use flotilla_raftstore::error::limit;
 use flotilla_raftstore::{Error, ReplicaDesc, TransferRefusal};
 
-/// A response that carries nothing but the error.
-pub fn refused(id: u64, error: pb::Error) -> pb::Response {
-    pb::Response { id, error: Some(error), ..pb::Response::default() }
-}
+/// In place of a limit: the region cannot serve the request for a moment, whatever the load is.
+pub(super) const REGION_STATE: &str = "region_state";
 
-/// An error without hints.
-pub fn error(kind: Kind, message: impl Into<String>) -> pb::Error {
-    pb::Error { kind: kind.into(), message: message.into(), ..pb::Error::default() }
+/// The name of a limit in the metrics.
+fn limit_name(what: &str) -> &'static str {
+    match what {
+        admission::WAITED => "write_wait",
+        admission::FULL => "waiting_write_bytes",
+        limit::LOG => "raft.log_bytes_max",
+        limit::PROPOSALS => "raft.proposal_bytes_max",
+        limit::GROUP_PROPOSALS => "raft.group_proposal_bytes_max",
+        limit::GROUP_UNCOMMITTED => "raft.group_uncommitted_bytes_max",
+        limit::APPLY => "raft.apply_queue_bytes_max",
+        limit::GROUP_APPLY => "raft.group_apply_bytes_max",
+        limit::GROUP_READS => "waiting_reads",
+        _ => REGION_STATE,
+    }
 }
 
 impl Core {
@@ -30,7 +42,7 @@ impl Core {
             },
             // Another replica of the region may well serve.
             Error::Quarantined { .. } | Error::Stopped { .. } => error(Kind::NotLeader, message),
-            Error::Busy { .. } => error(Kind::Busy, message),
+            Error::Busy { what, .. } => self.busy(limit_name(what), message),
             Error::DiskFull { .. } => error(Kind::DiskFull, message),
             Error::Unknown { .. } | Error::Failed { .. } => error(Kind::Unknown, message),
             Error::TooOld { .. } => error(Kind::TooOld, message),
@@ -76,7 +88,7 @@ impl Core {
             }
             Refusal::Fenced(_) => pb::Error {
                 reason: pb::error::Reason::Fenced.into(),
-                ..error(Kind::Busy, "the stamp is older than a fence: send the writes again")
+                ..self.busy(REGION_STATE, "the stamp is older than a fence: send the writes again")
             },
             Refusal::AnswerTooLong => {
                 let message = "the updates' answer is too long; send fewer in a request";
@@ -113,13 +125,14 @@ impl Core {
         };
         if meta.is_fenced() {
             let remedy = "if that stays so, run `kvserver recover-cluster` again";
-            return error(Kind::Busy, format!("region {region} is being recovered: {remedy}"));
+            return self
+                .busy(REGION_STATE, format!("region {region} is being recovered: {remedy}"));
         }
         if meta.has_ended() {
             return self.no_region(region);
         }
         if meta.is_frozen() && meta.epoch.version == asked.version {
-            return error(Kind::Busy, format!("region {region} is being merged"));
+            return self.busy(REGION_STATE, format!("region {region} is being merged"));
         }
         let parts = self.machine.parts_since(&meta, asked.version, CHILDREN_MAX);
         let mut regions: Vec<_> =

@@ -2,7 +2,8 @@
 //! task moves the sequences and proposes the raises. `kv/state_machine/restore.rs` has the rules.
 
 use super::core::Core;
-use super::refuse::error;
+use super::refuse::REGION_STATE;
+use super::request::error;
 use crate::directory::Directory;
 use crate::kv::answer::ApplyResult;
 use crate::kv::{KvStateMachine, RegionMeta, sequences, txn};
@@ -47,7 +48,7 @@ impl Core {
         );
         Err(Box::new(pb::Error {
             leader: leader.map(|leader| self.leader_hint(leader)),
-            ..error(if leads { Kind::Busy } else { Kind::NotLeader }, message)
+            ..if leads { self.busy(REGION_STATE, message) } else { error(Kind::NotLeader, message) }
         }))
     }
 }

@@ -4,6 +4,8 @@
 mod backups;
 #[path = "cold_test.rs"]
 mod cold_reads;
+#[path = "permit_test.rs"]
+mod permits;
 #[path = "released_texts_test.rs"]
 mod released_texts;
 #[path = "txn_test.rs"]
@@ -133,15 +135,11 @@ impl Fixture {
     fn connect(&self, limits: Limits) -> Link {
         let (frames, inbound) = mpsc::unbounded_channel();
         let inbound = UnboundedReceiverStream::new(inbound);
-        let answers = Box::pin(stream::serve(
-            self.core(),
-            limits,
-            &self.streams,
-            Default::default(),
-            Default::default(),
-            Default::default(),
-            inbound,
-        ));
+        let (machine, directory) = (self.machine.clone(), self.directory.clone());
+        let kv =
+            KvService::new(self.store.clone(), machine, directory, limits, self.streams.clone());
+        let call = kv.begin(&Default::default(), &Default::default()).unwrap();
+        let answers = kv.serve_frames(call, inbound);
         Link { frames: Some(frames), answers }
     }
 }

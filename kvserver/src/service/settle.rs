@@ -1,7 +1,8 @@
 //! Requests that settle a stamped write, or that ask for what a stamp needs (`kv/stamp`).
 
-use super::core::{Core, Operation, RaftRequest};
-use super::refuse::{error, refused};
+use super::core::Core;
+use super::refuse::REGION_STATE;
+use super::request::{Operation, RaftRequest, error, refused};
 use crate::kv::RegionMeta;
 use crate::kv::command::check_key;
 use crate::kv::stamp::{self, Verdict};
@@ -19,7 +20,7 @@ impl Core {
     /// The client has heard of the level from another store, so this one will hear of it soon.
     #[inline]
     pub(super) fn check_stamp_level(&self) -> Result<(), Box<pb::Error>> {
-        self.check_level(stamp::LEVEL).map_err(|refusal| error(Kind::Busy, refusal.message).into())
+        self.check_level(stamp::LEVEL).map_err(|it| self.busy(REGION_STATE, it.message).into())
     }
 
     pub(super) fn prepare_settle(

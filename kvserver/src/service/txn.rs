@@ -1,7 +1,7 @@
 //! Requests with transactions or renewals, and the task that lets sessions expire.
 
-use super::core::{Core, Operation, RaftRequest};
-use super::refuse::error;
+use super::core::Core;
+use super::request::{InflightRequest, Operation, RaftRequest, error};
 use crate::directory::Directory;
 use crate::kv::load::Access;
 use crate::kv::session::{self, TICK};
@@ -92,7 +92,7 @@ impl Core {
     }
 
     /// Adds a message, a reason and region routes to each transaction error.
-    pub(super) fn explain(&self, region: u64, results: &mut [pb::TxnResult]) {
+    pub(super) fn explain(&self, request: &mut InflightRequest, results: &mut [pb::TxnResult]) {
         for error in results.iter_mut().filter_map(|result| result.error.as_deref_mut()) {
             if error.reason() == Reason::CrossRegion {
                 let holder = |key: &[u8]| {
@@ -102,8 +102,12 @@ impl Core {
                 error.regions =
                     holders.map(|meta| self.directory.route(&meta, &self.store)).collect();
             }
+            if let Some(limit) = txn::busy_limit(error) {
+                self.budget().count_busy(limit);
+                request.trace.is_over_quota |= limit == txn::SESSION_QUOTA;
+            }
             error.set_reason(txn::reason(error));
-            error.message = txn::explain(error, region);
+            error.message = txn::explain(error, request.region);
         }
     }
 }

@@ -1,24 +1,19 @@
 //! `Kv.Call` and `Kv.Stream` from the HTTP request to the HTTP response, without the router and the codec that
 //! all other methods pass. Most programs in other languages make no other call than `Kv.Call`.
 
-use super::KvService;
 use super::access::is_renewal;
-use super::core::Core;
-use super::forward::Target;
-use super::frames::{RequestFrames, ResponseFrames, decode};
+use super::call::{Call, PREPAID_BYTES, PREPAID_REQUESTS};
+use super::frames::{RequestFrames, decode};
+use super::kv::KvService;
 use bytes::Bytes;
 use flotilla_client::{CALL_PATH, UnaryBody, pb};
-use flotilla_server::access::Caller;
-use flotilla_server::budget::{
-    Blocked, Charge, HEAVY_BYTES, Intake, Meter, Method, Received, off_thread,
-};
-use flotilla_server::quota::renewal_account;
+use flotilla_server::budget::{Charge, HEAVY_BYTES, Intake, Meter, Method, Received};
 use flotilla_server::router::{ServerRouter, meter};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
+use http_body_util::StreamBody;
 use std::future::{poll_fn, ready};
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Poll;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response, header};
@@ -26,7 +21,7 @@ use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 
 const STREAM_PATH: &str = "/flotilla.kv.v1.Kv/Stream";
 /// The task of a unary call, its HTTP/2 stream, and a small request and answer.
-pub(super) const CALL_BYTES: usize = 8 << 10;
+const CALL_BYTES: usize = 8 << 10;
 
 impl KvService {
     /// Makes `router` pass `Kv.Call` and `Kv.Stream` directly to this service.
@@ -45,68 +40,61 @@ impl KvService {
         method: Method,
     ) -> impl Future<Output = Response<Body>> + use<> {
         let (head, body) = request.into_parts();
-        let mut intake = Intake::new(body, meter(&head.extensions), method);
-        let target = self.core.target(&MetadataMap::from_headers(head.headers));
-        let (core, caller) = (self.core.clone(), Caller::of(&head.extensions));
+        let call = self.begin(&MetadataMap::from_headers(head.headers), &head.extensions);
+        let meter = call.as_ref().map_or_else(|_| meter(&head.extensions), |it| it.meter.clone());
+        let mut intake = Intake::new(body, meter, method);
         async move {
-            let mut charge = match intake.meter().account().charge(CALL_BYTES) {
+            let charge = match intake.meter().account().charge(CALL_BYTES) {
                 Ok(charge) => charge,
                 Err(busy) => {
-                    let served = Box::pin(serve_renewal(&core, target, &caller, &mut intake)).await;
+                    let served = Box::pin(serve_renewal(call.ok(), &mut intake)).await;
                     return served.unwrap_or_else(|| Status::from(busy).into_http());
                 }
             };
-            let (target, message) = match (target, read(&mut intake).await) {
-                (Ok(target), Ok(message)) => (target, message),
-                (Err(status), _) | (_, Err(status)) => return status.into_http(),
+            let (call, message) = match (read(&mut intake).await, call) {
+                (Ok(message), Ok(call)) => (call, message),
+                (_, Err(status)) | (Err(status), _) => return status.into_http(),
             };
             let Received { bytes, item_bytes, charge: _message } = message;
             let request = match item_bytes > HEAVY_BYTES {
-                true => Box::pin(off_thread(|| decode(bytes))).await.and_then(|decoded| decoded),
+                true => Box::pin(call.core.budget().off_thread(|| decode(bytes))).await.flatten(),
                 false => decode(bytes),
             };
-            let meter = intake.meter();
             let response = match request {
-                Ok(request) => core.call(request, target, &caller, meter, &mut charge).await,
+                Ok(request) => call.answer(request).await,
                 Err(status) => Err(status),
             };
-            response.map_or_else(Status::into_http, |response| succeed(&response, meter, charge))
+            response.map_or_else(Status::into_http, |it| succeed(&it, &call.meter, charge))
         }
     }
 
     fn serve_stream(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
-        let target = self.core.target(&MetadataMap::from_headers(head.headers))?;
-        let meter = meter(&head.extensions);
-        let charge = meter.account().charge(2 * CALL_BYTES)?;
+        let call = self.begin(&MetadataMap::from_headers(head.headers), &head.extensions)?;
+        let meter = call.meter.clone();
+        let charge = meter.account().charge(2 * CALL_BYTES + PREPAID_REQUESTS * PREPAID_BYTES)?;
         let inbound = RequestFrames::new(Intake::new(body, meter.clone(), Method::of(STREAM_PATH)));
-        let frames =
-            self.serve_frames(target, &Caller::of(&head.extensions), meter.clone(), inbound);
-        Ok(respond(ResponseFrames::new(frames, meter, charge)))
+        let encode = move |frame: pb::ResponseFrame| meter.send(UnaryBody::encode(&frame));
+        Ok(respond(self.serve_frames(call, inbound).map_ok(encode), charge))
     }
 }
 
 /// Serves a call for which the caller's account has no space, if it is a renewal.
-async fn serve_renewal(
-    core: &Arc<Core>,
-    target: Result<Target, Status>,
-    caller: &Caller,
-    intake: &mut Intake,
-) -> Option<Response<Body>> {
-    let mut charge = renewal_account(caller)?.charge(CALL_BYTES).ok()?;
-    intake.set_payer(charge.account());
+async fn serve_renewal(call: Option<Call>, intake: &mut Intake) -> Option<Response<Body>> {
+    let mut call = call?;
+    let account = call.core.machine.resources().renewal_account(&call.caller)?;
+    let charge = account.charge(CALL_BYTES).ok()?;
+    intake.set_payer(&account);
+    call.meter = intake.meter().clone();
     let message = read(intake).await.ok().filter(|it| it.item_bytes <= HEAVY_BYTES)?;
-    let request = decode(message.bytes).ok().filter(is_renewal)?;
-    let meter = intake.meter();
-    let response = core.call(request, target.ok()?, caller, meter, &mut charge).await;
-    Some(response.map_or_else(Status::into_http, |response| succeed(&response, meter, charge)))
+    let response = call.answer(decode(message.bytes).ok().filter(is_renewal)?).await;
+    Some(response.map_or_else(Status::into_http, |it| succeed(&it, &call.meter, charge)))
 }
 
 #[inline]
-fn succeed(response: &pb::Response, meter: &Meter, mut charge: Charge) -> Response<Body> {
-    let message = Some(meter.send(UnaryBody::encode(response)));
-    charge.set(CALL_BYTES);
-    respond(Success { message, ended: false, _held: (charge, meter.block(CALL_BYTES)) })
+fn succeed(response: &pb::Response, meter: &Meter, charge: Charge) -> Response<Body> {
+    let message = meter.send(UnaryBody::encode(response));
+    respond(stream::iter([Ok(message)]), (charge, meter.block(CALL_BYTES)))
 }
 
 /// The only message of a unary call.
@@ -121,38 +109,26 @@ fn read(intake: &mut Intake) -> impl Future<Output = Result<Received, Status>> {
     })
 }
 
+/// A response with `messages`, and then their error or the status OK. It keeps `held` until then.
 fn respond(
-    body: impl http_body::Body<Data = Bytes, Error = Status> + Send + 'static,
+    mut messages: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
+    held: impl Send + 'static,
 ) -> Response<Body> {
-    let mut response = Response::new(Body::new(body));
+    let mut held = Some(held);
+    let frames = stream::poll_fn(move |context| {
+        if held.is_none() {
+            return Poll::Ready(None);
+        }
+        let mut trailers = HeaderMap::new();
+        match std::task::ready!(messages.poll_next_unpin(context)) {
+            Some(Ok(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
+            Some(Err(status)) => status.add_header(&mut trailers)?,
+            None => _ = trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0")),
+        }
+        held = None;
+        Poll::Ready(Some(Ok::<_, Status>(Frame::trailers(trailers))))
+    });
+    let mut response = Response::new(Body::new(StreamBody::new(frames)));
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
-}
-
-/// A message, and then the status OK.
-struct Success {
-    message: Option<Bytes>,
-    ended: bool,
-    _held: (Charge, Blocked),
-}
-
-impl http_body::Body for Success {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = self.message.take().map(Frame::data).or_else(|| {
-            let ok = [(Status::GRPC_STATUS, HeaderValue::from_static("0"))];
-            let ended = std::mem::replace(&mut self.ended, true);
-            (!ended).then(|| Frame::trailers(HeaderMap::from_iter(ok)))
-        });
-        Poll::Ready(frame.map(Ok))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.ended
-    }
 }

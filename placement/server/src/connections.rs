@@ -8,9 +8,10 @@
 //! Connections on which no request ever begins are closed after a while. Later HTTP/1.1 and HTTP/2
 //! have time-outs and pings of their own.
 
-use crate::budget::{Link, budget};
+use crate::budget::Link;
 use crate::peer::{Certified, Peer};
 use crate::process::{descriptors, log};
+use crate::resources::Resources;
 use crate::tls::{self, Socket};
 use futures::Stream;
 use futures::stream;
@@ -64,6 +65,8 @@ const DESCRIPTORS: &str = "process_max_fds";
 
 /// All incoming connections of a server, and their limits.
 pub struct Connections {
+    /// Those of the port's node.
+    pub resources: Arc<Resources>,
     /// Limit for clients and servers.
     max: AtomicUsize,
     /// The limit of open files, on which the limits depend.
@@ -91,7 +94,7 @@ struct ConnectionMetrics {
 }
 
 impl ConnectionMetrics {
-    fn new(descriptors: usize) -> Result<ConnectionMetrics, prometheus::Error> {
+    fn new(descriptors: usize, node: &Resources) -> prometheus::Result<ConnectionMetrics> {
         let registry = Registry::new();
         let open = IntGauge::new(OPEN, "Connections that others opened to this server")?;
         let closed = IntCounter::new(CLOSED, "Idle connections closed for new ones, or silent")?;
@@ -105,7 +108,7 @@ impl ConnectionMetrics {
         for counter in [&closed, &refused, &log::lost_lines()] {
             registry.register(Box::new(counter.clone()))?;
         }
-        crate::budget::register_metrics(&registry)?;
+        node.budget.register(&registry)?;
         Ok(ConnectionMetrics { registry, open, most, closed, refused })
     }
 }
@@ -114,20 +117,21 @@ impl Connections {
     /// Raises the limit of file descriptors as far as possible. `max`: connections at once; by
     /// default a quarter of the descriptors, and never more than three quarters.
     #[must_use]
-    pub fn new(max: Option<usize>) -> Arc<Connections> {
-        Connections::with_descriptors(descriptors::raise(), max)
+    pub fn new(max: Option<usize>, resources: Arc<Resources>) -> Arc<Connections> {
+        Connections::with_descriptors(descriptors::raise(), max, resources)
     }
 
-    fn with_descriptors(descriptors: usize, wanted: Option<usize>) -> Arc<Connections> {
+    fn with_descriptors(descriptors: usize, max: Option<usize>, node: Arc<Resources>) -> Arc<Self> {
         let connections = Connections {
             max: AtomicUsize::new(0),
             descriptors,
             open: Mutex::default(),
             ended: Notify::new(),
             rejections: Mutex::default(),
-            metrics: ConnectionMetrics::new(descriptors).expect("names of metrics are valid"),
+            metrics: ConnectionMetrics::new(descriptors, &node).expect("the names are valid"),
+            resources: node,
         };
-        connections.set_max(wanted);
+        connections.set_max(max);
         Arc::new(connections)
     }
 
@@ -276,6 +280,7 @@ impl Connections {
 
     fn record_rejection(&self) {
         self.metrics.refused.inc();
+        self.resources.budget.count_busy("server.connections_max");
         let now = Instant::now();
         let mut rejections = self.rejections.lock();
         let before = rejections.filter(|(_, last)| last.elapsed() < REJECTING_FOR);
@@ -405,10 +410,14 @@ impl ConnectionHandle {
         state.downcast_ref().expect("a port has one type of state")
     }
 
+    pub(super) fn resources(&self) -> &Resources {
+        &self.0.owner.resources
+    }
+
     /// What this connection holds of the memory budget.
     #[must_use]
     pub fn link(&self) -> &Arc<Link> {
-        self.0.link.get_or_init(|| Link::new(budget(), self.peer().address.ip()))
+        self.0.link.get_or_init(|| Link::new(&self.resources().budget, self.peer().address.ip()))
     }
 
     /// A reference that can be upgraded until the connection and all its requests have ended.
@@ -549,7 +558,7 @@ mod tests {
         async fn new(descriptors: usize) -> Server {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
-            let connections = Connections::with_descriptors(descriptors, None);
+            let connections = Connections::with_descriptors(descriptors, None, Arc::default());
             let incoming = Box::pin(connections.accept(listener));
             Server { connections, address, incoming }
         }

@@ -9,7 +9,7 @@
 //!   `grpc` checks that a call follows the protocol, `hosts` checks the `Host` of a page, and `reflection` lists the services.
 //!   `tls` has the certificates, their reloading, and the handshakes.
 //! - `access` identifies the caller of each request, and checks its grants. `security_report` is for monitoring.
-//! - `budget` bounds the memory that requests, answers and subscriptions take. `quota` limits each user.
+//! - `budget` bounds the memory that requests, answers and subscriptions take. `quota` limits each user. Each node has its own `resources` for both.
 //! - `requests` counts requests and logs the slow ones. `reload` applies changed settings. `metrics` reports both.
 
 pub mod access;
@@ -35,6 +35,7 @@ pub mod quota;
 pub mod reflection;
 pub mod reload;
 pub mod requests;
+pub mod resources;
 pub mod router;
 mod security_report;
 pub mod sources;

@@ -33,7 +33,7 @@ pub struct Common {
 /// From now on SIGHUP reloads `file`. Without a file there is nothing to reload.
 ///
 /// `load` reads and checks all settings as the start does. If they are valid, it applies those that
-/// `reloadable` names. This module applies the [`Common`] ones that it returns.
+/// `reloadable` names, and the memory budget. This module applies the other [`Common`] ones that it returns.
 pub fn enable(
     file: Option<PathBuf>,
     reloadable: &'static [&'static str],
@@ -62,12 +62,11 @@ fn apply(common: &Common, Report { changed, need_restart }: &Report) {
         tracing::warn!(reason, "the log level has not changed");
     }
     requests::set_threshold_ms(common.slow_request_ms);
-    budget::configure(common.memory_budget_mib);
     tracing::info!(
         changed = changed.join(","),
         log_level = common.log_level,
         slow_request_ms = common.slow_request_ms,
-        memory_budget_mib = budget::budget().limit() >> 20,
+        memory_budget_mib = budget::limit_bytes(common.memory_budget_mib) >> 20,
         "the settings are reloaded"
     );
     RESTART_NEEDED.store(need_restart.len(), Relaxed);

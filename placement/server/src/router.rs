@@ -209,7 +209,7 @@ pub fn account(extensions: &Extensions) -> Account {
     meter(extensions).account().clone()
 }
 
-/// The connection and the account of a request. A request from inside the process gets new ones.
+/// The connection and the account of a request. A request from inside the process belongs to no node.
 #[must_use]
 pub fn meter(extensions: &Extensions) -> Meter {
     match extensions.get::<ConnectionHandle>() {
@@ -446,7 +446,12 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = Server::builder().accept_http1(true);
-        tokio::spawn(server.serve_with_incoming(router, Connections::new(None).accept(listener)));
+        tokio::spawn(
+            server.serve_with_incoming(
+                router,
+                Connections::new(None, Arc::default()).accept(listener),
+            ),
+        );
         for wait in ["20m", "1m", "300u"] {
             let mut caller = tokio::net::TcpStream::connect(address).await.unwrap();
             let request = format!(

@@ -55,7 +55,7 @@ impl Member {
         };
         let listener = node::bind(&settings.addr).unwrap();
         let on_fatal = Arc::new(|fatal| panic!("{fatal}"));
-        let node = Node::start(&settings, listener, on_fatal).await.unwrap();
+        let node = Node::start(&settings, listener, Arc::default(), on_fatal).await.unwrap();
         let client = PlacementClient::connect(vec![address.clone()]).unwrap();
         Member { node, address, client }
     }

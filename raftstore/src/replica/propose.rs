@@ -69,7 +69,7 @@ impl ProposalQueue {
     /// Queues a command for the next entry.
     pub(crate) fn queue(&mut self, core: &mut Core, command: Bytes, reply: Reply) {
         if !self.fits_limit(core, &command) {
-            let what = "too many bytes of commands of this group are under way";
+            let what = crate::error::limit::GROUP_PROPOSALS;
             core.events.push(Event::WriteRefused);
             return reply.send(Err(core.busy(what)));
         }
@@ -179,7 +179,7 @@ impl ProposalQueue {
         message.from = core.me.replica.0;
         message.entries = vec![entry].into();
         if core.raw.raft.step(message).is_err() {
-            let what = "too many uncommitted bytes in this group";
+            let what = crate::error::limit::GROUP_UNCOMMITTED;
             core.events.push(Event::WriteRefused);
             fail(callers, &core.busy(what));
             return None;

@@ -138,7 +138,7 @@ impl Reads {
     /// Queues a read for this round.
     pub(crate) fn queue(&mut self, core: &Core, mode: ReadMode, reply: Reply) {
         if self.waiting() >= WAITING_MAX {
-            return reply.send(Err(core.busy("too many reads wait in this group")));
+            return reply.send(Err(core.busy(crate::error::limit::GROUP_READS)));
         }
         match mode {
             ReadMode::Linearizable => self.queued.callers.push(reply),

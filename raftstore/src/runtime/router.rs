@@ -118,9 +118,9 @@ impl Router {
             let reason = format!("a command of {bytes} bytes: at most {max}");
             Err(Error::Invalid { group, reason })
         } else if log_full {
-            Err(Error::Busy { group, what: "the store's log is full" })
+            Err(Error::Busy { group, what: crate::error::limit::LOG })
         } else {
-            let what = "too many bytes of commands are under way";
+            let what = crate::error::limit::PROPOSALS;
             Permit::take(total, bytes, self.config.proposal_bytes_max)
                 .ok_or(Error::Busy { group, what })
         };

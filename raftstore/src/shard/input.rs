@@ -114,9 +114,9 @@ impl Shard {
         match request {
             Request::Propose { command, takes_away, reply, .. } => {
                 let refusal = if self.apply_full() {
-                    Some(Error::Busy { group, what: "the apply queue is full" })
+                    Some(Error::Busy { group, what: crate::error::limit::APPLY })
                 } else if group_full || self.exceeds_held_share(group) {
-                    Some(Error::Busy { group, what: "the group's part of the apply queue is full" })
+                    Some(Error::Busy { group, what: crate::error::limit::GROUP_APPLY })
                 } else if takes_away {
                     None
                 } else {

@@ -8,11 +8,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The folders whose own modules import each other in a circle. Add none.
-const FOLDERS_WITH_CIRCLES: [&str; 15] = [
+const FOLDERS_WITH_CIRCLES: [&str; 14] = [
     "client: api",
     "client: api/watch",
     "client: json",
-    "kvserver: service",
     "placement: plan",
     "raftstore: log",
     "raftstore: members",

@@ -29,8 +29,8 @@ impl Auth {
         }
         let read = async {
             let settings = &self.context.settings;
-            let mut broker =
-                Connection::open_broker(address, TIMEOUT, settings, credentials).await?;
+            let opened = Connection::open_broker(address, TIMEOUT, settings, credentials);
+            let mut broker = opened.await?.charged_to(&self.context);
             MqResult::Ok((
                 list(&mut broker, LIST_USERS).await?,
                 list(&mut broker, LIST_ACLS).await?,

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use flotilla_client::{Client, KeyRange};
 use flotilla_server::access::{Caller, Role, wide};
 use flotilla_server::connections::ConnectionHandle;
-use flotilla_server::quota;
 use flotilla_server::requests::{Micros, Timer, Trace};
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
@@ -255,7 +254,8 @@ impl Call {
         stream: &Stream,
         message: Bytes,
     ) -> OxiaResult<impl Future<Output = OxiaResult<pb::WriteResponse>> + use<>> {
-        quota::count_request(&self.caller).map_err(|it| Failure::Unavailable(it.to_string()))?;
+        let counted = self.shards.context.resources.count_request(&self.caller);
+        counted.map_err(|it| Failure::OverQuota(it.to_string()))?;
         let bytes = message.len();
         self.submit(shard, stream, decode(message)?, bytes).await
     }
@@ -307,9 +307,9 @@ impl Call {
         let mut gets = &request.gets[..];
         while !gets.is_empty() {
             let wave = self.shards.gets.join().await;
-            let page = self
-                .page(&shard, read::answer_with(&*shard.guard, &shard.layout, gets, &shard.cache))
-                .await?;
+            let (kv, budget) = (&*shard.guard, self.shards.context.budget());
+            let page = read::answer_some(kv, budget, &shard.layout, gets, &shard.cache);
+            let page = self.page(&shard, page).await?;
             drop(wave);
             if matches!(gets[0].comparison_type(), Floor | Lower) {
                 shard.guard.confirm().await?;
@@ -358,8 +358,8 @@ impl Call {
         }
         let message = move |records| pb::RangeScanResponse { records, end_inclusive };
         let (mut scan, mut is_empty) = (Scan::new(&shard.layout, &request), true);
-        while let Some(page) = self.page(&shard, scan.records(&*shard.guard, &shard.layout)).await?
-        {
+        let (kv, budget) = (&*shard.guard, self.shards.context.budget());
+        while let Some(page) = self.page(&shard, scan.records(kv, budget, &shard.layout)).await? {
             is_empty &= page.is_empty();
             self.replies.send_page(page, pb::GetResponse::encoded_len, message).await?;
         }

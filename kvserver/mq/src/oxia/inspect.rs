@@ -63,7 +63,10 @@ pub async fn scan(
         };
         let mut value = Vec::new();
         if request.with_values {
-            let Some(loaded) = parts::load(kv, &layout, &key, record).await? else { continue };
+            let Some(loaded) = parts::load(kv, context.budget(), &layout, &key, record).await?
+            else {
+                continue;
+            };
             (is_full, value, record) = (loaded.parts.is_some(), loaded.value.to_vec(), loaded);
         }
         let index = |it: SecondaryIndex| pb::OxiaIndexEntry {

@@ -151,7 +151,8 @@ async fn get_record(
     let gets = [GetRequest { key: request.key.clone(), include_value: true, ..Default::default() }];
     let mut records = Vec::new();
     for layout in namespace.layouts() {
-        let found = answer_some(&context.kv, &layout, &gets).await?.remove(0);
+        let (budget, cache) = (context.budget(), Default::default());
+        let found = answer_some(&context.kv, budget, &layout, &gets, &cache).await?.remove(0);
         if found.status() == Status::Ok {
             let version = found.version.unwrap_or_default();
             records.push(inspect::describe(

@@ -14,8 +14,9 @@ use super::operation::{Operation, needs_parts, shown};
 use super::record::{PART_BYTES, PARTS_MAX, Parts, Record, VALUE_BYTES_MAX};
 use bytes::Bytes;
 use flotilla_client::{Client, Condition, Op, Txn};
-use flotilla_server::budget::budget;
+use flotilla_server::budget::Budget;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 const READ_ATTEMPTS_MAX: usize = 10;
 /// So many parts fit into the answer of one transaction.
@@ -53,13 +54,14 @@ pub async fn upload(kv: &dyn Kv, layout: &Layout, id: u64, value: &Bytes) -> Oxi
 /// The record with its value. If it is replaced or deleted meanwhile, this returns its new state.
 pub async fn load(
     kv: &dyn Kv,
+    budget: &Arc<Budget>,
     layout: &Layout,
     key: &str,
     mut record: Record,
 ) -> OxiaResult<Option<Record>> {
     for _ in 0..READ_ATTEMPTS_MAX {
         let Some(parts) = record.parts else { return Ok(Some(record)) };
-        if let Some(value) = Box::pin(join(kv, layout, parts)).await? {
+        if let Some(value) = Box::pin(join(kv, budget, layout, parts)).await? {
             return Ok(Some(Record { value, ..record }));
         }
         let result = kv.transact(Op::get(layout.record(key)).into()).await?;
@@ -76,10 +78,15 @@ pub async fn load(
 }
 
 /// `None` if a part is missing or wrong.
-async fn join(kv: &dyn Kv, layout: &Layout, parts: Parts) -> OxiaResult<Option<Bytes>> {
+async fn join(
+    kv: &dyn Kv,
+    budget: &Arc<Budget>,
+    layout: &Layout,
+    parts: Parts,
+) -> OxiaResult<Option<Bytes>> {
     let bytes = VALUE_BYTES_MAX.min(parts.bytes as usize);
     // The second half is for the stores' answers. Afterwards it is free for the encoded response.
-    let account = budget().connection(Ipv4Addr::UNSPECIFIED.into());
+    let account = budget.connection(Ipv4Addr::UNSPECIFIED.into());
     let mut memory = account.wait_for(2 * bytes).await?;
     let mut value = Vec::with_capacity(bytes);
     for first in (0..parts.count()).step_by(PARTS_PER_READ) {

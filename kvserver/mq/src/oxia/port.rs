@@ -61,7 +61,8 @@ pub(crate) fn start(
     flotilla_server::budget::add_descriptors(pb::DESCRIPTORS);
     let upkeep = Upkeep { context: context.clone(), metrics: Arc::clone(&metrics) };
     jobs::supervise(context, &Arc::new(upkeep));
-    let connections = Connections::new(Some(descriptors::raise() / DESCRIPTORS_SHARE));
+    let max = descriptors::raise() / DESCRIPTORS_SHARE;
+    let connections = Connections::new(Some(max), Arc::clone(&context.resources));
     metrics.connections.get_or_init(|| connections.open_gauge());
     let fence =
         Arc::new(Fence::new(context.kv.clone(), connections, metrics.lease_expiries.clone()));
@@ -198,8 +199,8 @@ async fn run(call: Call, method: String, mut requests: Streaming<Bytes>) {
     };
     timer.end(served.as_ref().err().map(Failure::reason), || 0);
     let Err(failure) = served else { return };
-    if let Failure::Unavailable(reason) | Failure::DiskFull(reason) = &failure {
-        tracing::debug!(method, reason, "an Oxia call ends as unavailable");
+    if let Failure::Unavailable(why) | Failure::OverQuota(why) | Failure::DiskFull(why) = &failure {
+        tracing::debug!(method, reason = why, "an Oxia call ends as unavailable");
         call.shards.metrics.unavailable.inc();
         sleep(UNAVAILABLE_PAUSE).await;
     }

@@ -10,24 +10,19 @@ use super::pb::{self, KeyComparisonType};
 use super::record::Record;
 use bytes::Bytes;
 use flotilla_client::{KeyRange, KeyValue, KvError, Op, Txn};
+use flotilla_server::budget::Budget;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 const PAGE_RECORDS: usize = 1_000;
 
 /// Answers the first of `gets`, which is not empty. Gets of equal keys share one call of a store.
+/// All entries of `cache` are those of its revision.
 pub async fn answer_some(
     kv: &dyn Kv,
-    layout: &Layout,
-    gets: &[pb::GetRequest],
-) -> OxiaResult<Vec<pb::GetResponse>> {
-    answer_with(kv, layout, gets, &Mutex::default()).await
-}
-
-/// As [`answer_some`]. All entries of `cache` are those of its revision.
-pub async fn answer_with(
-    kv: &dyn Kv,
+    budget: &Arc<Budget>,
     layout: &Layout,
     gets: &[pb::GetRequest],
     cache: &Mutex<Cache>,
@@ -37,7 +32,7 @@ pub async fn answer_with(
     };
     let plain = gets.iter().take(PAGE_RECORDS).take_while(is_plain).count();
     if plain == 0 {
-        return Ok(vec![search(kv, layout, &gets[0]).boxed().await?]);
+        return Ok(vec![search(kv, budget, layout, &gets[0]).boxed().await?]);
     }
     let keys = layout.records(gets[..plain].iter().map(|get| get.key.as_str()));
     let results = fetch_cached(kv, layout, &keys, cache).await?;
@@ -45,7 +40,8 @@ pub async fn answer_with(
     for ((result, key), get) in results.into_iter().zip(&keys).zip(gets) {
         match record_in(key, result)? {
             Some(large) if large.parts.is_some() && get.include_value => {
-                responses.push(response(parts::load(kv, layout, &get.key, large).await?, true));
+                responses
+                    .push(response(parts::load(kv, budget, layout, &get.key, large).await?, true));
                 break;
             }
             record => responses.push(response(record, get.include_value)),
@@ -118,7 +114,12 @@ fn response(record: Option<Record>, include_value: bool) -> pb::GetResponse {
 }
 
 /// A get with a comparison or an index.
-async fn search(kv: &dyn Kv, layout: &Layout, get: &pb::GetRequest) -> OxiaResult<pb::GetResponse> {
+async fn search(
+    kv: &dyn Kv,
+    budget: &Arc<Budget>,
+    layout: &Layout,
+    get: &pb::GetRequest,
+) -> OxiaResult<pb::GetResponse> {
     let index = get.secondary_index_name.as_deref();
     let space = layout.space(index);
     let KeyRange { start, end } = space.all();
@@ -144,7 +145,7 @@ async fn search(kv: &dyn Kv, layout: &Layout, get: &pb::GetRequest) -> OxiaResul
                 Some(_) => record(kv, layout, &key).await?,
             };
             if let Some(found) = record.take_if(|_| get.include_value) {
-                record = parts::load(kv, layout, &key, found).await?;
+                record = parts::load(kv, budget, layout, &key, found).await?;
             }
             if let Some((name, secondary)) = index.zip(secondary_index_key.as_deref()) {
                 record = record.filter(|record| record.has_index_entry(name, secondary));
@@ -218,6 +219,7 @@ impl Scan {
     pub async fn records(
         &mut self,
         kv: &dyn Kv,
+        budget: &Arc<Budget>,
         layout: &Layout,
     ) -> OxiaResult<Option<Vec<pb::GetResponse>>> {
         let mut responses = Vec::new();
@@ -240,7 +242,7 @@ impl Scan {
                 }
                 let record = Record::read(&key, &value, mod_revision)?;
                 let is_large = record.parts.is_some();
-                if let Some(record) = parts::load(kv, layout, &keys.0, record).await? {
+                if let Some(record) = parts::load(kv, budget, layout, &keys.0, record).await? {
                     add(keys, record);
                 }
                 if is_large {
@@ -261,7 +263,7 @@ impl Scan {
                 };
                 let (secondary, is_large) =
                     (keys.1.as_deref().unwrap_or_default(), record.parts.is_some());
-                let record = parts::load(kv, layout, &keys.0, record).await?;
+                let record = parts::load(kv, budget, layout, &keys.0, record).await?;
                 if let Some(record) = record.filter(|it| it.has_index_entry(name, secondary)) {
                     add(keys, record);
                 }

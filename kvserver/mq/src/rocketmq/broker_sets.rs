@@ -1,6 +1,6 @@
 //! Asks RocketMQ's name servers for their broker sets.
 
-use crate::Settings;
+use crate::context::Context;
 use crate::memory;
 use crate::rocketmq::remoting::{Command, Connection, code};
 use flotilla_client::mq::{MqError, MqResult};
@@ -37,11 +37,11 @@ pub(super) struct BrokerData {
 pub(super) async fn read(
     name_servers: &[String],
     cluster: &str,
-    settings: &Settings,
+    context: &Context,
 ) -> MqResult<BrokerSets> {
     let mut failures = Vec::new();
     for address in name_servers {
-        match ask(address, cluster, settings).await {
+        match ask(address, cluster, context).await {
             Ok(sets) => return Ok(sets),
             Err(error) => failures.push(error.message),
         }
@@ -53,11 +53,10 @@ pub(super) async fn read(
 pub(super) async fn read_all(
     name_servers: &[String],
     cluster: &str,
-    settings: &Settings,
+    context: &Context,
 ) -> MqResult<(Vec<BrokerSets>, Vec<String>)> {
     let (mut answers, mut failures) = (Vec::new(), Vec::new());
-    let asked: Vec<_> =
-        name_servers.iter().map(|address| ask(address, cluster, settings)).collect();
+    let asked: Vec<_> = name_servers.iter().map(|address| ask(address, cluster, context)).collect();
     for answer in futures::future::join_all(asked).await {
         match answer {
             Ok(sets) => answers.push(sets),
@@ -67,10 +66,11 @@ pub(super) async fn read_all(
     if answers.is_empty() { Err(no_answer(&failures)) } else { Ok((answers, failures)) }
 }
 
-async fn ask(address: &str, cluster: &str, settings: &Settings) -> MqResult<BrokerSets> {
-    let mut connection = Connection::open_with(address, TIMEOUT, settings).await?;
+async fn ask(address: &str, cluster: &str, context: &Context) -> MqResult<BrokerSets> {
+    let mut connection =
+        Connection::open_with(address, TIMEOUT, &context.settings).await?.charged_to(context);
     let response = connection.call(Command::new(code::GET_CLUSTER_INFO)).await?.ok()?;
-    let _memory = memory::for_decoding(&response.body)?;
+    let _memory = memory::for_decoding(context.budget(), &response.body)?;
     let mut by_name = response.json::<ClusterInfo>()?.broker_addr_table;
     by_name.retain(|_, data| cluster.is_empty() || data.cluster == cluster);
     Ok(BrokerSets { connection, by_name, _memory })

@@ -84,7 +84,8 @@ impl KvStateMachine {
             }
             let (local, answers) = (|group| self.region_with_state(group), task.answers.len());
             let engine = Views { engine: &*self.engine, misses, is_bounded: work.max < usize::MAX };
-            let input = ApplyInput { engine, local: &local, group: &group, state: before, work };
+            let (local, memory) = (&local, &self.memory);
+            let input = ApplyInput { engine, local, memory, group: &group, state: before, work };
             let mut done = match apply::apply(input, task, applied..end) {
                 Ok(done) => done,
                 Err(Abort::Fatal(fatal)) => return Err(fatal),

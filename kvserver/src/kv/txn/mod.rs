@@ -14,7 +14,7 @@ mod refusal;
 pub mod sequential;
 
 pub(super) use apply::Applier;
-pub use refusal::{explain, reason};
+pub use refusal::{SESSION_QUOTA, busy_limit, explain, reason};
 
 use super::overlay::Current;
 use super::region::RegionMeta;

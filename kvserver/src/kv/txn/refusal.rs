@@ -105,6 +105,20 @@ pub fn reason(error: &pb::Error) -> Reason {
     }
 }
 
+/// The name of the user's quota among the [limits](busy_limit).
+pub const SESSION_QUOTA: &str = "quota.session_bytes";
+
+/// The name of the limit behind a stored `busy`.
+#[must_use]
+pub fn busy_limit(error: &pb::Error) -> Option<&'static str> {
+    (error.kind() == Kind::Busy).then_some(match error.message.as_str() {
+        "Quota" => SESSION_QUOTA,
+        "Request" => "transactions_per_request",
+        "Results" => "session_results",
+        _ => "region_sessions",
+    })
+}
+
 /// The message for the error of a transaction in `region`.
 #[must_use]
 pub fn explain(error: &pb::Error, region: u64) -> String {

@@ -7,7 +7,7 @@ use flotilla_client::pb::error::Kind as ErrorKind;
 use flotilla_server::budget::{Account, Budget};
 use std::task::Waker;
 
-fn connection(budget: &'static Budget) -> Account {
+fn connection(budget: &Arc<Budget>) -> Account {
     budget.connection([127, 0, 0, 1].into())
 }
 
@@ -32,11 +32,11 @@ impl Store {
 
 #[test]
 fn one_client_takes_most_subscriptions_and_leaves_some_for_others() {
-    static BUDGET: Budget = Budget::new(64 << 20);
-    let (store, greedy) = (Store::new(None), connection(&BUDGET));
+    let budget = Budget::new(64 << 20);
+    let (store, greedy) = (Store::new(None), connection(&budget));
     let watches = store.machine.watches();
     watches.set_limits(WatchLimits { watchers_max: 1_600, ..Default::default() });
-    let streams = [&greedy, &greedy, &connection(&BUDGET), &connection(&BUDGET)]
+    let streams = [&greedy, &greedy, &connection(&budget), &connection(&budget)]
         .map(|account| store.stream_of(account));
     assert_eq!(streams.map(|stream| store.subscribe_all(stream, 0).0), [1_500, 0, 12, 10]);
     streams.into_iter().for_each(|stream| watches.close(stream));
@@ -46,8 +46,8 @@ fn one_client_takes_most_subscriptions_and_leaves_some_for_others() {
 
 #[test]
 fn subscriptions_are_weighed_against_their_limit_the_budget_and_a_quota() {
-    static AMPLE: Budget = Budget::new(1 << 30);
-    static SMALL: Budget = Budget::new(8 << 20);
+    let ample = Budget::new(1 << 30);
+    let small = Budget::new(8 << 20);
     let store = Store::new(None);
     let watches = store.machine.watches();
     // Each of these subscriptions takes 1 MB.
@@ -60,19 +60,19 @@ fn subscriptions_are_weighed_against_their_limit_the_budget_and_a_quota() {
         assert!(account.held() < filled.0 as usize * 1_000_000);
         filled
     };
-    let (count, message) = fill(&AMPLE.user("ann"), 3_500_000);
+    let (count, message) = fill(&ample.user(), 3_500_000);
     assert!(count == 3 && message.contains("subscription_bytes"), "{count}: {message}");
-    assert!((4..=6).contains(&fill(&connection(&SMALL), 0).0));
+    assert!((4..=6).contains(&fill(&connection(&small), 0).0));
     watches.set_memory(32 << 20);
-    let (count, message) = fill(&connection(&AMPLE), 0);
+    let (count, message) = fill(&connection(&ample), 0);
     assert!((20..30).contains(&count) && message.contains("33554432"), "{count}: {message}");
-    assert!(store.subscribe_all(store.stream_of(&connection(&AMPLE)), 0).0 > 100);
+    assert!(store.subscribe_all(store.stream_of(&connection(&ample)), 0).0 > 100);
 }
 
 #[test]
 fn events_beyond_the_budget_come_from_the_history() {
-    static BUDGET: Budget = Budget::new(1 << 20);
-    let (store, account) = (Store::new(None), connection(&BUDGET));
+    let budget = Budget::new(1 << 20);
+    let (store, account) = (Store::new(None), connection(&budget));
     let stream = store.stream_of(&account);
     store.subscribe(stream, 1, KeyRange::new("", ""), Vec::new());
     (0..30).for_each(|_| _ = store.run(txn([put("a", vec![0; 50_000])])));

@@ -85,6 +85,7 @@ impl Hub {
         let (client, weight) = (own.client(), filter.weight());
         let limit = self.limits.for_subscriptions(self.memory_bytes_max);
         if let Err(message) = self.shares.check(client, weight, limit, own.quota) {
+            own.memory.iter().for_each(|it| it.account().budget().count_busy("subscriptions"));
             return refused(Kind::Busy, message);
         }
         let asked = request.after.iter().map(|span| span.revision);

@@ -106,7 +106,7 @@ pub(super) struct Stream {
     /// The user's quota for the weight of all its streams. 0 = no limit.
     pub(super) quota: usize,
     /// Covers `weight` and `bytes`. `None` in the simulator, which has no memory budget.
-    memory: Option<Charge>,
+    pub(super) memory: Option<Charge>,
     waker: Waker,
 }
 

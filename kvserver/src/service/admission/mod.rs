@@ -12,20 +12,17 @@ mod window;
 
 use super::pause::{WritePause, write_bytes};
 use bytes::Bytes;
+use flotilla_client::simulation;
 use flotilla_raftstore::{Completion, Error, GroupId, Outcome, Outcomes, Reply, Request, Store};
 use parking_lot::Mutex;
-use queue::{Queue, Write};
+pub use queue::{FULL, Queue, WAITED, Write, is_light};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
-/// A sender with at most so many bytes in flight never waits.
-const TINY_BYTES: usize = 1 << 10;
-/// The same while the whole store has little in flight, and no write waits. Many such senders can
-/// overload it together.
-const LIGHT_BYTES: usize = 64 << 10;
-const LIGHT_STORE_BYTES: usize = 256 << 10;
 const SHED_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Admission {
@@ -44,6 +41,8 @@ struct Shared {
     queue: Mutex<Queue<Proposal>>,
     /// A write has left the window.
     answered: Notify,
+    /// Outcomes come from outside the runtime, which in the simulator has the clock.
+    clock: Option<Handle>,
 }
 
 struct Proposal {
@@ -56,7 +55,8 @@ struct Proposal {
 
 impl Admission {
     pub(super) fn new(store: Store, pause: Arc<WritePause>) -> Arc<Admission> {
-        let shared = Arc::new(Shared { queue: Mutex::new(Queue::new()), answered: Notify::new() });
+        let clock = simulation::is_active().then(Handle::current);
+        let shared = Arc::new(Shared { queue: Mutex::default(), answered: Notify::new(), clock });
         let listener = Arc::downgrade(&shared);
         store.held_groups().listen(move || {
             listener.upgrade().inspect(|shared| shared.answered.notify_one());
@@ -67,12 +67,10 @@ impl Admission {
     /// Submits `requests` now or later. With them, `sender` has `backlog` bytes in flight.
     #[inline]
     pub(super) fn submit(self: &Arc<Self>, sender: u64, backlog: usize, requests: Vec<Request>) {
-        // A backup's pause has limits of its own, and its delay is no sign of an overload.
         let has_waiting = self.has_task.load(Ordering::Acquire);
-        let is_calm = || !has_waiting && self.store.proposal_bytes() <= LIGHT_STORE_BYTES;
-        let may_pass = backlog <= TINY_BYTES
-            || (backlog <= LIGHT_BYTES && is_calm())
-            || self.pause.is_running();
+        // A backup's pause has limits of its own, and its delay is no sign of an overload.
+        let may_pass =
+            is_light(backlog, self.store.proposal_bytes(), has_waiting) || self.pause.is_running();
         match may_pass && !has_waiting {
             true => self.pause.submit(requests),
             false => self.submit_in_turn(sender, may_pass, requests),
@@ -124,9 +122,9 @@ impl Admission {
         let mut ticks = tokio::time::interval(SHED_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            tokio::select! {
-                () = self.shared.answered.notified() => {}
+            simulation::select! {
                 _ = ticks.tick() => self.shed(),
+                () = self.shared.answered.notified() => {}
             }
             let _order = self.order.lock();
             if !self.submit_admitted(Vec::new()) {
@@ -136,9 +134,9 @@ impl Admission {
     }
 
     fn shed(&self) {
-        let what = "this connection sends more than the store can replicate: send less at a time";
         let refused = self.shared.queue.lock().shed(Instant::now());
-        let refuse = |Proposal { group, reply, .. }| (reply, Err(Error::Busy { group, what }));
+        let refuse =
+            |(Proposal { group, reply, .. }, what)| (reply, Err(Error::Busy { group, what }));
         Reply::send_all(refused.into_iter().map(refuse));
     }
 }
@@ -149,7 +147,8 @@ impl Completion for Shared {
     }
 
     fn complete_all(&self, outcomes: &mut Outcomes) {
-        let (mut queue, now) = (self.queue.lock(), Instant::now());
+        let mut queue = self.queue.lock();
+        let now = (self.clock.as_ref().map(Handle::enter), Instant::now()).1;
         let finish = |(ticket, outcome): (u64, Outcome)| {
             (queue.finish(ticket, outcome.is_ok(), now).reply, outcome)
         };

@@ -15,7 +15,7 @@ struct Seen {
 
 /// For 10 s, each of two senders offers a write every `period_ms`. The link needs `write_ms` for each.
 fn run(period_ms: [u64; 2], write_ms: u64, round_trip_ms: u64) -> Seen {
-    let (mut queue, mut seen, start) = (Queue::new(), Seen::default(), Instant::now());
+    let (mut queue, mut seen, start) = (Queue::default(), Seen::default(), Instant::now());
     let (mut link, mut free_at) = (VecDeque::new(), 0);
     for ms in 0..13_000u64 {
         let now = start + Duration::from_millis(ms);
@@ -33,8 +33,9 @@ fn run(period_ms: [u64; 2], write_ms: u64, round_trip_ms: u64) -> Seen {
             free_at = free_at.max(ms) + write_ms;
             link.push_back((free_at + round_trip_ms, ticket));
         });
-        queue.shed(now).into_iter().for_each(|(sender, _)| seen.refused[sender] += 1);
+        queue.shed(now).into_iter().for_each(|((sender, _), _)| seen.refused[sender] += 1);
     }
+    assert!(!queue.has_waiting() && queue.shed(start + Duration::from_secs(15)).is_empty());
     assert!(link.is_empty() && queue.senders.is_empty(), "all is over 3 s after the load");
     assert_eq!((queue.waiting_bytes, queue.in_flight_bytes), (0, 0));
     seen
@@ -56,7 +57,7 @@ fn a_long_round_trip_is_no_overload() {
 
 #[test]
 fn a_group_without_progress_leaves_the_window_to_others() {
-    let (mut queue, since) = (Queue::new(), Instant::now());
+    let (mut queue, since) = (Queue::default(), Instant::now());
     for group in [1, 1, 2] {
         queue.push(Write { sender: 1, group: GroupId(group), bytes: BYTES_MIN, since }, group);
     }
@@ -72,17 +73,17 @@ fn a_group_without_progress_leaves_the_window_to_others() {
 
 #[test]
 fn a_full_queue_refuses_the_last_write_of_the_heaviest_sender() {
-    let (mut queue, since) = (Queue::new(), Instant::now());
+    let (mut queue, since) = (Queue::default(), Instant::now());
     for (number, sender) in [1, 1, 1, 1, 2].into_iter().enumerate() {
         queue
             .push(Write { sender, group: GroupId(1), bytes: WAITING_BYTES_MAX / 4, since }, number);
     }
-    assert_eq!(queue.shed(since), [3]);
+    assert_eq!(queue.shed(since), [(3, FULL)]);
 }
 
 #[test]
 fn a_small_write_passes_the_large_ones_of_many_senders() {
-    let (mut queue, since, mut started) = (Queue::new(), Instant::now(), Vec::new());
+    let (mut queue, since, mut started) = (Queue::default(), Instant::now(), Vec::new());
     for sender in 0..100 {
         queue.push(Write { sender, group: GroupId(1), bytes: BYTES, since }, sender);
     }
@@ -95,7 +96,7 @@ fn a_small_write_passes_the_large_ones_of_many_senders() {
 
 #[test]
 fn a_held_group_leaves_the_window_at_once_and_gets_one_of_its_own() {
-    let (mut queue, since, mut started) = (Queue::new(), Instant::now(), Vec::new());
+    let (mut queue, since, mut started) = (Queue::default(), Instant::now(), Vec::new());
     for group in [1, 1, 2, 3] {
         queue.push(Write { sender: 1, group: GroupId(group), bytes: BYTES_MIN, since }, group);
     }
@@ -114,7 +115,7 @@ fn a_held_group_leaves_the_window_at_once_and_gets_one_of_its_own() {
 
 #[test]
 fn the_writes_of_a_held_group_keep_their_order_whatever_their_size() {
-    let (mut queue, since, mut started) = (Queue::new(), Instant::now(), Vec::new());
+    let (mut queue, since, mut started) = (Queue::default(), Instant::now(), Vec::new());
     queue.set_held(vec![GroupId(1)]);
     for (number, bytes) in [100, BYTES_MIN, 100].into_iter().enumerate() {
         queue.push(Write { sender: 1, group: GroupId(1), bytes, since }, number);

@@ -1,8 +1,10 @@
 //! How many bytes of writes may be in flight: as many as the store has lately answered within a
 //! fixed time. So the queues of the network and the disk hold about that much time, at any speed.
 
+use flotilla_raftstore::planted;
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The time that a write may spend behind others, once it is admitted.
 const QUEUE_TIME: Duration = Duration::from_millis(40);
@@ -19,8 +21,6 @@ const BYTES_PER_MS_MIN: usize = 640;
 const ROUND_TRIPS_KEPT: usize = 8;
 /// One stalled write must not allow a long queue.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
-/// Answers within this time share an entry.
-const RESOLUTION: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 struct Answers {
@@ -40,7 +40,7 @@ impl Answers {
     fn note(&mut self, bytes: usize, now: Instant) {
         self.bytes += bytes;
         match self.times.back_mut() {
-            Some((at, sum)) if now < *at + RESOLUTION => *sum += bytes,
+            Some((at, sum)) if now == *at => *sum += bytes,
             _ => self.times.push_back((now, bytes)),
         }
     }
@@ -62,6 +62,7 @@ impl Window {
         let [short, long] = &mut self.answers;
         let fast = long.bytes_within(FAST_QUEUE_TIME, now).saturating_sub(FAST_BYTES_MIN);
         let least = BYTES_MIN.max(span.as_millis() as usize * BYTES_PER_MS_MIN);
+        planted!("admission_ignores_fast", let fast = 0);
         short.bytes_within(span, now).max(fast).max(least)
     }
 
@@ -70,6 +71,7 @@ impl Window {
     }
 
     pub(super) fn note_round_trip(&mut self, time: Duration) {
+        planted!("admission_ignores_distance", return);
         self.round_trips.truncate(ROUND_TRIPS_KEPT - 1);
         self.round_trips.push_front(time.min(ROUND_TRIP_MAX));
     }

@@ -25,9 +25,8 @@ use crate::kv::backup::PAGE_BYTES;
 use attempt::{Attempt, Command, Reply, Step, Timeouts};
 use flotilla_client::pb::backup_server::{Backup, BackupServer};
 use flotilla_client::pb::{self, MomentRegions, MomentRequest, MomentResponse};
-use flotilla_server::budget::{Prepaid, off_thread};
+use flotilla_server::budget::Prepaid;
 use flotilla_server::folder::DataFolder;
-use flotilla_server::router::account;
 use last::LastBackup;
 use parking_lot::Mutex;
 use prometheus::core::Collector;
@@ -229,7 +228,7 @@ impl Backup for BackupService {
 
     async fn read(&self, request: Request<pb::BackupReadRequest>) -> Answer<pb::BackupPage> {
         self.core.check_cluster(request.metadata())?;
-        let account = account(request.extensions());
+        let account = self.core.meter(request.extensions()).account().clone();
         let mut charge = account.wait_for(PAGE_MEMORY_MAX).await?;
         let read = request.into_inner();
         let page = self.ask(read.moment, move |reply| Command::Read(read, reply)).await?;
@@ -253,7 +252,7 @@ impl Backup for BackupService {
     async fn report(&self, request: Request<pb::LastBackup>) -> Answer<pb::LastBackup> {
         self.core.check_cluster(request.metadata())?;
         let (last, report) = (Arc::clone(&self.last), audited(request));
-        let recorded = off_thread(move || last.record(report)).await?;
+        let recorded = self.core.budget().off_thread(move || last.record(report)).await?;
         recorded.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(self.last.get()))
     }

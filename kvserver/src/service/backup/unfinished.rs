@@ -5,7 +5,7 @@
 
 use crate::kv::command::keys;
 use crate::service::core::Core;
-use crate::service::refuse::error;
+use crate::service::request::error;
 use flotilla_client::backup::restore::{PREFIX, PROGRESS};
 use flotilla_client::pb::error::Kind;
 use flotilla_client::{KeyRange, auth, pb};

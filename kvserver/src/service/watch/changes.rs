@@ -4,7 +4,7 @@
 use super::TICK;
 use crate::kv::watch::StreamId;
 use crate::service::core::Core;
-use crate::service::refuse::error;
+use crate::service::request::error;
 use flotilla_client::limits::SUBSCRIBES_MAX;
 use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;

@@ -6,7 +6,7 @@ mod snapshot;
 
 use super::core::Core;
 use super::forward::Addressee;
-use super::refuse::error;
+use super::request::error;
 use crate::config::MESSAGE_BYTES_MAX;
 use crate::directory::Directory;
 use crate::kv::{Epoch, KvStateMachine};
@@ -16,8 +16,6 @@ use flotilla_client::{pb, settled_status, simulation};
 use flotilla_placement::reply::oneshot_reply;
 use flotilla_raftstore::{GroupId, ReadMode, Store};
 use flotilla_server::access::{Access, Caller, Grants, until_denied};
-use flotilla_server::budget::budget;
-use flotilla_server::router::account;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{Stream, StreamExt};
 use std::convert::Infallible;
@@ -49,7 +47,7 @@ impl WatchService {
     /// The service over a running store.
     #[must_use]
     pub fn new(store: Store, machine: Arc<KvStateMachine>, directory: Arc<Directory>) -> Self {
-        machine.watches().set_memory(budget().limit() / BUDGET_DIVISOR);
+        machine.watches().set_memory(machine.resources().budget.limit() / BUDGET_DIVISOR);
         WatchService {
             core: Core::new(store, machine, directory),
             slots: Arc::default(),
@@ -145,7 +143,7 @@ impl Watch for WatchService {
                 self.until_closed(until_denied(changes.into_inner().take_until(outdated), revoked))
             );
         }
-        let account = account(request.extensions());
+        let account = self.core.meter(request.extensions()).account().clone();
         let changes = changes::serve(self.core.clone(), caller, account, request.into_inner());
         Ok(self.until_closed(until_denied(changes, revoked)))
     }
@@ -168,7 +166,7 @@ impl Watch for WatchService {
             let pages = hop.watch().snapshot(hop.request(&caller, request.into_inner())).await?;
             return Ok(self.until_closed(until_denied(pages.into_inner(), revoked)));
         }
-        let account = account(request.extensions());
+        let account = self.core.meter(request.extensions()).account().clone();
         let pages =
             snapshot::serve(self.core.clone(), self.slots.clone(), account, request.into_inner());
         Ok(self.until_closed(until_denied(pages.map(Ok), revoked)))

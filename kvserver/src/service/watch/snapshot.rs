@@ -4,7 +4,7 @@
 use crate::kv::Epoch;
 use crate::kv::reader::{Reader, ScanPage, ScanRange};
 use crate::service::core::Core;
-use crate::service::refuse::error;
+use crate::service::request::error;
 use flotilla_client::limits::check_range;
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::{self, RangeSnapshotPage};
@@ -127,7 +127,8 @@ impl Snapshot {
             return self.send(page, false);
         }
         drop((page, slot));
-        let busy = || error(Kind::Busy, "the store sends as many large snapshots as it may");
+        let busy =
+            || self.core.busy("snapshots", "the store sends as many large snapshots as it may");
         let _pin = self.slots.pin(self.account.client()).ok_or_else(busy)?;
         let view = reader.pin(region).map_err(failed)?;
         loop {
@@ -158,7 +159,10 @@ impl Snapshot {
         if futures::executor::block_on(sent).unwrap_or(false) {
             return Ok(());
         }
-        Err(error(Kind::Busy, format!("the reader took no page for {STALL_TIMEOUT:?}")).into())
+        Err(self
+            .core
+            .busy("snapshots", format!("the reader took no page for {STALL_TIMEOUT:?}"))
+            .into())
     }
 }
 

@@ -15,15 +15,18 @@
 //!
 //! A charge takes no lock. Threads that charge at the same moment can each exceed a ceiling once.
 
+use super::metrics::Counters;
 use bytes::Bytes;
-use flotilla_client::settled_status;
+use flotilla_client::{settled_status, simulation};
 use parking_lot::Mutex;
+use prometheus::{PullingGauge, Registry};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -37,6 +40,11 @@ const SERVER_SHARE_MIN: usize = 17 << 20;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_MIN: Duration = Duration::from_millis(1);
 const RETRY_MAX: Duration = Duration::from_millis(100);
+/// Bounds the memory of work that is charged only when its result is known.
+const HEAVY_JOBS_MAX: usize = 4;
+
+/// Regions store the ids of accounts, so those of two nodes in one process must differ.
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Why a charge was rejected. The caller may try again later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,18 +61,14 @@ impl From<Busy> for Status {
     }
 }
 
-/// A limit of memory, shared by all accounts.
+/// A limit of memory, shared by all accounts of a node.
 #[derive(Debug)]
 pub struct Budget {
     limit: AtomicUsize,
     used: AtomicUsize,
-    /// Rejected charges.
-    pub(super) rejections: AtomicU64,
-    /// Callers that were cut off.
-    pub(super) stalled: AtomicU64,
-    next_id: AtomicU64,
+    pub(super) counters: Counters,
+    heavy_jobs: Arc<Semaphore>,
     clients: Mutex<BTreeMap<ClientName, Weak<Client>>>,
-    users: Mutex<BTreeMap<String, Account>>,
 }
 
 /// A host, and whether its calls are those between servers.
@@ -72,7 +76,7 @@ type ClientName = (IpAddr, bool);
 
 #[derive(Debug)]
 struct Client {
-    budget: &'static Budget,
+    budget: Arc<Budget>,
     id: u64,
     /// `None` for a user.
     name: Option<ClientName>,
@@ -94,20 +98,67 @@ impl Drop for Client {
 
 impl Budget {
     #[must_use]
-    pub const fn new(limit: usize) -> Budget {
-        Budget {
+    pub fn new(limit: usize) -> Arc<Budget> {
+        Arc::new(Budget {
             limit: AtomicUsize::new(limit),
             used: AtomicUsize::new(0),
-            rejections: AtomicU64::new(0),
-            stalled: AtomicU64::new(0),
-            next_id: AtomicU64::new(1),
-            clients: Mutex::new(BTreeMap::new()),
-            users: Mutex::new(BTreeMap::new()),
-        }
+            counters: Counters::new().expect("names of metrics are valid"),
+            heavy_jobs: Arc::new(Semaphore::new(HEAVY_JOBS_MAX)),
+            clients: Mutex::default(),
+        })
     }
 
-    pub(super) fn set_limit(&self, limit: usize) {
+    pub fn set_limit(&self, limit: usize) {
         self.limit.store(limit, Relaxed);
+    }
+
+    /// The gauges are read when they are scraped, so a charge does not pay for them.
+    pub fn register(self: &Arc<Self>, registry: &Registry) -> prometheus::Result<()> {
+        let gauge = |name: &str, help: &str, read: fn(&Budget) -> usize| {
+            let budget = Arc::clone(self);
+            let gauge = PullingGauge::new(name, help, Box::new(move || read(&budget) as f64))?;
+            registry.register(Box::new(gauge))
+        };
+        gauge("flotilla_server_memory_budget_bytes", "The memory budget", Budget::limit)?;
+        gauge("flotilla_server_memory_used_bytes", "The used part of the budget", Budget::used)?;
+        let Counters { busy, memory, quota, stalled } = &self.counters;
+        busy.with_label_values(&["memory_budget"]);
+        registry.register(Box::new(busy.clone()))?;
+        [memory, quota, stalled]
+            .into_iter()
+            .try_for_each(|it| registry.register(Box::new(it.clone())))
+    }
+
+    /// Counts a refusal by `limit`. `docs/reference/metrics.md` lists the names.
+    pub fn count_busy(&self, limit: &str) {
+        self.counters.busy.with_label_values(&[limit]).inc();
+    }
+
+    pub(crate) fn count_quota(&self, quota: &str) {
+        self.counters.quota.inc();
+        self.count_busy(&format!("quota.{quota}"));
+    }
+
+    #[cold]
+    pub(super) fn count_rejection(&self, busy: Busy) {
+        if busy == Busy::Quota {
+            return self.count_quota("bytes");
+        }
+        self.counters.memory.inc();
+        self.count_busy("memory_budget");
+    }
+
+    /// Runs `work` on a thread that may block, since a network thread may also run the Raft groups.
+    pub fn off_thread<T: Send + 'static, W: FnOnce() -> T + Send + 'static>(
+        &self,
+        work: W,
+    ) -> impl Future<Output = Result<T, Status>> + use<T, W> {
+        let turn = Arc::clone(&self.heavy_jobs).acquire_owned();
+        async {
+            let turn = turn.await;
+            let result = simulation::spawn_blocking(move || (work(), turn).0).await;
+            result.map_err(|error| Status::internal(format!("the work ended early: {error}")))
+        }
     }
 
     #[must_use]
@@ -129,29 +180,23 @@ impl Budget {
 
     /// A new account for a connection from `host`.
     #[must_use]
-    pub fn connection(&'static self, host: IpAddr) -> Account {
+    pub fn connection(self: &Arc<Self>, host: IpAddr) -> Account {
         self.account_of_host(host, false)
     }
 
     /// A new account for the calls between servers on a connection from `host`.
     #[must_use]
-    pub fn server(&'static self, host: IpAddr) -> Account {
+    pub fn server(self: &Arc<Self>, host: IpAddr) -> Account {
         self.account_of_host(host, true)
     }
 
-    /// The account that all connections of a verified user share.
+    /// A new account for all connections of a verified user.
     #[must_use]
-    pub fn user(&'static self, name: &str) -> Account {
-        let mut users = self.users.lock();
-        if let Some(account) = users.get(name) {
-            return account.clone();
-        }
-        let account = self.account(self.client(None));
-        users.insert(name.to_owned(), account.clone());
-        account
+    pub fn user(self: &Arc<Self>) -> Account {
+        self.account(self.client(None))
     }
 
-    fn account_of_host(&'static self, host: IpAddr, is_server: bool) -> Account {
+    fn account_of_host(self: &Arc<Self>, host: IpAddr, is_server: bool) -> Account {
         let host = match host.to_canonical() {
             // One machine can use any address of its /64 network.
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -165,13 +210,13 @@ impl Budget {
         self.account(client)
     }
 
-    fn client(&'static self, name: Option<ClientName>) -> Arc<Client> {
-        let id = self.next_id.fetch_add(1, Relaxed);
-        Arc::new(Client { budget: self, id, name, held: 0.into(), quota: 0.into() })
+    fn client(self: &Arc<Self>, name: Option<ClientName>) -> Arc<Client> {
+        let id = NEXT_ID.fetch_add(1, Relaxed);
+        Arc::new(Client { budget: Arc::clone(self), id, name, held: 0.into(), quota: 0.into() })
     }
 
     fn account(&self, client: Arc<Client>) -> Account {
-        let id = self.next_id.fetch_add(1, Relaxed);
+        let id = NEXT_ID.fetch_add(1, Relaxed);
         Account(Arc::new(AccountState { id, client, held: 0.into() }))
     }
 }
@@ -234,8 +279,8 @@ impl Account {
     }
 
     #[must_use]
-    pub fn budget(&self) -> &'static Budget {
-        self.0.client.budget
+    pub fn budget(&self) -> &Arc<Budget> {
+        &self.0.client.budget
     }
 
     /// Rejects charges while the client holds `bytes` or more. 0 removes the quota.
@@ -312,8 +357,7 @@ impl Charge {
         let checked = self.account.check(bytes);
         match checked {
             Ok(()) => self.set(self.bytes + bytes),
-            Err(Busy::Quota) => super::QUOTA_REJECTIONS.inc(),
-            Err(_) => _ = self.account.budget().rejections.fetch_add(1, Relaxed),
+            Err(busy) => self.account.budget().count_rejection(busy),
         }
         checked
     }

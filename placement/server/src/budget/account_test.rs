@@ -1,9 +1,11 @@
 use super::*;
+use crate::budget::{Load, Permit, Size};
+use crate::resources::Resources;
 
 const MIB: usize = 1 << 20;
 
-fn budget() -> &'static Budget {
-    Box::leak(Box::new(Budget::new(256 * MIB)))
+fn budget() -> Arc<Budget> {
+    Budget::new(256 * MIB)
 }
 
 fn host(number: u8) -> IpAddr {
@@ -35,7 +37,7 @@ fn many_connections_of_one_host_shut_nobody_out() {
     assert_eq!(budget.used(), 192 * MIB);
     assert!(budget.connection(host(1)).charge(GUARANTEED_BYTES).is_ok());
     assert_eq!(fill(&budget.connection(host(2))).bytes(), 8 * MIB);
-    assert_eq!(fill(&budget.user("billing")).bytes(), 8 * MIB);
+    assert_eq!(fill(&budget.user()).bytes(), 8 * MIB);
 }
 
 #[test]
@@ -61,13 +63,13 @@ fn the_addresses_of_one_machine_are_one_client() {
 
 #[test]
 fn a_quota_covers_all_connections_of_a_user() {
-    let budget = budget();
-    budget.user("billing").set_quota(MIB);
-    let first = budget.user("billing").charge(2 * MIB).unwrap();
-    assert_eq!(budget.user("billing").charge(1).unwrap_err(), Busy::Quota);
-    assert!(budget.user("other").charge(1).is_ok());
+    let node = Resources::default();
+    node.user("billing").set_quota(MIB);
+    let first = node.user("billing").charge(2 * MIB).unwrap();
+    assert_eq!(node.user("billing").charge(1).unwrap_err(), Busy::Quota);
+    assert!(node.user("other").charge(1).is_ok());
     drop(first);
-    assert!(budget.user("billing").charge(1).is_ok());
+    assert!(node.user("billing").charge(1).is_ok());
 }
 
 #[test]
@@ -90,4 +92,34 @@ async fn a_waiting_charge_is_granted_after_a_release() {
         drop(held);
     };
     assert_eq!(tokio::join!(account.wait_for(MIB), release).0.unwrap().bytes(), MIB);
+}
+
+#[test]
+fn two_nodes_share_no_limit_and_a_dropped_node_is_freed() {
+    let [first, second] = [Resources::default(), Resources::default()];
+    first.user("billing").set_quota(MIB);
+    let held = (fill(&first.user("billing")), fill(&first.budget.connection(host(1))));
+    assert_eq!(fill(&second.user("billing")).bytes(), 640 * MIB);
+    let refusals = |node: &Resources| {
+        ["quota.bytes", "memory_budget"]
+            .map(|it| node.budget.counters.busy.with_label_values(&[it]).get())
+    };
+    assert_eq!((refusals(&first), refusals(&second)), ([1, 1], [0, 1]));
+    let budget = Arc::downgrade(&first.budget);
+    drop((first, held));
+    assert_eq!(budget.strong_count(), 0);
+}
+
+#[test]
+fn a_permit_grows_whole_or_not_at_all_and_is_released_on_drop() {
+    let (account, load) = (budget().connection(host(1)), Arc::<Load>::default());
+    let held = || [load.permits(), load.bytes(), load.answers(), account.budget().used()];
+    let mut permit = Permit::new(&load, &account, 100);
+    permit.grow(Size { bytes: 10, memory: 100, answer: 0 }).unwrap();
+    assert_eq!(held(), [1, 10, 0, 0]);
+    permit.grow(Size { bytes: 20, memory: 100, answer: MIB }).unwrap();
+    assert_eq!(permit.grow(Size { bytes: 30, memory: 100, answer: 200 * MIB }), Err(Busy::Budget));
+    assert_eq!(held(), [1, 20, MIB, MIB]);
+    drop(permit);
+    assert_eq!(held(), [0; 4]);
 }

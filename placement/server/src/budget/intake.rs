@@ -200,7 +200,7 @@ impl Intake {
             let (retries, _) =
                 partial.waiting.get_or_insert_with(|| (Retries::default(), meter.pause()));
             if !method.is_streaming || retries.elapsed() >= MESSAGE_TIMEOUT {
-                meter.account().budget().rejections.fetch_add(1, Relaxed);
+                meter.account().budget().count_rejection(busy);
                 return Poll::Ready(Err(busy.into()));
             }
             let pause = retries.next_pause();
@@ -268,7 +268,7 @@ impl Intake {
             ready!(partial.poll_timer(CHECK_INTERVAL, context));
             let held = self.meter.link.unfinished.load(Relaxed);
             if partial.progress.has_stalled(partial.bytes.len(), MESSAGE_TIMEOUT, held, budget) {
-                budget.stalled.fetch_add(1, Relaxed);
+                budget.counters.stalled.inc();
                 return Poll::Ready(settled_status("the request was not complete in time"));
             }
         }

@@ -31,9 +31,9 @@ impl Call {
     }
 }
 
-fn connection() -> (Meter, &'static Budget) {
-    let budget = Box::leak(Box::new(Budget::new(256 * MIB)));
-    (Meter::new(&Link::new(budget, [192, 0, 2, 1].into()), None), budget)
+fn connection() -> (Meter, Arc<Budget>) {
+    let budget = Budget::new(256 * MIB);
+    (Meter::new(&Link::new(&budget, [192, 0, 2, 1].into()), None), budget)
 }
 
 fn message(bytes: usize) -> Bytes {
@@ -118,7 +118,7 @@ async fn a_stalled_message_has_a_deadline() {
     let mut call = Call::new(&meter, STREAM_PATH);
     call.send(&message(MIB)[..1_000]);
     assert!(call.next().now_or_never().is_none());
-    let _others = budget.user("other").charge(150 * MIB).unwrap();
+    let _others = budget.user().charge(150 * MIB).unwrap();
     assert!(call.next().await.unwrap_err().message().contains("not complete in time"));
-    assert_eq!(budget.stalled.load(Relaxed), 1);
+    assert_eq!(budget.counters.stalled.get(), 1);
 }

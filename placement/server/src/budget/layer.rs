@@ -13,18 +13,14 @@ use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 
 /// The task of a call, its headers, and the buffers of its codec.
 const CALL_BYTES: usize = 16 << 10;
-/// Work on more bytes than this belongs into [`off_thread`].
+/// Work on more bytes than this belongs into [`super::Budget::off_thread`].
 pub const HEAVY_BYTES: usize = 256 << 10;
-
-/// Bounds the memory of work that is charged only when its result is known.
-static HEAVY_JOBS: Semaphore = Semaphore::const_new(4);
 
 /// In the extensions of a response: the service's charge for its body. Such a body is never dropped.
 #[derive(Clone, Debug)]
@@ -37,19 +33,6 @@ impl Prepaid {
     pub fn new(charge: Charge) -> Prepaid {
         Prepaid { _charge: Arc::new(charge) }
     }
-}
-
-/// Runs `work` on a thread that may block, since a network thread may also run the Raft groups.
-pub async fn off_thread<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Status> {
-    // Simulations on other threads would compete for the permits.
-    if flotilla_client::simulation::is_active() {
-        return Ok(work());
-    }
-    let permit = HEAVY_JOBS.acquire().await;
-    let result = tokio::task::spawn_blocking(move || (work(), permit).0).await;
-    result.map_err(|error| Status::internal(format!("the work ended early: {error}")))
 }
 
 /// Passes `request` to `route`, unless the budget has no space for another call. A request that is
@@ -192,7 +175,7 @@ impl http_body::Body for Answers {
             frame.is_data() && self.call.bytes() > GUARANTEED_BYTES && account.budget().is_tight()
         };
         if must_end {
-            account.budget().rejections.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            account.budget().count_rejection(super::Busy::Budget);
             return Poll::Ready(Some(self.abort()));
         }
         self.blocked = Some(self.meter.block(CALL_BYTES));
@@ -226,7 +209,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     /// The response of a watch whose service sends frames of these `sizes`.
-    async fn watch(budget: &'static Budget, sizes: [usize; 3]) -> Body {
+    async fn watch(budget: &Arc<Budget>, sizes: [usize; 3]) -> Body {
         let meter = Meter::new(&Link::new(budget, [192, 0, 2, 1].into()), None);
         let request = Request::post("/flotilla.kv.v1.Watch/Changes").body(Body::empty()).unwrap();
         let frames = futures::stream::iter(sizes.map(|size| Ok::<_, Infallible>(vec![0u8; size])));
@@ -244,9 +227,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_without_memory_ends_its_call() {
-        static BUDGET: Budget = Budget::new(256 * MIB);
-        let mut body = watch(&BUDGET, [10, 20 * MIB, 10]).await;
-        let _others = BUDGET.user("other").charge(150 * MIB).unwrap();
+        let budget = Budget::new(256 * MIB);
+        let mut body = watch(&budget, [10, 20 * MIB, 10]).await;
+        let _others = budget.user().charge(150 * MIB).unwrap();
         assert_eq!(next(&mut body).await, Ok(10));
         assert_eq!(next(&mut body).await, Err(Code::Unavailable));
         assert!(body.is_end_stream());
@@ -254,13 +237,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_pays_for_its_buffer_and_ends_when_memory_is_short() {
-        static BUDGET: Budget = Budget::new(256 * MIB);
-        let mut body = watch(&BUDGET, [MIB, 10, 10]).await;
+        let budget = Budget::new(256 * MIB);
+        let mut body = watch(&budget, [MIB, 10, 10]).await;
         assert_eq!((next(&mut body).await, next(&mut body).await), (Ok(MIB), Ok(10)));
-        assert_eq!(BUDGET.used(), CALL_BYTES + MIB);
-        let others = BUDGET.user("other").charge(150 * MIB).unwrap();
+        assert_eq!(budget.used(), CALL_BYTES + MIB);
+        let others = budget.user().charge(150 * MIB).unwrap();
         assert_eq!(next(&mut body).await, Err(Code::Unavailable));
         drop((body, others));
-        assert_eq!(BUDGET.used(), 0);
+        assert_eq!(budget.used(), 0);
     }
 }

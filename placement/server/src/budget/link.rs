@@ -8,6 +8,7 @@
 //!   is [`Paused`], minus those that calls read.
 
 use super::account::{Account, Attached, Budget, Charge, GUARANTEED_BYTES};
+use super::permit::Load;
 use bytes::Bytes;
 use flotilla_base::http2::CONNECTION_WINDOW_BYTES;
 use futures::task::AtomicWaker;
@@ -37,6 +38,7 @@ pub struct Link {
     host: IpAddr,
     pub(super) account: Account,
     server_account: OnceLock<Account>,
+    unary_calls: Arc<Load>,
     unsent: AtomicUsize,
     /// Notified when `unsent` falls to its limit.
     sent: Notify,
@@ -59,13 +61,14 @@ pub struct Link {
 
 impl Link {
     #[must_use]
-    pub fn new(budget: &'static Budget, host: IpAddr) -> Arc<Link> {
+    pub fn new(budget: &Arc<Budget>, host: IpAddr) -> Arc<Link> {
         let account = budget.connection(host);
         Arc::new(Link {
             host,
             backlog: Mutex::new(account.empty()),
             account,
             server_account: OnceLock::new(),
+            unary_calls: Arc::default(),
             unsent: 0.into(),
             sent: Notify::new(),
             turns: Semaphore::new(TURNS),
@@ -138,13 +141,25 @@ pub struct Meter {
 }
 
 impl Default for Meter {
-    /// For a call without a connection.
+    /// For a call outside of any node.
     fn default() -> Meter {
-        Meter { link: Link::new(super::budget(), Ipv4Addr::UNSPECIFIED.into()), payer: None }
+        Meter::local(&Budget::new(1 << 30))
     }
 }
 
 impl Meter {
+    /// For a call without a connection.
+    #[must_use]
+    pub fn local(budget: &Arc<Budget>) -> Meter {
+        Meter { link: Link::new(budget, Ipv4Addr::UNSPECIFIED.into()), payer: None }
+    }
+
+    /// The load of the connection's unary calls.
+    #[must_use]
+    pub fn unary_calls(&self) -> &Arc<Load> {
+        &self.link.unary_calls
+    }
+
     /// For a call on `link`. The account of a verified `user` pays in place of the connection's.
     #[must_use]
     #[inline]

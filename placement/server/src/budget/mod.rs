@@ -1,7 +1,7 @@
-//! The memory that a process spends on its callers: requests, answers and subscriptions.
+//! The memory that a node spends on its callers: requests, answers and subscriptions.
 //!
 //! - `account` has the [`Budget`], the [`Account`] of each connection or user, and the rule that
-//!   decides on a [`Charge`].
+//!   decides on a [`Charge`]. A [`Permit`] is the charge of one KV request.
 //! - `size` chooses the default budget, and `metrics` reports its use.
 //! - `layer` applies the budget to every call of a port. `intake` charges a request message before
 //!   it arrives, and `items` estimates its decoded size before it is decoded.
@@ -14,6 +14,7 @@ mod items;
 mod layer;
 mod link;
 mod metrics;
+mod permit;
 mod size;
 mod socket;
 
@@ -21,17 +22,8 @@ pub use account::{Account, Budget, Busy, Charge, Retries};
 pub use intake::{Intake, Received};
 pub use items::{Method, add_descriptors};
 pub(crate) use layer::serve;
-pub use layer::{HEAVY_BYTES, Prepaid, off_thread};
+pub use layer::{HEAVY_BYTES, Prepaid};
 pub use link::{Blocked, Link, Meter, Paused};
-pub(crate) use metrics::QUOTA_REJECTIONS;
-pub use metrics::register_metrics;
-pub use size::{MIB, check_mib, configure, process_memory};
+pub use permit::{Load, Permit, Size};
+pub use size::{MIB, check_mib, limit_bytes, process_memory};
 pub(crate) use socket::guard;
-
-static BUDGET: Budget = Budget::new(1 << 30);
-
-/// The budget of this process. It is 1 GiB until [`configure`] is called.
-#[must_use]
-pub fn budget() -> &'static Budget {
-    &BUDGET
-}

@@ -28,14 +28,15 @@ pub fn process_memory() -> u64 {
     memory.unwrap_or(ASSUMED_MEMORY)
 }
 
-/// Sets the budget of this process to `mib`, or to the default.
-pub fn configure(mib: Option<u64>) {
+/// The limit for the setting `mib`, or the default.
+#[must_use]
+pub fn limit_bytes(mib: Option<u64>) -> usize {
     let memory_mib = process_memory() >> 20;
     let mib = mib.unwrap_or((memory_mib / DEFAULT_DIVISOR).clamp(*MIB.start(), *MIB.end()));
     if mib >= memory_mib {
         tracing::warn!(mib, memory_mib, "the memory budget exceeds the memory of this process");
     }
-    super::budget().set_limit(usize::try_from(mib << 20).unwrap_or(usize::MAX));
+    usize::try_from(mib << 20).unwrap_or(usize::MAX)
 }
 
 /// The machine's memory, or the lowest limit of this process's cgroup and its ancestors. `memory.high`

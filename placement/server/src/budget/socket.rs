@@ -66,7 +66,7 @@ impl Watched {
         if !progress.has_stalled(written, READ_TIMEOUT, waiting, budget) {
             return true;
         }
-        budget.stalled.fetch_add(1, Relaxed);
+        budget.counters.stalled.inc();
         link.is_cut_off.store(true, Release);
         link.waker.wake();
         false

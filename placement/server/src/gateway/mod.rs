@@ -185,12 +185,17 @@ impl Gateway {
         access::audit(&caller, &request.operation);
         let account = charge.account();
         let _answer = account.wait_for(request.operation.answer_bytes_max()).await?;
+        let busy = |limit: &str, max: usize, what: &str| {
+            account.budget().count_busy(limit);
+            let message = format!("this server has {max} {what}: try later, or another server");
+            Answer::error("busy", &message)
+        };
         let slot = if request.operation.waits() {
             let slot = self.waiting.take(account.client(), Duration::ZERO).await;
-            slot.ok_or_else(|| busy(WAITING_MAX, "watches and waits for locks"))?
+            slot.ok_or_else(|| busy("json_waits", WAITING_MAX, "watches and waits for locks"))?
         } else {
             let slot = self.calls.take(account.client(), ADMISSION_TIMEOUT).await;
-            slot.ok_or_else(|| busy(CALLS_MAX, "requests"))?
+            slot.ok_or_else(|| busy("json_requests", CALLS_MAX, "requests"))?
         };
         let client = self.client(&caller, request.timeout).await?;
         let client = client.with_consistency(request.consistency);
@@ -270,8 +275,4 @@ async fn read(body: Body, charge: &mut Charge) -> Result<Vec<u8>, Answer> {
         bytes.extend_from_slice(&chunk);
     }
     Ok(bytes)
-}
-
-fn busy(limit: usize, what: &str) -> Answer {
-    Answer::error("busy", &format!("this server has {limit} {what}: try later, or another server"))
 }

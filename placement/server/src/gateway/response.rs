@@ -16,6 +16,7 @@ use serde_json::Value;
 pub(crate) struct Answer {
     status: StatusCode,
     pub(super) line: Bytes,
+    is_over_quota: bool,
 }
 
 impl Answer {
@@ -29,7 +30,7 @@ impl Answer {
 
     /// Why the request counts as failed.
     pub(super) fn failure(&self) -> Option<Reason> {
-        failure(self.status).map(|reason| reason.or_quota(&String::from_utf8_lossy(&self.line)))
+        if self.is_over_quota { Some(Reason::Quota) } else { failure(self.status) }
     }
 
     pub(crate) fn with_status(self, status: StatusCode) -> Answer {
@@ -72,7 +73,7 @@ pub(super) fn failure(status: StatusCode) -> Option<Reason> {
 impl From<Value> for Answer {
     fn from(object: Value) -> Answer {
         let status = object["error"]["kind"].as_str().map_or(StatusCode::OK, status);
-        Answer { status, line: format!("{object}\n").into() }
+        Answer { status, line: format!("{object}\n").into(), is_over_quota: false }
     }
 }
 
@@ -99,7 +100,7 @@ impl From<Denial> for Answer {
 
 impl From<Busy> for Answer {
     fn from(busy: Busy) -> Answer {
-        Answer::error("busy", &busy.to_string())
+        Answer { is_over_quota: busy == Busy::Quota, ..Answer::error("busy", &busy.to_string()) }
     }
 }
 
@@ -128,7 +129,7 @@ impl From<WatchError> for Answer {
 
 impl IntoResponse for Answer {
     fn into_response(self) -> Response {
-        let Answer { status, line } = self;
+        let Answer { status, line, .. } = self;
         let length = line.len();
         let mut response = (status, Body::from(line)).into_response();
         let headers = response.headers_mut();

@@ -46,6 +46,8 @@ pub struct Trace {
     pub items: usize,
     /// The size of the request.
     pub bytes: usize,
+    /// A quota of the user has refused the request. The protocols have no error of their own for that.
+    pub is_over_quota: bool,
     key: [u8; KEY_BYTES],
     key_length: usize,
 }
@@ -53,8 +55,8 @@ pub struct Trace {
 impl Default for Trace {
     #[inline]
     fn default() -> Trace {
-        let key = [0; KEY_BYTES];
-        Trace { series: None, begun: None, region: 0, items: 1, bytes: 0, key, key_length: 0 }
+        let (series, begun, key, is_over_quota) = (None, None, [0; KEY_BYTES], false);
+        Trace { series, begun, region: 0, items: 1, bytes: 0, is_over_quota, key, key_length: 0 }
     }
 }
 
@@ -85,6 +87,7 @@ impl Trace {
     ) {
         let Some(series) = self.series else { return };
         let micros = self.begun.map(|begun| now.0.saturating_sub(begun.0));
+        let failure = failure.map(|it| if self.is_over_quota { Reason::Quota } else { it });
         series.record(micros, self.items, failure);
         if let Some(micros) = micros.filter(|micros| slow::is_slow(*micros)) {
             let (user, answer_bytes) = details();

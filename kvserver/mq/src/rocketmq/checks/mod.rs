@@ -122,7 +122,8 @@ impl BrokerChecks {
         let (address, settings) = (&broker.address, &self.context.settings);
         let ask = async {
             let _permit = self.connections.acquire().await;
-            let mut connection = Connection::open_broker(address, WAIT_MAX, settings, None).await?;
+            let opened = Connection::open_broker(address, WAIT_MAX, settings, None);
+            let mut connection = opened.await?.charged_to(&self.context);
             connection.call(Command::new(GET_BROKER_CONFIG)).await
         };
         let response = timeout_at(deadline, ask).await.map_err(|_| "no answer in time")?;
@@ -165,7 +166,8 @@ impl BrokerChecks {
             return Ok(true);
         }
         let _permit = self.connections.acquire().await;
-        let mut connection = Connection::open_with(address, WAIT_MAX, settings).await?;
+        let opened = Connection::open_with(address, WAIT_MAX, settings);
+        let mut connection = opened.await?.charged_to(&self.context);
         let metadata = connection.call(Command::new(GET_CONTROLLER_METADATA)).await?.ok()?;
         Ok(metadata.text_or_empty("group") == self.context.kv.cluster_id())
     }

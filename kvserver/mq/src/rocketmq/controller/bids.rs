@@ -174,7 +174,8 @@ impl Controller {
     /// The port of a hung process still accepts connections. A rejection of the request is a response.
     async fn responds(&self, address: &str) -> bool {
         let opened = Connection::open_with(address, REPLACEMENT_TIME, &self.context.settings);
-        let Ok(Ok(mut connection)) = timeout(DIAL_TIMEOUT, opened).await else { return false };
+        let Ok(Ok(connection)) = timeout(DIAL_TIMEOUT, opened).await else { return false };
+        let mut connection = connection.charged_to(&self.context);
         timeout(DIAL_TIMEOUT, connection.call(Command::new(GET_RUNTIME_INFO))).await.is_ok()
     }
 

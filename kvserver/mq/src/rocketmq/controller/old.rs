@@ -95,7 +95,8 @@ async fn read_through(
 
 /// Connects to the leader of the old controller that has a member at `address`.
 async fn leader(context: &Context, address: &str, limit: Duration) -> MqResult<Connection> {
-    let mut connection = Connection::open_with(address, limit, &context.settings).await?;
+    let mut connection =
+        Connection::open_with(address, limit, &context.settings).await?.charged_to(context);
     let metadata = connection.call(Command::new(wire::GET_METADATA)).await?.ok()?;
     if metadata.text_or_empty("group") == context.kv.cluster_id() {
         return Err(MqError::invalid(format!(
@@ -107,7 +108,9 @@ async fn leader(context: &Context, address: &str, limit: Duration) -> MqResult<C
     }
     match metadata.text_or_empty("controllerLeaderAddress") {
         "" => Err(MqError::unavailable(format!("{address} knows no leader"))),
-        leader => Connection::open_with(leader, limit, &context.settings).await,
+        leader => {
+            Ok(Connection::open_with(leader, limit, &context.settings).await?.charged_to(context))
+        }
     }
 }
 

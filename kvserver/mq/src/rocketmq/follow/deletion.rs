@@ -38,7 +38,7 @@ impl Follow {
         slaves.retain(|it| it.remoting && it.name == set.broker && it.id != 0);
         for pb::RegisteredBroker { address, .. } in slaves {
             let delete = async {
-                let mut slave = Broker::open(&address, &self.context.settings, None).await?;
+                let mut slave = Broker::open(&address, &self.context, None).await?;
                 slave.check_name(&set.cluster, &set.broker).await?;
                 let request = requests::config(kind, name, "", "")?;
                 let entry = journal::entry(&address, it, "it was deleted on the master");

@@ -46,7 +46,7 @@ impl Follow {
         }
         let epoch = self.epoch_of(set, address).await?;
         let promotion = self.promotion(set).await?;
-        let mut broker = Broker::open(address, &self.context.settings, None).await?;
+        let mut broker = Broker::open(address, &self.context, None).await?;
         broker.check_name(&set.cluster, &set.broker).await?;
         broker.charge_to(&self.account);
         let answer = runtime_info(&mut broker).await?;

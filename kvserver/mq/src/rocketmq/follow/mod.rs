@@ -59,7 +59,7 @@ use crate::rpc::Methods;
 use crate::{jobs, keys};
 use flotilla_client::LockGuard;
 use flotilla_client::mq::{MqError, MqResult, pb};
-use flotilla_server::budget::{Account, budget};
+use flotilla_server::budget::Account;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,7 +146,7 @@ impl Follow {
             consumed: Mutex::default(),
             order_turn: Default::default(),
             watch: Default::default(),
-            account: budget().connection(Ipv4Addr::UNSPECIFIED.into()),
+            account: context.budget().connection(Ipv4Addr::UNSPECIFIED.into()),
             metrics: Metrics::register(context),
             this: this.clone(),
         });

@@ -1,6 +1,6 @@
 //! Reads a running broker with the requests of `mqadmin`, which answer with nearly its files.
 
-use crate::Settings;
+use crate::context::Context;
 use crate::memory::DECODED_FACTOR;
 use crate::rocketmq::remoting::{Command, Connection, code};
 use flotilla_client::mq::{MqError, MqResult, pb};
@@ -68,10 +68,10 @@ pub struct Broker {
 /// Fails unless topics, groups and offsets have come whole.
 pub async fn read(
     pb::BrokerImport { address, cluster, broker: name, .. }: &pb::BrokerImport,
-    settings: &Settings,
+    context: &Context,
     credentials: Option<&pb::BrokerCredentials>,
 ) -> MqResult<Metadata> {
-    let mut broker = Broker::open(address, settings, credentials).await?;
+    let mut broker = Broker::open(address, context, credentials).await?;
     broker.check_name(cluster, name).await?;
     let (mut documents, mut notes) = (broker.topics().await?, Vec::new());
     documents.extend(broker.groups().await?);
@@ -109,10 +109,11 @@ fn file(name: &str, document: Document) -> Documents {
 impl Broker {
     pub async fn open(
         address: &str,
-        settings: &Settings,
+        context: &Context,
         credentials: Option<&pb::BrokerCredentials>,
     ) -> MqResult<Broker> {
-        let connection = Connection::open_broker(address, TIMEOUT, settings, credentials).await?;
+        let opened = Connection::open_broker(address, TIMEOUT, &context.settings, credentials);
+        let connection = opened.await?.charged_to(context);
         Ok(Broker { connection, bytes: 0, memory: None })
     }
 

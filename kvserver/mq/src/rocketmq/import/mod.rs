@@ -9,7 +9,6 @@
 pub(super) mod broker;
 mod periodic;
 
-use crate::Settings;
 use crate::catalog::Catalog;
 use crate::context::Context;
 use crate::offsets::Offsets;
@@ -95,7 +94,7 @@ impl Imports {
         // A task of its own, so that a caller who goes away leaves no broker half written.
         self.context.clone().spawn(async move {
             let _permit = permit;
-            let masters = match masters(&name_servers, &cluster, &self.context.settings).await {
+            let masters = match masters(&name_servers, &cluster, &self.context).await {
                 Ok(masters) => masters,
                 Err(error) => return drop(caller.send(Err(error)).await),
             };
@@ -148,7 +147,7 @@ impl Imports {
         }
         let (kv, cluster, broker) = (&self.context.kv, &report.cluster, &report.broker);
         let broker::Metadata { documents, ends, notes } =
-            broker::read(report, &self.context.settings, mode.credentials).await?;
+            broker::read(report, &self.context, mode.credentials).await?;
         let stored = Stored::read(kv, cluster, Some(broker)).await.map_err(not_stored)?;
         let (name, mut contents) = (broker.clone(), Folder::default().contents);
         contents.documents = documents;
@@ -184,10 +183,10 @@ impl Imports {
 async fn masters(
     name_servers: &[String],
     cluster: &str,
-    settings: &Settings,
+    context: &Context,
 ) -> MqResult<Vec<pb::BrokerImport>> {
     let mut masters = Vec::new();
-    for (broker, mut data) in broker_sets::read(name_servers, cluster, settings).await?.by_name {
+    for (broker, mut data) in broker_sets::read(name_servers, cluster, context).await?.by_name {
         let address = data.broker_addrs.remove(&0).unwrap_or_default();
         let cluster = data.cluster;
         masters.push(pb::BrokerImport { cluster, broker, address, ..Default::default() });

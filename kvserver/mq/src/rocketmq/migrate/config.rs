@@ -62,7 +62,7 @@ impl Migration {
                 if response.code == code::QUERY_NOT_FOUND {
                     continue;
                 }
-                let (Namespace { table }, charge) = decode(response)?;
+                let (Namespace { table }, charge) = decode(&self.service.context, response)?;
                 memory.push(charge);
                 for (key, value) in table {
                     if *items.entry(key.clone()).or_insert_with(|| value.clone()) != value {
@@ -94,7 +94,7 @@ impl Migration {
                 "the name server is a gate of this cluster: give the address of the old name server",
             ));
         }
-        let _memory = memory::for_decoding(&response.body)?;
+        let _memory = memory::for_decoding(self.service.context.budget(), &response.body)?;
         let text = String::from_utf8_lossy(&response.body);
         let old: BTreeMap<_, _> = text.lines().filter_map(|line| line.split_once('=')).collect();
         let changed = self.service.registry.read(|view| {

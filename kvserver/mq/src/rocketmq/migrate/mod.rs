@@ -87,7 +87,7 @@ impl Migrations {
             let run = async {
                 let pb::MigrateClusterRequest { name_servers, cluster, .. } = &request;
                 let (mut others, failures) =
-                    broker_sets::read_all(name_servers, cluster, &self.context.settings).await?;
+                    broker_sets::read_all(name_servers, cluster, &self.context).await?;
                 let old = others.remove(0);
                 let (service, caller) = (self, caller.clone());
                 let mut migration = Migration { service, request, old, others, caller };
@@ -136,9 +136,9 @@ impl Migration {
 }
 
 /// The body of a successful response, and the charge for its memory.
-fn decode<T: DeserializeOwned>(response: Command) -> MqResult<(T, Charge)> {
+fn decode<T: DeserializeOwned>(context: &Context, response: Command) -> MqResult<(T, Charge)> {
     let response = response.ok()?;
-    let charge = memory::for_decoding(&response.body)?;
+    let charge = memory::for_decoding(context.budget(), &response.body)?;
     Ok((response.json()?, charge))
 }
 

@@ -58,7 +58,7 @@ impl Migration {
         let listed = self.old.connection.call(Command::new(code::LIST_TOPICS)).await?;
         let _memory = match listed.ok() {
             Ok(response) => {
-                let (TopicList { topic_list }, memory) = decode(response)?;
+                let (TopicList { topic_list }, memory) = decode(&self.service.context, response)?;
                 topics.extend(topic_list);
                 Some(memory)
             }
@@ -145,7 +145,7 @@ impl Migration {
         if response.code == code::TOPIC_NOT_EXIST {
             return Ok(BTreeMap::new());
         }
-        let (route, _memory) = decode::<Route>(response)?;
+        let (route, _memory) = decode::<Route>(&self.service.context, response)?;
         let mappings = route.topic_queue_mapping_by_broker.unwrap_or_default();
         let sets = route.queue_datas.into_iter().map(|it| {
             let numbers = [it.read_queue_nums, it.write_queue_nums, it.perm, it.topic_sys_flag];

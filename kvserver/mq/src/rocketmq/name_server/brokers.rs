@@ -12,7 +12,6 @@ use crate::registry::{AGE_MAX, Change, off_thread};
 use crate::rocketmq::remoting::{self, Arrival, Command, Peer, code};
 use flotilla_client::backup::restore::JOBS_PAUSED;
 use flotilla_client::mq::{MqResult, pb};
-use flotilla_server::budget::budget;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::broadcast::Receiver;
@@ -56,7 +55,7 @@ impl NameServer {
             true => self.large_registrations.acquire().await.ok(),
             false => None,
         };
-        let mut memory = budget().connection(peer.address.ip()).empty();
+        let mut memory = self.context.budget().connection(peer.address.ip()).empty();
         let decode = move || Ok((registration::decode(&request, &mut memory)?, memory));
         let (mut registration, memory) = off_thread(decode).await?;
         let settings = self.registry.read(|view| {

@@ -253,16 +253,17 @@ mod tests {
     use flotilla_base::fuzz;
     use flotilla_client::mq::ErrorKind;
     use flotilla_server::budget::Budget;
+    use std::sync::Arc;
 
     const VERSION: &str = r#"{"counter":3,"stateVersion":2,"timestamp":1}"#;
     const MAPPING: &str = r#"{"bname":"a","currIdMap":{0:1},"topic":"t","totalQueues":2}"#;
 
     fn decode_body(body: &[u8]) -> MqResult<Registration> {
-        static AMPLE: Budget = Budget::new(1 << 30);
-        decode_within(body, &AMPLE)
+        let ample = Budget::new(1 << 30);
+        decode_within(body, &ample)
     }
 
-    fn decode_within(body: &[u8], budget: &'static Budget) -> MqResult<Registration> {
+    fn decode_within(body: &[u8], budget: &Arc<Budget>) -> MqResult<Registration> {
         let memory = &mut budget.connection([127, 0, 0, 1].into()).empty();
         let request = Command::new(103).with("clusterName", "c").with("brokerName", "a");
         decode(
@@ -317,10 +318,10 @@ mod tests {
 
     #[test]
     fn decompressed_and_decoded_bodies_are_charged_to_the_budget() {
-        static SMALL: Budget = Budget::new(16 << 20);
+        let small = Budget::new(16 << 20);
         for body in [deflate(io::repeat(0).take(12 << 20)), vec![b' '; 2 << 20]] {
-            assert_eq!(decode_within(&body, &SMALL).unwrap_err().kind, ErrorKind::Busy);
+            assert_eq!(decode_within(&body, &small).unwrap_err().kind, ErrorKind::Busy);
         }
-        assert!(decode_within(b"{}", &SMALL).is_ok());
+        assert!(decode_within(b"{}", &small).is_ok());
     }
 }

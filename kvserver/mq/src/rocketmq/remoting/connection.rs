@@ -3,9 +3,12 @@
 use super::command::{Command, ONEWAY_FLAG, RESPONSE_FLAG};
 use super::dial::{self, Socket};
 use super::frame::{BODY_BYTES_MAX, PREFIX_BYTES, Prefix};
+use crate::context::Context;
 use crate::{Settings, memory};
 use flotilla_client::mq::{MqError, MqResult, pb};
+use flotilla_server::budget::Budget;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 
@@ -19,6 +22,8 @@ pub struct Connection {
     timeout: Duration,
     opaque: i32,
     credentials: Option<pb::BrokerCredentials>,
+    /// That of the node which has opened it.
+    budget: Option<Arc<Budget>>,
 }
 
 /// One call on a connection of its own.
@@ -66,7 +71,7 @@ impl Connection {
     ) -> MqResult<Connection> {
         let socket = within(address, timeout, dial::connect(address, settings)).await?;
         let (socket, address) = (BufReader::new(socket), address.to_owned());
-        Ok(Connection { socket, address, timeout, opaque: 0, credentials: None })
+        Ok(Connection { socket, address, timeout, opaque: 0, credentials: None, budget: None })
     }
 
     /// The same for a broker. Every request is signed with `credentials`, or else with those of
@@ -82,6 +87,11 @@ impl Connection {
             None => settings.broker_credentials().map_err(MqError::unavailable)?,
         };
         Ok(Connection { credentials, ..Connection::open_with(address, timeout, settings).await? })
+    }
+
+    /// From now on large responses count against the memory budget of `context`.
+    pub(crate) fn charged_to(self, context: &Context) -> Connection {
+        Connection { budget: Some(Arc::clone(context.budget())), ..self }
     }
 
     /// The response, whatever its code. No other request may be under way.
@@ -114,7 +124,7 @@ impl Connection {
     pub async fn receive(&mut self) -> MqResult<Command> {
         let response = async {
             loop {
-                let command = Command::read(&mut self.socket).await?;
+                let command = Command::read_within(&mut self.socket, self.budget.as_ref()).await?;
                 if command.flag & RESPONSE_FLAG != 0 {
                     return Ok(command);
                 }
@@ -125,8 +135,15 @@ impl Connection {
 }
 
 impl Command {
-    /// Reads one frame, and nothing behind it. A large body counts against the memory budget.
+    /// Reads one frame, and nothing behind it.
     pub async fn read(socket: &mut (impl AsyncReadExt + Unpin)) -> io::Result<Command> {
+        Command::read_within(socket, None).await
+    }
+
+    async fn read_within(
+        socket: &mut (impl AsyncReadExt + Unpin),
+        budget: Option<&Arc<Budget>>,
+    ) -> io::Result<Command> {
         let damaged = |error: MqError| io::Error::other(error.message);
         let mut prefix = [0; PREFIX_BYTES];
         socket.read_exact(&mut prefix).await?;
@@ -134,8 +151,8 @@ impl Command {
         let prefix = prefix.ok_or_else(|| {
             io::Error::other(format!("it sends no RocketMQ frame of up to {BODY_BYTES_MAX} bytes"))
         })?;
-        let is_large = prefix.body_bytes >= CHARGED_BYTES_MIN;
-        let charge = is_large.then(|| memory::for_answer(prefix.body_bytes));
+        let budget = budget.filter(|_| prefix.body_bytes >= CHARGED_BYTES_MIN);
+        let charge = budget.map(|budget| memory::for_answer(budget, prefix.body_bytes));
         let charge = charge.transpose().map_err(damaged)?;
         let (mut header, mut body) = (vec![0; prefix.header_bytes], vec![0; prefix.body_bytes]);
         socket.read_exact(&mut header).await?;

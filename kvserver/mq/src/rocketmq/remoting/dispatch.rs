@@ -8,9 +8,10 @@ use super::measure;
 use crate::context::Context;
 use crate::memory;
 use flotilla_client::mq::{ErrorKind, MqError, MqResult};
-use flotilla_server::budget::{Account, Charge};
+use flotilla_server::budget::{Account, Busy, Charge};
 use flotilla_server::drain::Drain;
 use flotilla_server::peer::Peer as Identity;
+use flotilla_server::resources::Resources;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
@@ -74,6 +75,7 @@ pub struct Dispatcher {
     pub guard: Option<Box<dyn Guard>>,
     pub clock: Arc<ArrivalClock>,
     pub drain: Drain,
+    pub resources: Arc<Resources>,
     requests: IntCounter,
     refusals: IntCounter,
     /// Since when how many lines were logged.
@@ -90,6 +92,7 @@ impl Dispatcher {
         Dispatcher {
             handlers,
             guard: None,
+            resources: Arc::clone(&context.resources),
             drain: context.drain.clone(),
             clock: Arc::new(ArrivalClock::new(Instant::now())),
             requests: context
@@ -115,6 +118,7 @@ impl Dispatcher {
         }
         self.requests.inc();
         let mut timer = measure::begin(&request.command, &identity);
+        timer.trace.is_over_quota = request.memory.is_err() && account.check(0) == Err(Busy::Quota);
         let handled = self.handle(peer, &identity, request, &arrival).await;
         measure::end(&mut timer, &handled);
         let response = handled.unwrap_or_else(|error| self.refuse(peer, Some(code), error));

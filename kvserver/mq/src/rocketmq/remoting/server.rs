@@ -6,7 +6,6 @@ use super::incoming::{FRAME_TIMEOUT, Incoming, LINGER_TIMEOUT};
 use super::transport::{Admission, Opened, Transport, Writer};
 use crate::context::Context;
 use flotilla_client::mq::{MqError, MqResult};
-use flotilla_server::budget::budget;
 use flotilla_server::peer::Certified;
 use flotilla_server::process::descriptors;
 use futures::{FutureExt, TryStreamExt, stream};
@@ -94,7 +93,8 @@ async fn accept(
             Ok((socket, peer)) => {
                 let busy =
                     MqError::busy(format!("this server has {limit} connections: use another"));
-                let account = budget().connection(peer.address.ip());
+                let account = dispatcher.resources.budget.connection(peer.address.ip());
+                account.budget().count_busy("rocketmq_connections");
                 let response =
                     dispatcher.respond(peer, &account, 0, dispatcher.refuse(peer, None, busy));
                 let _ = socket.into_std().and_then(|mut socket| socket.write_all(&response.frame));
@@ -147,8 +147,8 @@ async fn exchange(
 ) -> io::Result<()> {
     let (_accepted, mut stopping) = (dispatcher.drain.accept(), pin!(dispatcher.drain.begun()));
     let account = &match &admission.identity.certified {
-        Some(Certified::User(name)) => budget().user(name),
-        _ => budget().connection(peer.address.ip()),
+        Some(Certified::User(name)) => dispatcher.resources.user(name),
+        _ => dispatcher.resources.budget.connection(peer.address.ip()),
     };
     // The stream keeps a half-read frame while responses are sent.
     let mut requests = pin!(stream::try_unfold(incoming, |incoming| async move {

@@ -10,6 +10,7 @@ use flotilla_mq::oxia::queue::{Queue, Stream};
 use flotilla_mq::oxia::read::{Scan, answer_some};
 use flotilla_mq::oxia::{change_log, operation, parts, read, round, session};
 use flotilla_mq::transact::Transact;
+use flotilla_server::budget::Budget;
 use futures::FutureExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -172,7 +173,9 @@ impl Model {
                 let request =
                     pb::RangeRequest { start, end, secondary_index_name, ..Default::default() };
                 let mut scan = Scan::new(&layout(), &request);
-                let pages = std::iter::from_fn(|| at_once(scan.records(store, &layout())));
+                let pages = std::iter::from_fn(|| {
+                    at_once(scan.records(store, &Budget::new(1 << 30), &layout()))
+                });
                 assert_eq!(pages.flatten().collect::<Vec<_>>(), wanted, "{request:?}");
             }
             let asked = key(rng);
@@ -199,7 +202,17 @@ impl Model {
                     comparison_type: comparison.into(),
                     secondary_index_name: index.clone(),
                 }];
-                assert_eq!(at_once(answer_some(store, &layout(), &gets)), [wanted], "{gets:?}");
+                assert_eq!(
+                    at_once(answer_some(
+                        store,
+                        &Budget::new(1 << 30),
+                        &layout(),
+                        &gets,
+                        &Default::default()
+                    )),
+                    [wanted],
+                    "{gets:?}"
+                );
             }
         }
     }
@@ -410,5 +423,8 @@ fn the_oxia_gate_sweeps_only_unfinished_uploads_and_reads_only_whole_values() {
     at_once(sweeper.sweep(&store, &layout));
     assert!(at_once(commit(&store, &layout, &[&late], 3)).rejected.is_some());
     assert_eq!((stored_bytes(&store, "p") >> 10, stored_bytes(&store, "u")), (1_024, 0));
-    assert!(at_once(parts::load(&store, &layout, "", replaced)).unwrap().value == value(2));
+    assert!(
+        at_once(parts::load(&store, &Budget::new(1 << 30), &layout, "", replaced)).unwrap().value
+            == value(2)
+    );
 }
