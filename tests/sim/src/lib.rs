@@ -1,5 +1,6 @@
 //! The simulator of Flotilla and the planted bugs.
 
+pub mod admission;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 pub mod recovery;

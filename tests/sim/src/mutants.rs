@@ -40,6 +40,10 @@ const fn recovery(name: &'static str, mistake: &'static str) -> Mutant {
     mutant_in(crate::recovery::NAME, name, mistake, 2_000)
 }
 
+const fn admission(name: &'static str, mistake: &'static str) -> Mutant {
+    mutant_in(crate::admission::NAME, name, mistake, 70)
+}
+
 /// All of them.
 pub const MUTANTS: &[Mutant] = &[
     mutant("ack_before_sync", "own entries count as persisted while the write is under way", 20),
@@ -638,6 +642,22 @@ pub const MUTANTS: &[Mutant] = &[
     mutant_in("oxia", "oxia_fence_only_before_read", "a client leaves during a round's read", 100),
     mutant_in("oxia", "oxia_creation_unguarded", "a late round brings a deleted key back", 100),
     mutant_in("oxia", "oxia_gap_unreported", "a slow stream skips trimmed notifications", 100),
+    admission("admission_without_window", "every write is admitted at once"),
+    admission("admission_first_come", "a light sender waits behind the heavy ones"),
+    admission("admission_queues_tiny", "a single small put waits for a turn"),
+    admission("admission_ignores_crowd", "many light senders pass together"),
+    admission("admission_reorders", "a small write passes its sender's earlier one"),
+    admission("admission_prefers_new", "a new heavy sender shuts the earlier ones out"),
+    admission("admission_place_stands", "small writes pass a large one for ever"),
+    admission("admission_forgets_refused", "a refused sender begins at the end again"),
+    admission("admission_charges_refused", "a refused write counts as served"),
+    admission("admission_without_deadline", "a write waits for ever"),
+    admission("admission_without_byte_limit", "any number of bytes may wait"),
+    admission("admission_ignores_overdue", "a stuck group keeps the window"),
+    admission("admission_ignores_held", "a held group stays in the shared window"),
+    admission("admission_ignores_distance", "a long round trip counts as a queue"),
+    admission("admission_ignores_fast", "a pause of a fast disk closes the window"),
+    mutant_in("overload", "permit_outlives_stream", "a closed stream keeps its permits", 30),
     mutant_in("twins", "repair_does_nothing", "a master gets nothing back", 2_000),
     mutant_in("twins", "repair_name_is_identity", "a namesake counts as the same store", 2_000),
     mutant_in("twins", "repair_does_not_cap", "an offset skips new messages", 2_000),
@@ -728,6 +748,14 @@ mod tests {
     #[test]
     fn every_planted_bug_of_recover_cluster_is_found() {
         for mutant in MUTANTS.iter().filter(|it| it.scenario == Some(crate::recovery::NAME)) {
+            assert!(search(*mutant).found.is_some(), "{} was not found", mutant.name);
+        }
+    }
+
+    #[test]
+    fn every_planted_bug_of_admission_is_found() {
+        let scenarios = [Some(crate::admission::NAME), Some("overload")];
+        for mutant in MUTANTS.iter().filter(|it| scenarios.contains(&it.scenario)) {
             assert!(search(*mutant).found.is_some(), "{} was not found", mutant.name);
         }
     }

@@ -10,6 +10,7 @@
 pub(super) mod backups;
 pub(super) mod comparisons;
 pub(super) mod locks;
+pub(super) mod overload;
 mod process;
 mod services;
 mod wires;

@@ -500,6 +500,14 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     #[cfg(feature = "mutants")]
     Scenario {
+        name: "overload",
+        about: "real clients send more than admission lets pass: no put fails, and no permit remains",
+        plan: merges::short_log_plan,
+        script: super::real::overload::run,
+        heals: true,
+    },
+    #[cfg(feature = "mutants")]
+    Scenario {
         name: "backups",
         about: "backups beside writes, under the faults of `regions`: each is the state of one moment",
         plan: api::mix_plan,
@@ -585,8 +593,13 @@ pub const SCENARIOS: &[Scenario] = &[
 pub fn names() -> impl Iterator<Item = (&'static str, &'static str)> {
     let twins = (crate::twins::NAME, crate::twins::ABOUT);
     let recovery = (crate::recovery::NAME, crate::recovery::ABOUT);
+    let admission = (crate::admission::NAME, crate::admission::ABOUT);
     let services = [(mq::NAME, mq::ABOUT), (mq::OXIA_NAME, mq::OXIA_ABOUT), twins, recovery];
-    SCENARIOS.iter().map(|scenario| (scenario.name, scenario.about)).chain(services)
+    SCENARIOS
+        .iter()
+        .map(|scenario| (scenario.name, scenario.about))
+        .chain(services)
+        .chain([admission])
 }
 
 /// Runs a seed of the scenario with this name, or without one the seed's own mix.
@@ -601,6 +614,7 @@ pub fn run_named(name: Option<&str>, seed: u64, verbose: bool) -> Report {
         Some(mq::OXIA_NAME) => mq::run_oxia(seed, verbose),
         Some(crate::twins::NAME) => models::run_twins(seed, verbose),
         Some(crate::recovery::NAME) => models::run_recovery(seed, verbose),
+        Some(crate::admission::NAME) => models::run_admission(seed, verbose),
         Some(name) => {
             let scenario = SCENARIOS.iter().find(|scenario| scenario.name == name);
             scenario.expect("a scenario has that name").run(seed, verbose)

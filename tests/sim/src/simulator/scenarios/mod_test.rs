@@ -311,6 +311,12 @@ fn a_holder_that_is_cut_off_trusts_no_lost_lock() {
 
 #[cfg(feature = "mutants")]
 #[test]
+fn an_overload_fails_no_put_and_leaves_no_permit() {
+    repeats_in("overload", 2);
+}
+
+#[cfg(feature = "mutants")]
+#[test]
 fn a_backup_is_the_state_of_one_moment() {
     repeats_in("backups", 4);
     holds_in("backup-barrier", 2);

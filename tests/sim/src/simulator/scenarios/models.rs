@@ -1,4 +1,4 @@
-//! Reports a seed of [`crate::twins`] or [`crate::recovery`] like one of any other scenario.
+//! Reports a seed of [`crate::twins`], [`crate::admission`] or [`crate::recovery`] like one of any other scenario.
 
 use crate::simulator::counts::Counts;
 use crate::simulator::run::{Report, panic_text};
@@ -18,6 +18,13 @@ pub(super) fn run_recovery(seed: u64, verbose: bool) -> Report {
         let (run, mut counts) = (recovery::Run::new(seed), Counts::default());
         run.counted.iter().for_each(|what| counts.add(what));
         (run.lines, counts, run.violation)
+    })
+}
+
+pub(super) fn run_admission(seed: u64, verbose: bool) -> Report {
+    report(seed, verbose, || {
+        let figures = crate::admission::run(seed);
+        (Vec::from_iter(figures.clone()), Counts::default(), figures.err())
     })
 }
 
