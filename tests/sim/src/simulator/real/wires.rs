@@ -73,6 +73,7 @@ impl Wires {
         for id in self.ends_of(owner) {
             let (Some(end), mut bytes) = (self.ends.get_mut(&id), Vec::new()) else { continue };
             let is_closed = end.stream.read_to_end(&mut bytes).now_or_never().is_some();
+            drop_repeated_resets(&mut bytes);
             let is_cut = match (owner, end.peer) {
                 (Owner::Store(from), Some((Owner::Store(to), _))) => {
                     world.net.is_cut(from as u64 + 1, to as u64 + 1)
@@ -152,5 +153,22 @@ impl Wires {
     fn number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
+    }
+}
+
+/// `h2` ignores the late frames of a stream that it has reset, but only for a second of real time. Then it
+/// resets the stream again. That tells the peer nothing new, and would make a run depend on its speed.
+fn drop_repeated_resets(frames: &mut Vec<u8>) {
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    const HEADER_BYTES: usize = 9;
+    const RST_STREAM: u8 = 3;
+    const STREAM_CLOSED: u8 = 5;
+    let mut at = if frames.starts_with(PREFACE) { PREFACE.len() } else { 0 };
+    while let Some(&[high, middle, low, kind, ..]) = frames.get(at..) {
+        let end = at + HEADER_BYTES + u32::from_be_bytes([0, high, middle, low]) as usize;
+        match frames.get(at + HEADER_BYTES..end) {
+            Some([0, 0, 0, STREAM_CLOSED]) if kind == RST_STREAM => drop(frames.drain(at..end)),
+            _ => at = end,
+        }
     }
 }
