@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use flotilla_mq::host::Host;
 use flotilla_mq::registry::RoutesStatus;
+use flotilla_raftstore::health::LastMove;
 use flotilla_raftstore::log::LogEngine;
 use flotilla_raftstore::status::QueueStatus;
 use flotilla_raftstore::transport::grpc::{GrpcTransport, PeerStatus};
@@ -94,6 +95,8 @@ struct GroupsStatus {
     replicas: usize,
     regions: Vec<RegionStatus>,
     queues: QueueStatus,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_health_move: Option<LastMove>,
     /// Why snapshots cannot be written, if so.
     snapshot_failure: Option<String>,
     peers: Vec<PeerStatus>,
@@ -183,6 +186,7 @@ impl StatusSource {
             replicas: regions.len(),
             regions,
             queues: self.store.queues(),
+            last_health_move: self.store.last_health_move(),
             snapshot_failure: self.snapshots.failure(),
             peers,
             removed_stores,

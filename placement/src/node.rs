@@ -207,7 +207,7 @@ impl Node {
             create_group(&store, &identity, &on_fatal);
         }
 
-        let watched = (store.clone(), Arc::clone(&transport));
+        let watched = Arc::clone(&transport);
         let replicated = ReplicatedMap::new(store, machine, GROUP);
         let peers = Peers::new(open::greeting(settings, &folder), transport);
         let shared =
@@ -226,9 +226,7 @@ impl Node {
             tokio::spawn(reachability::watch(Arc::clone(&shared))),
             tokio::spawn(Arc::clone(&shared).maintain_members()),
             tokio::spawn(Arc::clone(&shared).run_schedulers()),
-            tokio::spawn(async move {
-                match crate::packet_loss::watch(&watched.0, &watched.1).await {}
-            }),
+            tokio::spawn(async move { match crate::packet_loss::watch(&watched, || ()).await {} }),
         ];
         let own = Arc::clone(&shared);
         let greetings = tokio::spawn(async move {

@@ -4,6 +4,7 @@ use crate::config::Bootstrap;
 use crate::regions::REGIONS_MAX;
 use crate::service::MemberState;
 use flotilla_client::pb;
+use flotilla_raftstore::health::LastMove;
 use flotilla_raftstore::{LogPosition, QueueStatus, ReplicaStatus};
 use serde::Serialize;
 
@@ -30,6 +31,9 @@ struct Page {
     transfers_under_way: usize,
     raft: Vec<ReplicaStatus>,
     queues: QueueStatus,
+    /// Of this member, or of a store that it has found sick.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_health_move: Option<LastMove>,
     map_checksum: MapChecksum,
 }
 
@@ -111,6 +115,8 @@ pub(crate) fn json(shared: &MemberState) -> String {
     let may_found = shared.bootstrap == Bootstrap::Auto
         && (own.seeds.is_empty() || own.seeds.contains(&own.address));
     let (LogPosition { index, term }, crc32c) = replicated.checksum();
+    let sick = shared.with_driver(|driver, _, now| driver.observed.last_health_move(now));
+    let moves = sick.into_iter().chain(replicated.store().last_health_move());
     let page = Page {
         cluster: shared.cluster.to_string(),
         member: shared.member,
@@ -129,6 +135,7 @@ pub(crate) fn json(shared: &MemberState) -> String {
         transfers_under_way,
         raft: replicated.store().describe(),
         queues: replicated.store().queues(),
+        last_health_move: moves.min_by_key(|it| it.age_s),
         map_checksum: MapChecksum { version: env!("CARGO_PKG_VERSION"), index, term, crc32c },
     };
     serde_json::to_string(&page).expect("the status page has a JSON form") + "\n"

@@ -1,8 +1,8 @@
 //! Former names of public items, for programs that still use them.
 
 use crate::apply::StateMachine;
-use crate::disk::slow::SlowDiskDetector;
 use crate::error::{LogError, StartError};
+use crate::health::slow_disk::SlowDiskDetector;
 use crate::log::LogStore;
 use crate::members::{GroupDesc, RecoverRequest, ReplicaRole};
 use crate::recovery::RecoveredGroup;

@@ -1,6 +1,7 @@
 //! The effects of one round: everything that leaves a shard. The core fills in a [`Round`], and the
 //! runtime carries it out.
 
+use crate::health::Reason;
 use crate::log::GroupWrite;
 use crate::message::{ApplyTask, FetchTask, LogTask, SnapshotTask};
 use crate::status::GroupView;
@@ -28,6 +29,9 @@ pub struct Round {
     pub views: Vec<GroupView>,
     /// Replicas that were removed here.
     pub gone: Vec<(GroupId, ReplicaId)>,
+    /// Leaders that have begun to give way for health.
+    #[doc(hidden)]
+    pub moves: Vec<(GroupId, Reason)>,
     /// How reads were served.
     pub reads: ReadCounts,
     /// Events and durations, for metrics.

@@ -170,6 +170,8 @@ pub mod config;
 pub mod disk;
 pub mod error;
 pub mod feature;
+#[doc(hidden)]
+pub mod health;
 pub mod members;
 pub mod page_cache;
 mod prefetch;
@@ -209,8 +211,6 @@ pub use compat::{
 };
 pub use completion::{Answer, Completion, OnceCompletion, Outcome, Outcomes, Pending, Reply};
 pub use config::Config;
-pub use disk::slow::SlowDiskDetector;
-pub use disk::stall::{StallDetector, Vitals};
 pub use disk::{DiskBudget, DiskGauge, Shortage};
 pub use effects::{Event, ReadCounts, Round, RoundStats};
 pub use error::{Error, Fatal, LogError, ReadLogError, StartError, TransferRefusal};
@@ -219,6 +219,8 @@ pub use feature::{FEATURE_LEVEL, FeatureGate};
 pub use flotilla_base::{durable, mutant};
 #[doc(hidden)]
 pub use flotilla_base::{fuzz, planted, varint, wake_queue};
+pub use health::slow_disk::SlowDiskDetector;
+pub use health::{StallDetector, Vitals};
 pub use log::reader;
 pub use log::writer::{LogDone, LogWriter};
 pub use log::{GroupLog, GroupWrite, Install, LogStore};

@@ -75,6 +75,7 @@ pub struct Status {
     #[serde(rename = "peers")]
     pub links: Vec<Link>,
     pub queues: Queues,
+    pub last_health_move: Option<LastMove>,
     pub snapshot_failure: Option<String>,
     pub tls: Option<Tls>,
     /// Present if the store is a RocketMQ gate.
@@ -132,6 +133,13 @@ pub struct Link {
     pub store: u64,
     pub address: Option<String>,
     pub connected: bool,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct LastMove {
+    pub age_s: u64,
+    pub evidence: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

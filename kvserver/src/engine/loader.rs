@@ -57,6 +57,8 @@ struct Shared {
     wake: Condvar,
     /// Grows with each miss that is done, and with each record of a scan.
     progress: AtomicU64,
+    /// The misses that are queued or being read.
+    unfinished: AtomicUsize,
     /// All pools share these metrics.
     loaded: IntCounter,
     pending: IntGauge,
@@ -104,8 +106,17 @@ impl Loader {
         let _ = engine.metrics().register(Box::new(pending.clone()));
         let pools = [APPLY_THREADS_MAX, READ_THREADS_MAX].map(|threads_max| {
             let (engine, loaded, pending) = (Arc::clone(&engine), loaded.clone(), pending.clone());
-            let (state, wake, progress) = Default::default();
-            Arc::new(Shared { engine, threads_max, state, wake, progress, loaded, pending })
+            let (state, wake, progress, unfinished) = Default::default();
+            Arc::new(Shared {
+                engine,
+                threads_max,
+                state,
+                wake,
+                progress,
+                unfinished,
+                loaded,
+                pending,
+            })
         });
         Loader { pools }
     }
@@ -142,7 +153,7 @@ impl Loader {
     /// While loads are pending: a number that changes unless the disk hangs.
     pub(crate) fn progress(&self) -> Option<u64> {
         let progress = self.pools.iter().map(|pool| pool.progress.load(Relaxed));
-        (self.pools[0].pending.get() > 0).then(|| progress.sum())
+        self.pools.iter().any(|pool| pool.unfinished.load(Relaxed) > 0).then(|| progress.sum())
     }
 }
 
@@ -206,6 +217,7 @@ impl Shared {
         self.wake_one(&mut state);
         if !state.threads.is_empty() {
             state.push(load);
+            self.unfinished.fetch_add(count, Relaxed);
             self.pending.add(count as i64);
         }
     }
@@ -236,6 +248,7 @@ impl Shared {
             MutexGuard::unlocked(&mut state, move || {
                 self.read(&load, at);
                 self.progress.fetch_add(1, Relaxed);
+                self.unfinished.fetch_sub(1, Relaxed);
                 self.pending.dec();
                 drop(load);
             });

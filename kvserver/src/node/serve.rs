@@ -12,8 +12,6 @@ use crate::service::{expire_sessions, raise_restored};
 use flotilla_mq::stored_jobs;
 use flotilla_placement::client::PlacementClient;
 use flotilla_placement::packet_loss;
-use flotilla_raftstore::Store;
-use flotilla_server::connections::Connections;
 use flotilla_server::health::{Health, Phase};
 use flotilla_server::router::ServerRouter;
 use flotilla_server::{caught_up, describe, planned_stop};
@@ -25,8 +23,6 @@ use tokio::sync::oneshot;
 
 /// Time to transfer leaderships before a stop: two attempts for a group, and some more.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often the store checks whether clients are rejected.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A stop that takes longer is cut short: everything acknowledged is on disk.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -90,10 +86,11 @@ impl RunningStore {
         let level = folder.starts().level();
         let age = server.witness.backup_age();
         let raises = raise_restored(&self.store, &self.machine, &self.directory, level, age);
+        let report_connections =
+            || self.store.set_connections_full(server.connections.is_rejecting());
         let result = tokio::select! {
             error = witness.run(observe) => Err(error.into()),
-            never = evict_while_rejecting(&self.store, &server.connections) => match never {},
-            never = packet_loss::watch(&self.store, &self.transport) => match never {},
+            never = packet_loss::watch(&self.transport, report_connections) => match never {},
             never = expire_sessions(&self.store, &self.machine, &self.directory) => match never {},
             never = self.suspend_on(suspension, &server.health, &server.router) => match never {},
             never = raises => match never {},
@@ -183,14 +180,6 @@ impl RunningStore {
             tokio::task::spawn_blocking(move || store.evict_leaders(HAND_OVER_TIMEOUT)).await;
         let left = handed.expect("handing over does not panic");
         tracing::info!(before, left, "leaderships handed over");
-    }
-}
-
-/// Has the store give its leaderships away while clients are rejected for want of connections.
-async fn evict_while_rejecting(store: &Store, connections: &Connections) -> Infallible {
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        store.set_connections_full(connections.is_rejecting());
     }
 }
 

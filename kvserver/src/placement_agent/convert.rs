@@ -36,7 +36,9 @@ pub fn region_to_pb(meta: &RegionMeta) -> pb::Region {
     }
 }
 
-pub(super) fn vitals_to_pb(vitals: flotilla_raftstore::Vitals) -> pb::Vitals {
+/// The vitals as a heartbeat carries them.
+#[must_use]
+pub fn vitals_to_pb(vitals: flotilla_raftstore::Vitals) -> pb::Vitals {
     pb::Vitals {
         ticks: vitals.ticks,
         tick_delay_ns: vitals.tick_delay.0,

@@ -3,7 +3,8 @@
 //! 1. Heartbeats carry a store's totals. About once a second their growth gives a *sample*, which
 //!    has a time for each [`Symptom`].
 //! 2. A time is a *strike* if it is above the symptom's floor, and five times the median of the
-//!    other stores. So no store gets strikes while most are slow.
+//!    other stores. So no store gets strikes while most are slow. One store is always the first to
+//!    report a common fault, so its next sample withdraws a strike that the others have matched.
 //! 3. A store's score is the number of its strikes that have not expired. With three the store is
 //!    *sick*, and its leaders are moved.
 //! 4. When the strikes end, the store is on *probation*: the schedulers give it no leaders. Each
@@ -13,7 +14,8 @@
 
 use super::{Liveness, Observed, since};
 use crate::pb::Vitals;
-use flotilla_raftstore::{Nanos, StoreId};
+use flotilla_raftstore::health::LastMove;
+use flotilla_raftstore::{Nanos, StoreId, planted};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -120,9 +122,24 @@ impl fmt::Display for Diagnosis {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Illness {
+struct Strike {
+    at: Nanos,
     symptom: Symptom,
-    last_strike: Nanos,
+    time: u64,
+    /// The median of the other stores.
+    usual: u64,
+}
+
+impl fmt::Display for Strike {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let diagnosis = Diagnosis { symptom: self.symptom, probation_s: None };
+        write!(f, "{diagnosis} ({} ms, against {} ms)", self.time / MS, self.usual / MS)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Illness {
+    last_strike: Strike,
     probation: u64,
 }
 
@@ -134,8 +151,7 @@ pub(super) struct Health {
     /// The last times of each symptom. Others are compared with the worst of them, because the
     /// samples of two stores do not cover the same second.
     recent: [[Option<u64>; 3]; Symptom::ALL.len()],
-    /// When each strike expires.
-    strikes: Vec<Nanos>,
+    strikes: Vec<Strike>,
     /// The present or the last one.
     illness: Option<Illness>,
 }
@@ -146,12 +162,12 @@ impl Health {
         self.totals = None;
     }
 
-    /// Ends a sample if it is due. Returns its times that are above their floors.
-    fn sample(&mut self, vitals: Vitals, now: Nanos) -> Vec<(Symptom, u64)> {
+    /// Ends a sample if it is due. Returns its start, and its times that are above their floors.
+    fn sample(&mut self, vitals: Vitals, now: Nanos) -> Option<(Nanos, Vec<(Symptom, u64)>)> {
         let (began, before) = *self.totals.get_or_insert((now, vitals));
         let (span, mut high) = (since(began, now), Vec::new());
         if span < SAMPLE_TIME {
-            return high;
+            return None;
         }
         self.totals = Some((now, vitals));
         for (symptom, recent) in Symptom::ALL.into_iter().zip(&mut self.recent) {
@@ -160,33 +176,34 @@ impl Health {
             recent[0] = Some(time);
             high.extend((time > symptom.floor()).then_some((symptom, time)));
         }
-        high
+        Some((began, high))
     }
 
     /// Returns whether the store has become sick by this strike.
-    fn strike(&mut self, symptom: Symptom, time: u64, now: Nanos) -> bool {
+    fn strike(&mut self, strike: Strike) -> bool {
+        let Strike { at: now, symptom, time, .. } = strike;
         // These symptoms can delay their own report, so each second of them counts.
         let count =
             if matches!(symptom, Symptom::Stalled | Symptom::Lossy) { time / SECOND } else { 1 };
-        let expiry = Nanos(now.0 + symptom.strike_lifetime());
-        self.strikes.retain(|expiry| *expiry > now);
-        self.strikes.extend(std::iter::repeat_n(expiry, (count as usize).clamp(1, SICK_SCORE)));
+        self.strikes.retain(|it| since(it.at, now) < it.symptom.strike_lifetime());
+        self.strikes.extend(std::iter::repeat_n(strike, (count as usize).clamp(1, SICK_SCORE)));
         let was_healthy = self.diagnosis(now).is_none();
         let probation = match self.illness {
             Some(illness) if !was_healthy => illness.probation,
             _ if self.strikes.len() < SICK_SCORE => return false,
-            Some(last) if since(last.last_strike, now) < last.probation + PROBATION_MAX => {
+            Some(last) if since(last.last_strike.at, now) < last.probation + PROBATION_MAX => {
                 PROBATION_MAX.min(2 * last.probation)
             }
             _ => PROBATION_MIN,
         };
-        self.illness = Some(Illness { symptom, last_strike: now, probation });
+        self.illness = Some(Illness { last_strike: strike, probation });
         was_healthy
     }
 
     fn diagnosis(&self, now: Nanos) -> Option<Diagnosis> {
-        let Illness { symptom, last_strike, probation } = self.illness?;
-        let quiet = since(last_strike, now);
+        let Illness { last_strike: Strike { at, symptom, .. }, probation } = self.illness?;
+        planted!("no_probation", let probation = SICK_TIME);
+        let quiet = since(at, now);
         let left = probation.checked_sub(quiet).filter(|left| *left > 0)?;
         Some(Diagnosis { symptom, probation_s: (quiet > SICK_TIME).then(|| left.div_ceil(SECOND)) })
     }
@@ -195,15 +212,43 @@ impl Health {
 impl Observed {
     pub(super) fn record_vitals(&mut self, store: u64, vitals: Vitals, now: Nanos) {
         let Some(seen) = self.stores.get_mut(&store) else { return };
-        let strike = seen.health.sample(vitals, now).into_iter().find(|(symptom, time)| {
-            self.median_of_others(store, *symptom, now).is_some_and(|usual| time / FACTOR > usual)
+        let Some((began, high)) = seen.health.sample(vitals, now) else { return };
+        planted!("stores_are_not_compared", return);
+        let previous = seen.health.strikes.last().copied().filter(|it| it.at == began);
+        planted!("first_report_is_a_strike", let previous = None::<Strike>);
+        let usual = |symptom| {
+            planted!("slow_without_comparison", return Some(0));
+            self.median_of_others(store, symptom, now)
+        };
+        let is_matched = previous.is_some_and(|it| usual(it.symptom) >= Some(it.time / FACTOR));
+        let strike = high.into_iter().find_map(|(symptom, time)| {
+            let usual = usual(symptom).filter(|usual| time / FACTOR > *usual)?;
+            Some(Strike { at: now, symptom, time, usual })
         });
-        if let Some(((symptom, time), seen)) = strike.zip(self.stores.get_mut(&store))
-            && seen.health.strike(symptom, time, now)
-        {
-            let (reason, ms) = (symptom.as_str(), time / MS);
-            tracing::warn!(store, reason, ms, "a store is sick: leaders go to other stores");
+        let Some(seen) = self.stores.get_mut(&store) else { return };
+        seen.health.strikes.retain(|it| !is_matched || it.at != began);
+        if let Some(evidence) = strike.filter(|strike| seen.health.strike(*strike)) {
+            let reason = evidence.symptom.as_str();
+            tracing::warn!(store, reason, %evidence, "a store is sick: leaders go to other stores");
         }
+    }
+
+    /// The latest strike of a store that was sick.
+    #[must_use]
+    pub fn last_health_move(&self, now: Nanos) -> Option<LastMove> {
+        let ill =
+            self.stores.iter().filter_map(|(id, it)| Some((id, it.health.illness?.last_strike)));
+        let (store, strike) = ill.max_by_key(|(_, strike)| strike.at)?;
+        let evidence = format!("store {store}: {strike}");
+        Some(LastMove { age_s: since(strike.at, now) / SECOND, evidence })
+    }
+
+    /// Whether the syncs of `store` are slow, and those of the others take at least half as long.
+    pub(super) fn is_as_slow_as_others(&self, store: StoreId, now: Nanos) -> bool {
+        planted!("first_slow_disk_is_evicted", return false);
+        let (symptom, health) = (Symptom::SlowDisk, &self.seen(store).health);
+        let own = health.recent[symptom as usize][0].filter(|own| *own > symptom.floor());
+        own.is_some_and(|own| self.median_of_others(store.0, symptom, now) >= Some(own / 2))
     }
 
     /// Of two medians it is the worse one. Only stores that were heard just now count.
@@ -223,7 +268,7 @@ impl Observed {
         let stores = self.stores.iter().map(|(store, seen)| (StoreId(*store), &seen.health));
         let mut up: Vec<_> =
             stores.filter(|(store, _)| self.liveness(*store, now) == Liveness::Up).collect();
-        up.sort_by_key(|(_, health)| Reverse(health.illness.map(|it| it.last_strike)));
+        up.sort_by_key(|(_, health)| Reverse(health.illness.map(|it| it.last_strike.at)));
         let found = up.iter().filter_map(|(store, health)| Some((*store, health.diagnosis(now)?)));
         found.take(up.len().saturating_sub(1) / 2).collect()
     }

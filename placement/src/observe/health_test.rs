@@ -110,3 +110,24 @@ fn repeated_silence_counts_unless_the_store_restarts_or_all_are_silent() {
         assert_eq!(found, [false, false, sick], "{faults} {restarts}");
     }
 }
+
+#[test]
+fn the_first_store_to_report_a_common_fault_collects_no_strikes() {
+    let mut world = World::new(3);
+    for _ in 0..5 {
+        assert_eq!(world.run(1, "hhh"), []);
+        assert_eq!(world.run(5, ""), []);
+    }
+    assert_eq!(world.observed.last_health_move(world.now), None);
+}
+
+#[test]
+fn the_evidence_outlasts_the_probation() {
+    let mut world = World::new(3);
+    world.run(3, ".d");
+    assert_eq!(world.run(60, ""), []);
+    let evidence =
+        "store 1: its disk is slower than those of the other stores (401 ms, against 1 ms)";
+    let expected = LastMove { age_s: 60, evidence: evidence.to_owned() };
+    assert_eq!(world.observed.last_health_move(world.now), Some(expected));
+}

@@ -90,7 +90,10 @@ impl Observed {
                 _ if !heard || since(seen.up_since, now) < self.timing.settle => {
                     Leadership::Settling
                 }
-                _ if slow || seen.disk.full => Leadership::Slow,
+                _ if seen.disk.full || unreachable.contains_key(&id) => Leadership::Slow,
+                // Equally slow stores do not report that at the same moment.
+                _ if slow && self.is_as_slow_as_others(id, now) => Leadership::Settling,
+                _ if slow => Leadership::Slow,
                 _ if unhealthy.contains_key(&id) => Leadership::Closed,
                 _ => Leadership::Ready,
             };

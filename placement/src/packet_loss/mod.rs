@@ -1,18 +1,15 @@
-//! Finds out whether this machine loses or delays packets. Such a machine is heard often enough to stay a
-//! leader, but its clients wait for seconds.
+//! Measures which links lose or delay the packets that this process sends. The verdict is raftstore's.
 //!
 //! 1. Twice a second, `sockets` reads TCP's counters and times. A busy process does not change them.
-//! 2. The link to another server's machine is *lossy* if it has lost 2 % of its recent segments.
+//! 2. The link to another server's machine is *lossy* if it has lost 2 % of the recent segments.
 //!    So is a link whose round trips take much longer than they did before. Distance alone is no fault.
-//! 3. If most links are lossy, and at least two, the cause is here. The server then transfers its
-//!    leaderships by itself, because it may not hear placement's orders.
+//! 3. The transport tells the other end. Only a sender knows whether a segment was lost or reordered.
 
 mod sockets;
 
-use flotilla_raftstore::Store;
 use flotilla_raftstore::transport::grpc::GrpcTransport;
 use rustc_hash::FxHashMap;
-use sockets::{Counters, Socket};
+use sockets::Socket;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -24,9 +21,7 @@ const INTERVAL_PER_SOCKET: Duration = Duration::from_micros(100);
 /// So many samples are judged together.
 const SAMPLES: usize = 6;
 const LOST_PERCENT_MIN: i64 = 2;
-const LOST_SEGMENTS_MIN: i64 = 4;
-/// One loss puts a whole window out of order, so a connection counts at most so many in a sample.
-const OUT_OF_ORDER_MAX: u32 = 3;
+const LOST_SEGMENTS_MIN: i64 = 3;
 /// A link is late if its round trips take so much longer than its shortest one. The queue of a
 /// narrow link usually adds less.
 const DELAY_MIN: Duration = Duration::from_millis(250);
@@ -35,110 +30,78 @@ const LATE_SAMPLES: usize = 2;
 /// With such a delay, a full queue explains the losses. Fewer leaders would only overload the other
 /// machines. A delayed acknowledgement takes less.
 const QUEUE_DELAY_MIN: Duration = Duration::from_millis(50);
-const LINKS_MIN: usize = 2;
 
-/// Tells `store` whether its machine loses packets, until the future is dropped.
-pub async fn watch(store: &Store, transport: &GrpcTransport) -> Infallible {
+/// Reports the lossy links to `transport`, until the future is dropped. `report_more` runs with each
+/// sample, for the server's other reports on its network.
+pub async fn watch(transport: &GrpcTransport, report_more: impl Fn()) -> Infallible {
     let (mut links, mut interval, mut has_warned) = (Links::default(), SAMPLE_INTERVAL, false);
     loop {
         tokio::time::sleep(interval).await;
-        let mut hosts = transport.peer_hosts();
-        hosts.retain(|host| !host.is_loopback());
-        let mut found = Vec::new();
-        if hosts.len() >= LINKS_MIN {
-            match tokio::task::spawn_blocking(sockets::read).await {
-                Ok(Ok(sockets)) => found = sockets,
-                Ok(Err(error)) if !has_warned => {
-                    has_warned = true;
-                    tracing::warn!(%error, "lost packets are not detected: allow netlink sockets");
-                }
-                _ => {}
-            }
+        report_more();
+        let hosts = transport.peer_hosts();
+        if hosts.iter().all(IpAddr::is_loopback) {
+            continue;
         }
+        let found = tokio::task::spawn_blocking(sockets::read).await;
+        let mut found = found.unwrap_or_else(|error| Err(error.into())).unwrap_or_else(|error| {
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(%error, "lost packets are not detected: allow netlink sockets and /proc");
+            }
+            Vec::new()
+        });
         interval = SAMPLE_INTERVAL.max(INTERVAL_PER_SOCKET * found.len() as u32);
-        found.retain(|socket| socket.remote != socket.local && hosts.contains(&socket.remote));
-        links.record(&found);
-        store.set_losing_packets(links.are_most_lossy());
+        found.retain(|it| it.is_own && it.remote != it.local && hosts.contains(&it.remote));
+        transport.set_lossy_hosts(&links.sample(&found));
     }
 }
 
-/// What one connection has carried during one sample.
+/// What was sent to one machine during one sample.
+#[derive(Default)]
 struct Traffic {
-    host: IpAddr,
-    segments: i64,
+    sent: i64,
     /// Negative if segments of an earlier sample have proved not to be lost.
     lost: i64,
-    sent: u32,
-    round_trip: Duration,
-    round_trip_min: Duration,
-}
-
-/// What the connections to one machine have carried during the last samples.
-struct Link {
-    segments: i64,
-    lost: i64,
-    /// For each of the last samples: the segments that the busiest sender has sent, and its round-trip
-    /// time. The time of a connection that sends nothing is outdated.
-    busiest: [(u32, Duration); LATE_SAMPLES],
-    round_trip_min: Duration,
-}
-
-impl Link {
-    const UNUSED: Link = Link {
-        segments: 0,
-        lost: 0,
-        busiest: [(0, Duration::ZERO); LATE_SAMPLES],
-        round_trip_min: Duration::MAX,
-    };
-
-    fn is_lossy(&self) -> bool {
-        let delays = self.busiest.map(|(_, time)| time.saturating_sub(self.round_trip_min));
-        let loses = self.lost >= LOST_SEGMENTS_MIN.max(self.segments * LOST_PERCENT_MIN / 100);
-        delays.iter().all(|delay| *delay >= DELAY_MIN) || (loses && delays[0] < QUEUE_DELAY_MIN)
-    }
+    /// The segments of the busiest connection, and its round-trip time. That of an idle one is outdated.
+    busiest: (u32, Duration),
 }
 
 #[derive(Default)]
 struct Links {
-    /// By the id of the socket.
-    totals: FxHashMap<u64, Counters>,
-    samples: VecDeque<Vec<Traffic>>,
+    /// The connections of the last sample, by id.
+    sockets: FxHashMap<u64, Socket>,
+    /// The newest is first.
+    samples: VecDeque<FxHashMap<IpAddr, Traffic>>,
 }
 
 impl Links {
-    fn record(&mut self, sockets: &[Socket]) {
-        let traffic =
-            |&Socket { id, remote, counters: now, round_trip, round_trip_min, .. }: &Socket| {
-                let before = self.totals.get(&id)?;
-                let resent = now.resent.wrapping_sub(before.resent) as i32;
-                let gaps = now.out_of_order.wrapping_sub(before.out_of_order).min(OUT_OF_ORDER_MAX);
-                let segments = now.segments.wrapping_sub(before.segments).into();
-                let lost = i64::from(resent) + i64::from(gaps);
-                let sent = now.sent.wrapping_sub(before.sent);
-                Some(Traffic { host: remote, segments, lost, sent, round_trip, round_trip_min })
-            };
-        let sample = sockets.iter().filter_map(traffic).collect();
-        self.samples.push_front(sample);
-        self.samples.truncate(SAMPLES);
-        self.totals = sockets.iter().map(|socket| (socket.id, socket.counters)).collect();
-    }
-
-    fn are_most_lossy(&self) -> bool {
-        let mut links = FxHashMap::<IpAddr, Link>::default();
-        for traffic in self.samples.iter().flatten() {
-            let link = links.entry(traffic.host).or_insert(Link::UNUSED);
-            link.segments += traffic.segments;
-            link.lost += traffic.lost;
-            link.round_trip_min = link.round_trip_min.min(traffic.round_trip_min);
-        }
-        for (age, sample) in self.samples.iter().take(LATE_SAMPLES).enumerate() {
-            for traffic in sample.iter().filter(|it| it.sent > 0) {
-                let busiest = &mut links.entry(traffic.host).or_insert(Link::UNUSED).busiest[age];
-                *busiest = (traffic.sent, traffic.round_trip).max(*busiest);
+    /// Returns the machines whose links are lossy.
+    fn sample(&mut self, sockets: &[Socket]) -> Vec<IpAddr> {
+        let mut sample = FxHashMap::<IpAddr, Traffic>::default();
+        for now in sockets {
+            let before = self.sockets.get(&now.id).unwrap_or(now);
+            let traffic = sample.entry(now.remote).or_default();
+            let sent = now.sent.wrapping_sub(before.sent);
+            traffic.sent += i64::from(sent);
+            traffic.lost += i64::from(now.lost.wrapping_sub(before.lost) as i32);
+            if sent > 0 {
+                traffic.busiest = traffic.busiest.max((sent, now.round_trip));
             }
         }
-        let lossy = links.values().filter(|link| link.is_lossy());
-        lossy.count() >= LINKS_MIN.max(links.len() / 2 + 1)
+        self.samples.push_front(sample);
+        self.samples.truncate(SAMPLES);
+        self.sockets = sockets.iter().map(|socket| (socket.id, *socket)).collect();
+        self.samples[0].keys().copied().filter(|host| self.is_lossy(*host)).collect()
+    }
+
+    fn is_lossy(&self, host: IpAddr) -> bool {
+        let sockets = self.sockets.values().filter(|it| it.remote == host);
+        let shortest = sockets.map(|it| it.round_trip_min).min().unwrap_or_default();
+        let delay = |traffic: &Traffic| traffic.busiest.1.saturating_sub(shortest);
+        let recent = self.samples.iter().filter_map(|sample| sample.get(&host));
+        let late = recent.clone().take_while(|it| delay(it) >= DELAY_MIN).count();
+        let unexplained = recent.filter(|it| delay(it) < QUEUE_DELAY_MIN || it.lost < 0);
+        let (sent, lost) = unexplained.fold((0, 0), |sum, it| (sum.0 + it.sent, sum.1 + it.lost));
+        late >= LATE_SAMPLES || lost >= LOST_SEGMENTS_MIN.max(sent * LOST_PERCENT_MIN / 100)
     }
 }
 
@@ -146,64 +109,54 @@ impl Links {
 mod tests {
     use super::*;
 
-    /// `faults` has a letter for each link: it loses packets **o**utgoing or **i**ncoming, or it is
-    /// **b**usy and loses a few. It may also have become **s**low, or be **f**ar or **c**ongested.
-    fn run(links: &mut Links, samples: usize, faults: &str) -> bool {
-        let near_the_end = Counters { segments: !50, sent: !50, resent: !3, out_of_order: !3 };
-        for _ in 0..samples {
-            let socket = |(id, fault): (u64, char)| {
-                let (segments, resent, out_of_order) = match fault {
-                    'o' | 'c' => (40, 3, 0),
-                    'i' => (40, 0, 5),
-                    'b' => (10_000, 20, 2_000),
-                    _ => (40, 0, 0),
-                };
-                let before = links.totals.get(&id).unwrap_or(&near_the_end);
-                let counters = Counters {
-                    segments: before.segments.wrapping_add(segments),
-                    sent: before.sent.wrapping_add(segments / 2),
-                    resent: before.resent.wrapping_add(resent),
-                    out_of_order: before.out_of_order.wrapping_add(out_of_order),
-                };
-                let [round_trip, round_trip_min] = match fault {
-                    's' => [600, 1],
-                    'f' => [320, 300],
-                    'b' | 'c' => [150, 1],
-                    _ => [1, 1],
-                }
-                .map(Duration::from_millis);
-                let (local, remote) = ([0_u8; 4].into(), [id as u8; 4].into());
-                Socket { id, local, remote, counters, round_trip, round_trip_min }
+    /// Whether one link is lossy at the end. `samples` has a letter for each sample: the link **l**oses
+    /// packets, the receiver reports them as **d**uplicates, or it is **b**usy and loses a few. It may
+    /// also have become **s**low, or be **f**ar or **c**ongested.
+    fn is_lossy(samples: &str) -> bool {
+        let (mut links, mut found) = (Links::default(), Vec::new());
+        let (mut sent, mut lost) = (!50_u32, !3_u32);
+        for fault in samples.chars() {
+            let (more_sent, more_lost, round_trips) = match fault {
+                'l' => (20, 2, [1, 1]),
+                'd' => (20, -2, [1, 1]),
+                'b' => (5_000, 20, [1, 1]),
+                's' => (20, 0, [600, 1]),
+                'f' => (20, 0, [320, 300]),
+                'c' => (20, 3, [150, 1]),
+                _ => (20, 0, [1, 1]),
             };
-            let sockets: Vec<_> = (1..).zip(faults.chars()).map(socket).collect();
-            links.record(&sockets);
+            (sent, lost) = (sent.wrapping_add(more_sent), lost.wrapping_add_signed(more_lost));
+            let [round_trip, round_trip_min] = round_trips.map(Duration::from_millis);
+            let (id, is_own, local, remote) = (1, true, [0_u8; 4].into(), [1_u8; 4].into());
+            found = links.sample(&[Socket {
+                id,
+                is_own,
+                local,
+                remote,
+                sent,
+                lost,
+                round_trip,
+                round_trip_min,
+            }]);
         }
-        links.are_most_lossy()
+        !found.is_empty()
     }
 
     #[test]
-    fn a_machine_is_the_cause_only_if_most_of_its_links_are_lossy() {
-        for faults in ["oo", "ii", "oio.", "ss", "so"] {
-            assert!(run(&mut Links::default(), 3, faults), "{faults}");
-        }
-        for faults in ["", "o", "o.", "oi..", "bb", "s.", "ff", "cc"] {
-            assert!(!run(&mut Links::default(), 20, faults), "{faults}");
-        }
+    fn reordering_load_distance_and_congestion_are_no_loss() {
+        assert_eq!(
+            [".ldldl", "bbbbbbb", "fffffff", "ccccccc", "cccccc."].map(is_lossy),
+            [false; 5]
+        );
     }
 
     #[test]
     fn one_late_sample_of_an_overload_does_not_count() {
-        let links = &mut Links::default();
-        assert!(!run(links, 5, "cc"));
-        assert!(!run(links, 1, "ss"));
-        assert!(run(links, 1, "ss"));
+        assert_eq!(["cccccs", "cccccss", "sss"].map(is_lossy), [false, true, true]);
     }
 
     #[test]
     fn a_few_losses_do_not_count_and_old_ones_are_forgotten() {
-        let links = &mut Links::default();
-        assert!(!run(links, 2, "oo"));
-        assert!(run(links, 5, "oo"));
-        assert!(!run(links, SAMPLES, ".."));
+        assert_eq!([".l", ".ll", ".lllll......"].map(is_lossy), [false, true, false]);
     }
 }

@@ -1,6 +1,7 @@
 //! Reads the kernel's counters of all established TCP connections, as `ss -ti` does (sock_diag(7)).
 //! That needs no privilege. The layouts are those of `linux/inet_diag.h` and `linux/tcp.h`.
 
+use rustc_hash::FxHashSet;
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use std::io;
 use std::net::IpAddr;
@@ -21,40 +22,39 @@ const AF_INET6: u8 = 10;
 const IPPROTO_TCP: u8 = 6;
 const TCPF_ESTABLISHED: u32 = 2;
 
-/// Totals of one connection, in segments with data. They wrap around.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Counters {
-    /// Sent and received.
-    pub segments: u32,
-    pub sent: u32,
-    /// Sent again, except those that the other end has reported as duplicates.
-    pub resent: u32,
-    /// Received while an earlier one was missing.
-    pub out_of_order: u32,
-}
-
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Socket {
     /// The kernel never uses it twice.
     pub id: u64,
+    /// It belongs to this process.
+    pub is_own: bool,
     pub local: IpAddr,
     pub remote: IpAddr,
-    pub counters: Counters,
+    /// The segments with data that it has sent. The number wraps around.
+    pub sent: u32,
+    /// Those that it has sent again, unless the other end has reported them as duplicates.
+    pub lost: u32,
     /// The smoothed round-trip time.
     pub round_trip: Duration,
     /// The shortest one of the last minutes.
     pub round_trip_min: Duration,
 }
 
-/// The connections of this network namespace. There are none before Linux 5.4, which lacks a counter.
+/// The connections of this network namespace. There are none before Linux 4.19, which lacks a counter.
 pub(super) fn read() -> io::Result<Vec<Socket>> {
-    let mut sockets = read_family(AF_INET)?;
+    let inode = |descriptor: std::fs::DirEntry| {
+        let target = descriptor.path().read_link().ok()?;
+        target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+    };
+    let own: FxHashSet<u32> =
+        std::fs::read_dir("/proc/self/fd")?.flatten().filter_map(inode).collect();
+    let mut sockets = read_family(AF_INET, &own)?;
     // A kernel may have no IPv6.
-    sockets.extend(read_family(AF_INET6).unwrap_or_default());
+    sockets.extend(read_family(AF_INET6, &own).unwrap_or_default());
     Ok(sockets)
 }
 
-fn read_family(family: u8) -> io::Result<Vec<Socket>> {
+fn read_family(family: u8, own: &FxHashSet<u32>) -> io::Result<Vec<Socket>> {
     // The kernel prepares each datagram during the call before, so no read has to wait.
     let (flags, protocol) =
         (SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, Some(netlink::SOCK_DIAG));
@@ -67,7 +67,7 @@ fn read_family(family: u8) -> io::Result<Vec<Socket>> {
         while let Some(length) = field(rest, 0).map(|it| u32::from_ne_bytes(it) as usize) {
             match (field(rest, 4).map(u16::from_ne_bytes), rest.get(HEADER_BYTES..length)) {
                 (Some(NLMSG_DONE), _) => return Ok(sockets),
-                (Some(SOCK_DIAG_BY_FAMILY), Some(message)) => sockets.extend(parse(message)),
+                (Some(SOCK_DIAG_BY_FAMILY), Some(message)) => sockets.extend(parse(message, own)),
                 _ => return Err(io::Error::other("the kernel does not list TCP connections")),
             }
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -85,31 +85,24 @@ fn request(family: u8) -> [u8; REQUEST_BYTES] {
     request
 }
 
-fn parse(message: &[u8]) -> Option<Socket> {
+/// `own` has the inodes of this process's sockets.
+fn parse(message: &[u8], own: &FxHashSet<u32>) -> Option<Socket> {
     let address = |offset| match *message.first()? {
         AF_INET => field::<4>(message, offset).map(IpAddr::from),
         _ => field::<16>(message, offset).map(|bytes| IpAddr::from(bytes).to_canonical()),
     };
     let info = tcp_info(message.get(DESCRIPTION_BYTES..)?)?;
-    let [total_retrans, data_segs_in, data_segs_out, dsack_dups, rcv_ooopack] =
-        [100, 152, 156, 216, 224].map(|offset| field(info, offset).map(u32::from_ne_bytes));
-    let counters = Counters {
-        segments: data_segs_in?.wrapping_add(data_segs_out?),
-        sent: data_segs_out?,
-        resent: total_retrans?.wrapping_sub(dsack_dups?),
-        out_of_order: rcv_ooopack?,
-    };
-    let id = u64::from_ne_bytes(field(message, 44)?);
-    let time =
-        |offset| Some(Duration::from_micros(u32::from_ne_bytes(field(info, offset)?).into()));
-    let (round_trip, round_trip_min) = (time(68)?, time(148)?);
+    let [rtt, total_retrans, min_rtt, data_segs_out, dsack_dups] =
+        [68, 100, 148, 156, 216].map(|offset| field(info, offset).map(u32::from_ne_bytes));
     Some(Socket {
-        id,
+        id: u64::from_ne_bytes(field(message, 44)?),
+        is_own: own.contains(&u32::from_ne_bytes(field(message, 68)?)),
         local: address(8)?,
         remote: address(24)?,
-        counters,
-        round_trip,
-        round_trip_min,
+        sent: data_segs_out?,
+        lost: total_retrans?.wrapping_sub(dsack_dups?),
+        round_trip: Duration::from_micros(rtt?.into()),
+        round_trip_min: Duration::from_micros(min_rtt?.into()),
     })
 }
 
@@ -135,7 +128,7 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     #[test]
-    fn the_kernel_counts_the_segments_of_a_connection() {
+    fn the_kernel_counts_the_segments_of_a_connection_and_names_its_owner() {
         let listener = TcpListener::bind("127.83.1.9:0").unwrap();
         let address = listener.local_addr().unwrap();
         let mut sender = TcpStream::connect(address).unwrap();
@@ -145,10 +138,19 @@ mod tests {
             receiver.read_exact(&mut [0]).unwrap();
         }
         // A list can miss a connection while others come and go.
-        let mut sockets = (0..10).flat_map(|_| read().unwrap());
-        let Socket { counters, round_trip, round_trip_min, .. } =
-            sockets.find(|it| it.remote == address.ip()).unwrap();
-        assert!(!round_trip.is_zero() && round_trip_min <= round_trip, "{round_trip:?}");
-        assert!((5..20).contains(&counters.segments) && counters.out_of_order == 0, "{counters:?}");
+        let find = || (0..10).flat_map(|_| read().unwrap()).find(|it| it.remote == address.ip());
+        let socket = find().unwrap();
+        assert!(
+            !socket.round_trip.is_zero() && socket.round_trip_min <= socket.round_trip,
+            "{socket:?}"
+        );
+        assert!((5..20).contains(&socket.sent) && socket.is_own, "{socket:?}");
+
+        let sender = std::os::fd::OwnedFd::from(sender);
+        let mut other_program = std::process::Command::new("cat").stdin(sender).spawn().unwrap();
+        let socket = find();
+        drop(receiver);
+        other_program.wait().unwrap();
+        assert!(!socket.unwrap().is_own);
     }
 }

@@ -15,8 +15,6 @@ pub struct HeldGroups {
     groups: Mutex<BTreeSet<GroupId>>,
     /// The size of `groups`, so that a store without held groups takes no lock.
     count: AtomicUsize,
-    /// The groups that have applied nothing for too long, until their shard has seen that.
-    hung: Mutex<Vec<GroupId>>,
     listener: Mutex<Option<Listener>>,
 }
 
@@ -50,21 +48,11 @@ impl HeldGroups {
 
     pub(crate) fn remove(&self, group: GroupId) {
         self.edit(|groups| groups.remove(&group));
-        self.hung.lock().retain(|hung| *hung != group);
     }
 
     fn edit(&self, edit: impl FnOnce(&mut BTreeSet<GroupId>) -> bool) {
         let mut groups = self.groups.lock();
         edit(&mut groups);
         self.count.store(groups.len(), Ordering::Relaxed);
-    }
-
-    pub(super) fn report_hung(&self, group: GroupId) {
-        self.hung.lock().push(group);
-    }
-
-    /// Removes and returns the hung groups that the caller `owns`.
-    pub(crate) fn take_hung(&self, owns: impl Fn(GroupId) -> bool) -> Vec<GroupId> {
-        self.hung.lock().extract_if(.., |group| owns(*group)).collect()
     }
 }

@@ -28,9 +28,6 @@ use std::sync::Arc;
 const TURN_BYTES_MAX: usize = 1 << 20;
 /// The same if only one turn runs at a time.
 const SERIAL_TURN_BYTES_MAX: usize = 8 << 20;
-/// A held group hangs if it applies nothing for so many times as long as a stall. A split of the
-/// largest region must take less.
-const HANG_PER_STALL: u64 = 10;
 
 /// The apply queue of a store.
 pub struct Mailboxes {
@@ -51,8 +48,7 @@ struct Mailbox {
     /// During a turn, only what has arrived since.
     mail: Option<Mail>,
     is_parked: bool,
-    /// While the group is held: the ticks since it has applied an entry.
-    held_ticks: Option<u64>,
+    is_held: bool,
 }
 
 impl Mailboxes {
@@ -99,7 +95,7 @@ impl Mailboxes {
                 Entry::Vacant(vacant) => {
                     self.ready.push_back(task.group);
                     let mail = Some(Mail::new(task));
-                    vacant.insert(Mailbox { mail, is_parked: false, held_ticks: None });
+                    vacant.insert(Mailbox { mail, is_parked: false, is_held: false });
                 }
                 Entry::Occupied(mailbox) => match &mut mailbox.into_mut().mail {
                     Some(mail) => mail.add(task),
@@ -164,13 +160,12 @@ impl Mailboxes {
     pub fn finish(&mut self, TurnEnd { id, done, rests }: TurnEnd) -> Vec<(GroupId, Wait)> {
         self.running.retain(|(running, _)| *running != id);
         for group in done {
-            let Entry::Occupied(mut mailbox) = self.mailboxes.entry(group) else {
+            let Entry::Occupied(mailbox) = self.mailboxes.entry(group) else {
                 unreachable!("a running group has a mailbox");
             };
-            if let Mailbox { mail: Some(_), held_ticks, .. } = mailbox.get_mut() {
-                *held_ticks = held_ticks.and(Some(0));
+            if mailbox.get().mail.is_some() {
                 self.ready.push_back(group);
-            } else if mailbox.remove().held_ticks.is_some() {
+            } else if mailbox.remove().is_held {
                 self.held.remove(group);
             }
         }
@@ -180,11 +175,8 @@ impl Mailboxes {
             let mailbox = self.mailboxes.get_mut(&group).expect("a running group has a mailbox");
             mailbox.mail.take().into_iter().for_each(|later| mail.append(later));
             mailbox.mail = Some(mail);
-            if rest.has_advanced {
-                mailbox.held_ticks = mailbox.held_ticks.and(Some(0));
-            }
-            if mailbox.held_ticks.is_none() && !matches!(rest.resume, Resume::Yield) {
-                mailbox.held_ticks = Some(0);
+            if !mailbox.is_held && !matches!(rest.resume, Resume::Yield) {
+                mailbox.is_held = true;
                 self.held.insert(group);
             }
             match rest.resume {
@@ -208,19 +200,9 @@ impl Mailboxes {
         }
     }
 
-    /// Call it once a tick. A stall begins after `stall_ticks`. Reports the groups that hang to their
-    /// shards, and returns the oldest turn that must be short, for [`crate::StallDetector::tick`].
-    pub fn tick(&mut self, stall_ticks: u64) -> Option<u64> {
-        let hang_ticks = stall_ticks.saturating_mul(HANG_PER_STALL);
-        for group in self.held.list() {
-            if let Some(Mailbox { held_ticks: Some(ticks), .. }) = self.mailboxes.get_mut(&group) {
-                *ticks += 1;
-                // A hand-over can fail, and the replica can become the leader later.
-                if ticks.is_multiple_of(hang_ticks) {
-                    self.held.report_hung(group);
-                }
-            }
-        }
+    /// Identifies the oldest running turn that must be short.
+    #[must_use]
+    pub fn short_turn(&self) -> Option<u64> {
         planted!("long_turn_is_a_stall", return self.running.first().map(|(id, _)| *id));
         self.running.iter().find(|(_, lane)| *lane != Lane::Long).map(|(id, _)| *id)
     }

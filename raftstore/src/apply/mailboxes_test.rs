@@ -167,17 +167,14 @@ fn a_leader_starts_with_the_first_entry_of_its_term_and_stops_after_its_last() {
 }
 
 #[test]
-fn only_a_short_turn_can_stall_the_store_and_a_held_group_hangs_alone() {
+fn only_a_short_turn_can_stall_the_store() {
     let mut bench = Bench::new(2, vec![task(1, 1, &["long"])]);
     bench.run_next();
     let _long = bench.mailboxes.take().unwrap();
-    let hangs = |_: &u64| {
-        assert_eq!(bench.mailboxes.tick(5), None);
-        bench.mailboxes.held.take_hung(|_| true) == [GroupId(1)]
-    };
-    assert_eq!(Vec::from_iter((1..=120).filter(hangs)), [50, 100]);
+    assert_eq!(bench.mailboxes.short_turn(), None);
+    assert!(bench.mailboxes.held.contains(GroupId(1)));
     bench.mailboxes.push(vec![task(2, 1, &["a"])]);
     let _short = bench.mailboxes.take().unwrap();
-    let stuck = bench.mailboxes.tick(5);
-    assert!(stuck.is_some() && stuck == bench.mailboxes.tick(5));
+    let stuck = bench.mailboxes.short_turn();
+    assert!(stuck.is_some() && stuck == bench.mailboxes.short_turn());
 }

@@ -64,13 +64,11 @@ pub(super) struct Rest {
     pub(super) group: GroupId,
     pub(super) mail: Mail,
     pub(super) resume: Resume,
-    /// The turn has applied an entry.
-    pub(super) has_advanced: bool,
 }
 
 impl TurnEnd {
-    fn leave(&mut self, mail: Mail, resume: Resume, has_advanced: bool) {
-        self.rests.push(Rest { group: mail.cover.group, mail, resume, has_advanced });
+    fn leave(&mut self, mail: Mail, resume: Resume) {
+        self.rests.push(Rest { group: mail.cover.group, mail, resume });
     }
 }
 
@@ -160,7 +158,7 @@ impl Turn {
             {
                 let mail = Mail { apply: self.batch.remove(place), cover: self.covers.remove(at) };
                 let resume = if lane == Lane::Inline { Resume::Yield } else { Resume::Long };
-                self.end.leave(mail, resume, false);
+                self.end.leave(mail, resume);
             } else {
                 at += 1;
             }
@@ -193,10 +191,10 @@ impl Turn {
                     let mut mail = Mail { apply, cover };
                     if applied == 0 {
                         mail.apply.answers.clear();
-                        end.leave(mail, resume, false);
+                        end.leave(mail, resume);
                         continue;
                     }
-                    end.leave(mail.split_off(applied), resume, true);
+                    end.leave(mail.split_off(applied), resume);
                     let last = mail.apply.entries[applied - 1].position.index;
                     planted!("unwritten_entries_reported", let last = index);
                     (apply, cover, index, is_done) = (mail.apply, mail.cover, last, false);

@@ -22,9 +22,6 @@
 //! A shortage ends a quarter above the limit, so that a store does not change its state with every
 //! deleted file.
 
-pub(crate) mod slow;
-pub(crate) mod stall;
-
 #[allow(deprecated)]
 pub use crate::compat::SpareRoom;
 

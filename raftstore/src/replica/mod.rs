@@ -11,6 +11,7 @@
 //! | `election.rs`, `vote.rs` | when to campaign; who gets this replica's vote |
 //! | `failover.rs` | the early election after a leader has failed |
 //! | `transfer.rs`, `successor.rs` | when leadership is handed over; to whom |
+//! | `give_way.rs` | what a leader does that makes no progress |
 //! | `outbox.rs`, `role.rs` | which messages leave; who hears of a new role |
 //! | `truncation.rs` | where the log is cut |
 //! | `snapshot_offer.rs`, `snapshot_install.rs` | when a snapshot is made; when one is fetched |
@@ -47,6 +48,7 @@ mod core;
 mod election;
 mod failover;
 mod follower_read;
+mod give_way;
 mod hibernate;
 mod lease;
 mod membership;
@@ -74,10 +76,10 @@ use self::core::Core;
 use crate::clock::Time;
 use crate::config::Config;
 use crate::disk::Shortages;
-use crate::disk::slow::SlowStores;
 use crate::effects::Round;
 use crate::error::Error;
 use crate::feature::FeatureGate;
+use crate::health::peers::SlowStores;
 use crate::log::terms::Terms;
 use crate::log::{GroupLog, LogStore};
 use crate::types::{HardState, Nanos, ReplicaId, StoreId};
@@ -220,7 +222,8 @@ impl Replica {
             let able = self.may_campaign();
             self.tick_failover(withheld);
             self.timer.tick(&mut self.core, able, withheld);
-            if self.core.disks.own_is_stalled() {
+            let is_cut_off = self.hibernation.has_lost_quorum() && self.core.has_control_lane();
+            if is_cut_off || self.core.disks.own_is_stalled() {
                 self.release_callers();
             }
         }
@@ -237,6 +240,9 @@ impl Replica {
     }
 
     fn tick_leader(&mut self) {
+        if self.core.raw.raft.election_elapsed + 1 >= self.core.config.election_ticks {
+            self.excuse_slow_followers();
+        }
         let queued = self.core.raw.raft.msgs.len();
         self.core.raw.tick();
         if self.core.has_control_lane() {
@@ -245,8 +251,8 @@ impl Replica {
         }
     }
 
-    /// A follower on a stalled store applies nothing, so its callers should ask the leader. What it
-    /// has proposed may be committed there: that outcome is unknown.
+    /// A follower that is stalled or cut off applies nothing, so its callers should ask the leader.
+    /// What it has proposed may be committed there: that outcome is unknown.
     #[cold]
     fn release_callers(&mut self) {
         crate::planted!("stalled_store_keeps_callers", return);

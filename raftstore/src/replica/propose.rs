@@ -292,6 +292,11 @@ impl ProposalQueue {
         self.queued.len() + self.pending.iter().map(|p| p.callers.len()).sum::<usize>()
     }
 
+    /// Whether callers wait for entries of the log.
+    pub(crate) fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }

@@ -129,6 +129,11 @@ impl Replica {
                 return self.installs.on_offer(core, store, message).map_err(StepError::Dropped);
             }
             MessageType::MsgAppendResponse => {
+                if message.reject
+                    && let Some(health) = &mut self.transfers.health
+                {
+                    health.note_rejection();
+                }
                 clear_snapshot_request(core, &message);
                 probe::end_if_accepted(core, &message);
             }

@@ -15,7 +15,7 @@
 //! ready for two election timeouts, and never during a configuration change. If such transfers do
 //! not last they become rarer, so that two members do not pass leadership back and forth.
 //!
-//! A leader whose store has a slow disk ([`crate::disk::slow`]) or is short of disk space
+//! A leader whose store is unhealthy ([`crate::health`]) or is short of disk space
 //! ([`crate::disk`]) *evicts* itself, whatever the priorities are. `successor.rs` chooses the
 //! target of every automatic transfer.
 
@@ -26,6 +26,7 @@ use crate::commands::pack;
 use crate::completion::{Answer, Outcome, Reply};
 use crate::effects::Event;
 use crate::error::{Error, TransferRefusal};
+use crate::health::leader::LeaderHealth;
 use crate::members::ReplicaDesc;
 use crate::types::ReplicaId;
 use std::sync::Arc;
@@ -62,6 +63,8 @@ pub(crate) struct LeaderTransfers {
     failures: u64,
     /// The store is about to stop, so this replica must not lead.
     store_stopping: bool,
+    /// While this leader waits for something: whether it should give way.
+    pub(super) health: Option<Box<LeaderHealth>>,
     /// For [`StateMachine::before_handover`].
     pub(crate) state_machine: Option<Arc<dyn StateMachine>>,
 }
@@ -239,6 +242,9 @@ impl LeaderTransfers {
             let disk = match core.shortage_at(r.store) {
                 Some(_) => Disk::Short,
                 None if core.disks.is_slow(r.store) => Disk::Slow,
+                None if matches!(motive, Motive::SlowDisk) && !core.disks.is_healthy(r.store) => {
+                    Disk::Slow
+                }
                 None => Disk::Good,
             };
             Some((r.replica, Score { disk, rank: rank(core, r.replica)? }))
@@ -283,23 +289,23 @@ impl LeaderTransfers {
         !self.busy() && core.ticks >= self.backoff_until && self.preferred_leader(core).is_none()
     }
 
-    /// Transfers leadership to the eviction target, if there is one.
-    pub(crate) fn evict(&mut self, core: &mut Core) {
-        let Some(to) = self.eviction_target(core) else { return };
+    /// Transfers leadership to the eviction target. Returns whether there is one.
+    pub(crate) fn evict(&mut self, core: &mut Core) -> bool {
+        let Some(to) = self.eviction_target(core) else { return false };
         if !core.disks.own_is_stalled() {
             self.start_backoff(core.ticks, core.election_ticks());
         }
-        if core.disks.own_is_slow() {
-            core.events.push(Event::TransferFromSlowDisk);
-        }
         self.start(core, to, Vec::new());
+        true
     }
 
-    /// The apply of this leader hangs: transfers leadership, if the others can serve without it.
-    pub(crate) fn give_way(&mut self, core: &mut Core) {
-        if !self.busy() && has_healthy_quorum_of_others(core) {
-            self.hand_over(core);
+    /// Transfers leadership, if the others can serve without this leader. Returns whether it does.
+    pub(super) fn give_way(&mut self, core: &mut Core) -> bool {
+        if self.busy() || !has_healthy_quorum_of_others(core) {
+            return false;
         }
+        self.hand_over(core);
+        self.busy()
     }
 
     /// The store is about to stop: transfers leadership, now and whenever this replica should lead
@@ -314,16 +320,37 @@ impl LeaderTransfers {
 
 /// Whether `replica` is alive and has every entry that was committed one tick ago.
 fn can_take_over(core: &Core, replica: ReplicaId) -> bool {
-    // Even an idle member answers heartbeats. One that has missed two of them is not asked.
-    let silence_max = core.election_ticks() / 2;
-    core.has_caught_up(replica)
-        && core.ticks_silent(replica).is_some_and(|ticks| ticks <= silence_max)
+    core.has_caught_up(replica) && answers_heartbeats(core, replica)
+}
+
+/// Even an idle member answers heartbeats, unless its log writes delay that. It may miss one.
+fn answers_heartbeats(core: &Core, replica: ReplicaId) -> bool {
+    core.ticks_silent(replica).is_some_and(|ticks| ticks <= core.election_ticks() / 2)
+}
+
+/// Whether a quorum of other members is ready for entries, and one of them may lead.
+pub(super) fn is_replaceable(core: &Core) -> bool {
+    crate::planted!("irreplaceable_leader_resigns", return true);
+    let is_ready = |r: &ReplicaDesc| {
+        r.replica != core.me.replica
+            && answers_heartbeats(core, r.replica)
+            && core.disks.is_healthy(r.store)
+            && core.shortage_at(r.store).is_none()
+            && core.progress(r.replica).is_some_and(|it| {
+                it.pending_snapshot == 0
+                    && it.pending_request_snapshot == 0
+                    && it.next_idx >= core.log().first_index()
+            })
+    };
+    let desc = &core.record.desc;
+    let may_lead = |r: &ReplicaDesc| is_ready(r) && r.role.votes() && !desc.never_leads(r.replica);
+    desc.has_quorum(is_ready) && desc.replicas.iter().any(may_lead)
 }
 
 /// Whether the others can elect a leader and commit without this replica and without a slow disk.
 fn has_healthy_quorum_of_others(core: &Core) -> bool {
     core.record.desc.has_quorum(|r: &ReplicaDesc| {
-        r.replica != core.me.replica && core.is_live(r.replica) && !core.disks.is_slow(r.store)
+        r.replica != core.me.replica && core.is_live(r.replica) && core.disks.is_healthy(r.store)
     })
 }
 

@@ -47,9 +47,9 @@ impl ApplyQueue {
         Arc::new(ApplyQueue { state: Mutex::new(state), work: Condvar::new() })
     }
 
-    /// See [`Mailboxes::tick`].
-    pub(super) fn tick(&self, stall_ticks: u64) -> Option<u64> {
-        self.state.lock().mailboxes.tick(stall_ticks)
+    /// See [`Mailboxes::short_turn`].
+    pub(super) fn short_turn(&self) -> Option<u64> {
+        self.state.lock().mailboxes.short_turn()
     }
 
     /// See [`Mailboxes::busy_groups`].

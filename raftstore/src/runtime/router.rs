@@ -6,19 +6,18 @@ use super::metrics::Metrics;
 use crate::apply::HeldGroups;
 use crate::completion::Permit;
 use crate::config::Config;
-use crate::disk::slow::SlowDiskDetector;
-use crate::disk::stall::{StallDetector, Vitals};
 use crate::disk::{DiskBudget, Shortage};
 use crate::error::Error;
+use crate::health::Health;
 use crate::log::LogStore;
 use crate::message::{Request, ShardMessage};
 use crate::status::{GroupView, QueueStatus};
 use crate::transport::{Envelope, NO_GROUP};
-use crate::types::{GroupId, Nanos, ReplicaId, StoreId};
+use crate::types::{GroupId, ReplicaId, StoreId};
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// What callers, transport and shards of a store share.
 pub(crate) struct Router {
@@ -36,16 +35,9 @@ pub(crate) struct Router {
     pub(crate) disk_budget: Arc<DiskBudget>,
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) metrics: Metrics,
-    /// Detects whether the disk of the log is slow.
-    pub(crate) disk: Mutex<SlowDiskDetector>,
-    disk_slow: AtomicBool,
-    pub(crate) stalls: Mutex<StallDetector>,
+    pub(crate) health: Mutex<Health>,
     pub(crate) held: Arc<HeldGroups>,
     pub(crate) inline_syncs: Mutex<InlineSyncs>,
-    /// See [`crate::Store::set_connections_full`].
-    connections_full: AtomicBool,
-    /// See [`crate::Store::set_losing_packets`].
-    losing_packets: AtomicBool,
     pub(crate) proposal_bytes: Arc<AtomicUsize>,
 }
 
@@ -58,10 +50,8 @@ impl Router {
     ) -> Self {
         let (views, changes, tombstones, shortage, disk_budget) = Default::default();
         let proposal_bytes = Arc::new(AtomicUsize::new(0));
-        let disk = Mutex::new(SlowDiskDetector::new(&config));
-        let (disk_slow, connections_full) = (AtomicBool::new(false), AtomicBool::new(false));
         Router {
-            stalls: Mutex::new(StallDetector::new(&config)),
+            health: Mutex::new(Health::new(&config)),
             held: Arc::default(),
             inline_syncs: Mutex::default(),
             config,
@@ -74,10 +64,6 @@ impl Router {
             disk_budget,
             log,
             metrics,
-            disk,
-            disk_slow,
-            connections_full,
-            losing_packets: AtomicBool::new(false),
             proposal_bytes,
         }
     }
@@ -159,85 +145,8 @@ impl Router {
         }
     }
 
-    /// Checks the log's disk and informs the shards when it has become slow or fast again. Called
-    /// by the ticker.
-    pub(crate) fn watch_disk(&self, now: Nanos) {
-        let Some(slow) = self.disk.lock().tick(now) else { return };
-        let (limit_ms, for_s) = (self.config.slow_sync_ms, self.config.slow_sync_s);
-        if slow {
-            tracing::warn!(limit_ms, for_s, "the log's disk is slow: leaders go to other stores");
-        } else {
-            tracing::info!("the log's disk is fast again: this store may lead");
-        }
-        self.disk_slow.store(slow, Ordering::Relaxed);
-        self.announce_eviction();
-    }
-
-    /// Checks that the log and apply make progress. Called by the ticker.
-    /// `read` identifies reads of the state machine that have not advanced since the last tick, and
-    /// `apply` a running turn that must be short.
-    pub(crate) fn watch_progress(&self, now: Nanos, read: Option<u64>, apply: Option<u64>) {
-        let write = self.disk.lock().writing_since().map(|began| began.0);
-        let mut stalls = self.stalls.lock();
-        let change = stalls.tick(now, write, read.or(apply));
-        if self.losing_packets.load(Ordering::Relaxed) {
-            stalls.count_lossy_tick();
-        }
-        drop(stalls);
-        match change {
-            Some(true) => tracing::warn!(
-                writing = write.is_some(),
-                applying = apply.is_some(),
-                reading = read.is_some(),
-                "the store is stalled: leaders go to other stores"
-            ),
-            Some(false) => tracing::info!("the store makes progress again"),
-            None => {}
-        }
-    }
-
-    pub(crate) fn vitals(&self) -> Vitals {
-        let writes = &self.metrics.log_write_seconds;
-        let sync_time = Nanos((writes.get_sample_sum() * 1e9) as u64);
-        Vitals { syncs: writes.get_sample_count(), sync_time, ..self.stalls.lock().vitals() }
-    }
-
-    /// Sets whether the store refuses clients because it has too many connections.
-    pub(crate) fn set_connections_full(&self, full: bool) {
-        if self.connections_full.swap(full, Ordering::Relaxed) != full {
-            tracing::info!(full, "whether this store leads depends on its limit of connections");
-            self.announce_eviction();
-        }
-    }
-
-    pub(crate) fn set_losing_packets(&self, losing: bool) {
-        if self.losing_packets.swap(losing, Ordering::Relaxed) != losing {
-            match losing {
-                true => tracing::warn!(
-                    "this machine loses or delays packets: leaders go to other stores"
-                ),
-                false => tracing::info!("this machine no longer loses or delays packets"),
-            }
-            self.announce_eviction();
-        }
-    }
-
-    /// The shards react in the same way to every reason for which other stores should lead.
-    fn announce_eviction(&self) {
-        // Two threads announce. Without the lock the older state could reach the shards last.
-        let _in_order = self.disk.lock();
-        let evicting = self.is_evicting_leaders();
-        self.broadcast(|| ShardMessage::DiskSlow(evicting));
-    }
-
-    pub(crate) fn is_evicting_leaders(&self) -> bool {
-        self.disk_is_slow()
-            || self.connections_full.load(Ordering::Relaxed)
-            || self.losing_packets.load(Ordering::Relaxed)
-    }
-
     pub(crate) fn disk_is_slow(&self) -> bool {
-        self.disk_slow.load(Ordering::Relaxed)
+        self.health.lock().log.slow_ms.is_some()
     }
 
     /// Sends `message` to the shard of `group`.

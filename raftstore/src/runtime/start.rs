@@ -100,7 +100,7 @@ impl StoreBuilder {
         }
         let mut shards = self.shards(&config, groups)?;
         for shard in &mut shards {
-            shard.follow_stalls(&router.stalls.lock());
+            shard.follow_health(&router.health.lock());
             shard.follow_held_groups(Arc::clone(&router.held));
             router.publish(shard.views());
             router.retract(&shard.tombstones());

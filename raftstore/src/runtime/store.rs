@@ -7,8 +7,8 @@ use crate::apply::ApplyEntry;
 use crate::apply::HeldGroups;
 use crate::completion::Reply;
 use crate::disk::Shortage;
-use crate::disk::stall::Vitals;
 use crate::error::ReadLogError;
+use crate::health::{LastMove, Vitals};
 use crate::log::committed;
 use crate::members::{ChangeRequest, GroupRecord, RecoverRequest};
 use crate::message::{ReadMode, Request, ShardMessage};
@@ -248,7 +248,7 @@ impl Store {
     /// its leaderships, and the state of its replicas falls behind.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
-        self.router.stalls.lock().is_stalled()
+        self.router.health.lock().verdict().stall.is_some()
     }
 
     /// The groups whose apply waits for the disk or for a long step ([`crate::apply::ByGroup`]).
@@ -260,26 +260,33 @@ impl Store {
     /// How fast the store has been since its start.
     #[must_use]
     pub fn vitals(&self) -> Vitals {
-        self.router.vitals()
+        self.router.health.lock().vitals()
+    }
+
+    /// The latest leadership that this store has given up for health, since its start.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_health_move(&self) -> Option<LastMove> {
+        self.router.health.lock().last_move()
     }
 
     /// Tells the store whether it refuses clients because it has too many connections. Its
     /// leaderships are transferred to other stores meanwhile, as with a slow disk.
     pub fn set_connections_full(&self, full: bool) {
-        self.router.set_connections_full(full);
+        self.router.health.lock().connections_full = full;
     }
 
     /// Tells the store whether its machine loses packets. Its leaderships are transferred to other
     /// stores meanwhile, as with a slow disk.
     pub fn set_losing_packets(&self, losing: bool) {
-        self.router.set_losing_packets(losing);
+        self.router.health.lock().losing_packets = losing;
     }
 
     /// Whether this store gives its leaderships away, because of a slow disk, of lost packets or of
     /// [`Self::set_connections_full`].
     #[must_use]
     pub fn is_evicting_leaders(&self) -> bool {
-        self.router.is_evicting_leaders()
+        self.router.health.lock().verdict().impairment.is_some()
     }
 
     /// Tells the store how short of space its disk is, if it is: see [`crate::disk`]. Call it as

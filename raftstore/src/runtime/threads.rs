@@ -14,6 +14,7 @@ use crate::commands;
 use crate::completion::Answer;
 use crate::effects::Round;
 use crate::error::Fatal;
+use crate::health::Report;
 use crate::log::writer::LogWriter;
 use crate::log::{LogStore, reader};
 use crate::message::{Applied, FetchTask, LogTask, ShardMessage};
@@ -24,6 +25,7 @@ use crossbeam::channel::{Receiver, Sender, TryRecvError};
 use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -90,7 +92,11 @@ async fn carry_out(round: Round, queues: &Queues, shell: &Shell) -> Result<(), F
     shell.router.publish(round.views);
     shell.router.retract(&round.gone);
     shell.router.metrics.count_reads(&round.reads);
-    shell.router.metrics.observe_round(&round.seen, shell.router.disk_is_slow());
+    shell.router.metrics.observe_round(&round.seen);
+    for &(group, reason) in &round.moves {
+        tracing::info!(group = group.0, %reason, "a leader gives way");
+        shell.router.health.lock().record_move(round.now, group, reason);
+    }
     let sends = !round.sends.is_empty();
     for (store, envelopes) in round.sends {
         shell.router.metrics.envelopes_sent.inc_by(envelopes.len() as u64);
@@ -146,10 +152,10 @@ impl TaskRunner for LogWriter {
         metrics.log_write_tasks.observe(tasks.len() as f64);
         let bytes: usize = tasks.iter().map(Self::bytes).sum();
         let start = shell.clock.now();
-        shell.router.disk.lock().begin(start);
+        shell.router.health.lock().log.begin(start);
         let done = self.run_once(tasks)?;
         let end = shell.clock.now();
-        shell.router.disk.lock().end(end, done.synced);
+        shell.router.health.lock().log.end(end, done.synced);
         if done.synced {
             shell.router.inline_syncs.lock().record(start, end);
             metrics.log_write_seconds.observe(seconds(Nanos(end.0 - start.0)));
@@ -218,15 +224,23 @@ pub(crate) fn run_ticker(
     stop: &Receiver<()>,
     shell: &Shell,
 ) {
-    let mut last_read = None;
     while stop.recv_timeout(interval) == Err(crossbeam::channel::RecvTimeoutError::Timeout) {
-        let now = shell.clock.now();
-        shell.router.watch_disk(now);
-        let read = state_machine.read_progress();
-        let is_stuck = std::mem::replace(&mut last_read, read) == read;
-        let stall_ticks = shell.router.stalls.lock().stall_ticks();
-        let apply = applies.tick(stall_ticks).filter(|_| !state_machine.is_computing());
-        shell.router.watch_progress(now, read.filter(|_| is_stuck), apply);
+        let write = shell.router.health.lock().log.writing_since().map(|began| began.0);
+        let report = Report {
+            write,
+            apply: applies.short_turn().filter(|_| !state_machine.is_computing()),
+            read: state_machine.read_progress(),
+            links: shell.transport.links(),
+            bytes_in_flight: shell.router.proposal_bytes.load(Ordering::Relaxed) as u64,
+        };
+        let (before, after) = shell.router.health.lock().tick(shell.clock.now(), report);
+        for change in [(before.stall, after.stall), (before.impairment, after.impairment)] {
+            match change {
+                (None, Some(reason)) => tracing::warn!(%reason, "leaders go to other stores"),
+                (Some(from), None) => tracing::info!(%from, "the store has recovered"),
+                _ => {}
+            }
+        }
         shell.router.broadcast(|| ShardMessage::Tick);
     }
 }

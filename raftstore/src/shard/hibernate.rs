@@ -189,8 +189,9 @@ impl Shard {
 
     /// Handles the heartbeat of another store's shard.
     pub(super) fn on_store_heartbeat(&mut self, store: StoreId, alive: StoreHeartbeat) {
+        let per_timeout = self.parts.config.election_ticks / self.parts.config.heartbeat_ticks;
         // Leaders that would prefer that store's member may now transfer leadership.
-        let wanted = self.disks.update(store, alive.slow);
+        let wanted = self.disks.update(store, alive.slow, per_timeout * alive.shards as usize);
         if self.hibernation.on_heartbeat(store, alive) || wanted {
             self.wake_groups_with(store, alive.shard);
         }
@@ -211,7 +212,7 @@ impl Shard {
         }
         for (store, shard) in self.hibernation.mark_silent(timeout) {
             // Its last report is outdated, and a silent store gets no leadership anyway.
-            self.disks.update(store, false);
+            self.disks.update(store, false, 0);
             self.wake_led_by(store, shard);
             self.wake_without_quorum(store, shard);
         }

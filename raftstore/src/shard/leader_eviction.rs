@@ -1,17 +1,16 @@
-//! Leader eviction: a store whose disk is slow ([`crate::disk::slow`]) or short of space
-//! ([`crate::disk`]) transfers all of its leaderships to other stores, including those of
-//! hibernating groups. It starts a few transfers in each tick, so that the other stores are not
-//! overloaded. A stalled store ([`crate::disk::stall`]) serves nobody, so it starts many.
-//! A single group whose apply hangs gives up only its own leadership.
+//! Leader eviction: a store that is unhealthy ([`crate::health`]) or short of space ([`crate::disk`])
+//! transfers all of its leaderships, including those of hibernating groups. It starts a few transfers
+//! in each tick, so that the other stores are not overloaded. A stalled store serves nobody, so it
+//! starts many. A transfer needs neither the log nor the state machine here.
 
 use super::Shard;
 use super::slot::Slot;
-use crate::disk::stall::StallDetector;
-use crate::effects::Round;
+use crate::effects::{Event, Round};
+use crate::health::{Health, Reason, StallDetector, Verdict};
 use crate::types::GroupId;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// How many transfers start in one tick.
 const GROUPS_PER_TICK: usize = 16;
@@ -24,8 +23,11 @@ pub(super) struct LeaderEviction {
     groups: VecDeque<GroupId>,
     /// Ticks until the next scan.
     ticks_to_next: usize,
-    /// The verdict of the store's [`StallDetector`].
-    stalled: Arc<AtomicBool>,
+    published: Arc<Mutex<Verdict>>,
+    /// The copy for this tick.
+    pub(super) verdict: Verdict,
+    /// A program that drives the shard has its own [`crate::SlowDiskDetector`].
+    reported: Option<Reason>,
     /// The store is about to stop.
     is_leaving: bool,
 }
@@ -33,14 +35,21 @@ pub(super) struct LeaderEviction {
 impl Shard {
     /// Lets the shard give its leaderships away while `detector` finds the store stalled.
     pub fn follow_stalls(&mut self, detector: &StallDetector) {
-        self.leader_eviction.stalled = Arc::clone(&detector.stalled);
+        self.follow_health(&detector.0);
+    }
+
+    /// Lets the shard act on the verdicts of `health`.
+    #[doc(hidden)]
+    pub fn follow_health(&mut self, health: &Health) {
+        self.leader_eviction.published = Arc::clone(&health.published);
     }
 
     /// Once a tick, before the heartbeats to other stores.
-    pub(super) fn tick_stall(&mut self) {
-        let stalled = self.leader_eviction.stalled.load(Ordering::Relaxed);
-        if stalled != self.disks.own_is_stalled() {
-            self.disks.set_own_stalled(stalled);
+    pub(super) fn read_verdict(&mut self) {
+        let LeaderEviction { published, verdict, reported, .. } = &mut self.leader_eviction;
+        *verdict = *published.lock();
+        verdict.impairment = reported.or(verdict.impairment);
+        if self.disks.set_own(verdict.impairment.is_some(), verdict.stall.is_some()) {
             self.restart_eviction_scan();
         }
     }
@@ -64,35 +73,28 @@ impl Shard {
 
     /// The disk of this store's log has become slow, or fast again.
     pub(super) fn disk_changed(&mut self, slow: bool) {
-        self.disks.set_own(slow);
-        self.restart_eviction_scan();
+        let reason = Reason::SlowDisk(self.parts.config.slow_sync_ms);
+        self.leader_eviction.reported = slow.then_some(reason);
+        self.read_verdict();
     }
 
     /// Starts a new scan at the next tick. A stalled store first waits to hear who else is stalled.
     pub(super) fn restart_eviction_scan(&mut self) {
-        let waits = self.disks.own_is_stalled();
-        crate::planted!("stalled_store_does_not_listen", let waits = false);
+        let interval = self.parts.config.heartbeat_ticks;
+        let wait = match self.leader_eviction.verdict.stall {
+            // Followers apply an entry up to two heartbeats after their leader.
+            Some(Reason::ApplyHangs(_)) => 2 * interval + 1,
+            Some(_) => interval,
+            None => 0,
+        };
+        crate::planted!("stalled_store_does_not_listen", let wait = 0);
         self.leader_eviction.groups = VecDeque::new();
-        self.leader_eviction.ticks_to_next =
-            if waits { self.parts.config.heartbeat_ticks } else { 0 };
-    }
-
-    /// Once a tick.
-    pub(super) fn evict_hung_leaders(&mut self) {
-        crate::planted!("hung_group_keeps_leading", return);
-        for group in self.held.take_hung(|group| self.slots.contains_key(&group)) {
-            if matches!(self.slots.get(&group), Some(Slot::Live(live)) if live.replica.is_leader())
-            {
-                tracing::warn!(group = group.0, "apply hangs: another store is to lead this group");
-                self.wake(group);
-                self.touch(group, |r| r.transfers.give_way(&mut r.core));
-            }
-        }
+        self.leader_eviction.ticks_to_next = wait;
     }
 
     /// Once a tick. Every group that is led here is examined again and again, because a
     /// member that could not take over before may be able to now.
-    pub(super) fn evict_leaders(&mut self) {
+    pub(super) fn evict_leaders(&mut self, round: &mut Round) {
         if !self.disks.own_is_slow() && self.disk_space.own().is_none() {
             return;
         }
@@ -115,6 +117,7 @@ impl Shard {
             led.sort_unstable();
             scan.groups = led.into();
         }
+        let Verdict { stall, impairment, .. } = scan.verdict;
         let mut begun = 0;
         while begun < transfers_max
             && let Some(group) = self.leader_eviction.groups.pop_front()
@@ -124,7 +127,12 @@ impl Shard {
                 continue;
             }
             self.wake(group);
-            self.touch(group, |r| r.transfers.evict(&mut r.core));
+            if self.touch(group, |replica| replica.evict(impairment)) == Some(true) {
+                round.moves.extend(stall.or(impairment).map(|reason| (group, reason)));
+                if matches!(impairment, Some(Reason::SlowDisk(_))) {
+                    round.note(Event::TransferFromSlowDisk);
+                }
+            }
             begun += 1;
         }
     }

@@ -55,12 +55,11 @@ impl Shard {
         if ticked {
             self.ticks += 1;
             self.proposal_scheduler.tick();
-            self.tick_stall();
+            self.read_verdict();
             self.tick_heartbeats(&mut round);
             let tick = |shard: &mut Shard, group| shard.tick(group, &mut round);
             self.for_each_prefetched(self.hibernation.awake(), Use::Step, |group| *group, tick);
-            self.evict_leaders();
-            self.evict_hung_leaders();
+            self.evict_leaders(&mut round);
             self.truncate_largest_logs();
             self.tick_reshape(&mut round);
             self.tick_invitations(&mut round);
@@ -188,12 +187,15 @@ impl Shard {
     fn tick(&mut self, group: GroupId, round: &mut Round) {
         let time = self.time;
         let election_ticks = self.parts.config.election_ticks;
-        let lost_quorum = match self.slots.get(&group) {
-            Some(Slot::Live(live)) => {
-                live.replica.is_leader() && self.has_lost_quorum(&live.replica)
+        let (lost_quorum, is_held) = match self.slots.get(&group) {
+            Some(Slot::Live(live))
+                if live.replica.is_leader() || live.replica.proposals.has_pending() =>
+            {
+                (self.has_lost_quorum(&live.replica), self.held.contains(group))
             }
-            _ => false,
+            _ => (false, false),
         };
+        let bytes_in_flight = self.leader_eviction.verdict.bytes_in_flight;
         match self.slots.get_mut(&group) {
             Some(Slot::Removed(_)) => self.tick_removed(group, round),
             Some(Slot::Quarantined(damaged)) => damaged.tick(election_ticks, round),
@@ -201,6 +203,9 @@ impl Shard {
                 let has_begun_election = self.touch(group, |replica| {
                     replica.hibernation.set_lost_quorum(lost_quorum);
                     replica.tick(time);
+                    if let Some(reason) = replica.give_way_if_stuck(is_held, bytes_in_flight) {
+                        round.moves.push((group, reason));
+                    }
                     replica.has_begun_election()
                 });
                 if has_begun_election == Some(true) {

@@ -8,6 +8,7 @@
 //! another one is sent again, so only heartbeats, votes and responses should overtake the messages of their group.
 
 use crate::disk::Shortage;
+use crate::health::Links;
 use crate::members::{GroupDesc, codec};
 use crate::snapshot::SnapshotId;
 use crate::types::{GroupId, LogPosition, ReplicaId, StoreId};
@@ -132,8 +133,9 @@ impl Envelope {
 
     /// Whether it keeps a leader in office or elects one. A heartbeat that confirms reads does not
     /// count.
-    #[cfg(any(feature = "grpc", test))]
-    pub(crate) fn is_control(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_control(&self) -> bool {
         use raft_layout::{HEARTBEATS, NUMBERS_BEFORE_CONTEXT, VOTES};
         match &self.payload {
             Payload::Raft { bytes, .. } => match &bytes[..] {
@@ -161,8 +163,8 @@ impl Envelope {
 
 /// The first byte of an encoded Raft message is its type. `replica/codec.rs` has the layout, and tests
 /// these numbers.
-#[cfg(any(feature = "grpc", test))]
 mod raft_layout {
+    #[cfg(any(feature = "grpc", test))]
     pub const APPEND_RESPONSE: u8 = 4;
     pub const VOTES: [u8; 4] = [5, 6, 17, 18];
     pub const HEARTBEATS: [u8; 2] = [8, 9];
@@ -188,6 +190,12 @@ pub trait Transport: Send + Sync {
     /// threads call it in every round. From level 4 on, a failed leader is replaced sooner.
     fn feature_level(&self) -> u32 {
         0
+    }
+
+    /// The state of the links to other machines. The ticker calls it; it must not block.
+    #[doc(hidden)]
+    fn links(&self) -> Links {
+        Links::default()
     }
 }
 

@@ -233,10 +233,8 @@ impl Metrics {
     }
 
     /// Adds the events and timings of a round.
-    pub(crate) fn observe_round(&self, stats: &RoundStats, disk_slow: bool) {
-        // Shards evict leaders in the same way when the store is out of connections.
-        let counts = |event: &&Event| disk_slow || **event != Event::TransferFromSlowDisk;
-        for event in stats.events.iter().filter(counts) {
+    pub(crate) fn observe_round(&self, stats: &RoundStats) {
+        for event in &stats.events {
             self.events[*event as usize].inc();
         }
         for time in &stats.replicated {

@@ -38,6 +38,7 @@ pub use server::PeerService;
 
 use crate::error::StartError;
 use crate::feature::FeatureGate;
+use crate::health::Links;
 use crate::snapshot::{RateLimiter, SnapshotId};
 use crate::transport::{Blocks, CONTROL_LANE_LEVEL, Envelope, Inbound, Transport};
 use crate::types::{ClusterId, StoreId};
@@ -378,6 +379,16 @@ impl GrpcTransport {
         peers.values().filter_map(|lanes| lanes.both().find_map(|peer| peer.host())).collect()
     }
 
+    /// Sets the machines towards which packets are lost or delayed. Their stores learn that too,
+    /// because a receiver cannot tell lost packets from reordered ones.
+    #[doc(hidden)]
+    pub fn set_lossy_hosts(&self, hosts: &[std::net::IpAddr]) {
+        for peer in self.shared.peers.read().values().map(|lanes| &lanes.control) {
+            let is_lossy = peer.host().is_some_and(|host| hosts.contains(&host));
+            peer.lossy_to.store(is_lossy, Ordering::Relaxed);
+        }
+    }
+
     /// Ends all streams in both directions and drops the [`Inbound`]. Idempotent; does not wait.
     pub fn shutdown(&self) {
         self.shared.closed.send_replace(true);
@@ -451,6 +462,17 @@ impl Transport for GrpcTransport {
 
     fn feature_level(&self) -> u32 {
         self.shared.features.level()
+    }
+
+    fn links(&self) -> Links {
+        let mut hosts = FxHashMap::<_, bool>::default();
+        for peer in self.shared.peers.read().values().map(|lanes| &lanes.control) {
+            let flags = [&peer.connected, &peer.lossy_to, &peer.lossy_from];
+            if let [true, to, from] = flags.map(|flag| flag.load(Ordering::Relaxed)) {
+                *hosts.entry(peer.host()).or_default() |= to || from;
+            }
+        }
+        Links { lossy: hosts.values().filter(|lossy| **lossy).count(), all: hosts.len() }
     }
 }
 

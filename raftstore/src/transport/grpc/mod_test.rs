@@ -570,3 +570,29 @@ fn messages_do_not_wait_for_the_handshake_of_a_replacement() {
     a.transport.send(StoreId(2), vec![raft(1, 1, 10)]);
     assert_eq!(b.receive(2), [raft(1, 0, 10), raft(1, 1, 10)]);
 }
+
+#[test]
+fn both_ends_know_a_link_that_the_sender_finds_lossy() {
+    let runtime = runtime();
+    let [a, b] = [1, 2].map(|store| Node::start(&runtime, CLUSTER, store, GrpcConfig::default()));
+    let payload = Payload::Sleep(crate::LogPosition { index: 1, term: 1 });
+    let control = Envelope { payload, ..raft(1, 1, 8) };
+    for (from, to, store) in [(&a, &b, 2), (&b, &a, 1)] {
+        from.transport.features().raise(CONTROL_LANE_LEVEL);
+        from.knows(to, store);
+        from.transport.send(StoreId(store), vec![control.clone()]);
+        to.receive(1);
+        from.wait_connected(&runtime);
+    }
+    for hosts in [vec![b.address.ip()], Vec::new()] {
+        a.transport.set_lossy_hosts(&hosts);
+        a.transport.send(StoreId(2), vec![control.clone()]);
+        b.receive(1);
+        assert_eq!(
+            [a.transport.links(), b.transport.links()],
+            [Links { lossy: hosts.len(), all: 1 }; 2]
+        );
+    }
+    a.stop();
+    b.stop();
+}

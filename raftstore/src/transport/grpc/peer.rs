@@ -73,6 +73,9 @@ pub struct Peer {
     pub connected: AtomicBool,
     /// The running attempt follows one that has failed.
     is_retrying: AtomicBool,
+    /// Of the control lane: packets are lost or delayed on the way to the store, and on the way from it.
+    pub lossy_to: AtomicBool,
+    pub lossy_from: AtomicBool,
     pub frames_sent: AtomicU64,
     pub task: Mutex<Option<tokio::task::AbortHandle>>,
 }
@@ -88,6 +91,8 @@ impl Peer {
             retry: Notify::new(),
             connected: AtomicBool::new(false),
             is_retrying: AtomicBool::new(false),
+            lossy_to: AtomicBool::new(false),
+            lossy_from: AtomicBool::new(false),
             frames_sent: AtomicU64::new(0),
             task: Mutex::new(None),
         }
@@ -422,8 +427,8 @@ impl Stream for Packets {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<pb::Packet>> {
         let this = &mut *self;
         if let Some(hello) = this.hello.take() {
-            let padding = Bytes::from_static(&PADDING);
-            return Poll::Ready(Some(pb::Packet { body: Some(Body::Hello(hello)), padding }));
+            let (body, padding) = (Some(Body::Hello(hello)), Bytes::from_static(&PADDING));
+            return Poll::Ready(Some(pb::Packet { body, padding, lossy: false }));
         }
         if ready!(this.peer.queue.poll_take(this.session, &mut this.batch, cx)).is_none() {
             return Poll::Ready(None);
@@ -435,6 +440,7 @@ impl Stream for Packets {
         Poll::Ready(Some(pb::Packet {
             body: Some(Body::Frame(frame)),
             padding: this.frame_padding(),
+            lossy: this.peer.lossy_to.load(Ordering::Relaxed),
         }))
     }
 }

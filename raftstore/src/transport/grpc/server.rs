@@ -169,6 +169,11 @@ async fn receive(
                 link.from
             )));
         }
+        if lane == Lane::Control
+            && let Some(lanes) = shared.peers.read().get(&link.from)
+        {
+            lanes.control.lossy_from.store(packet.lossy, Ordering::Relaxed);
+        }
         shared.deliver(link.from, envelopes);
     }
 }

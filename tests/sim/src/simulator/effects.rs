@@ -7,10 +7,9 @@ use super::net::Delivery;
 use super::planted;
 use super::world::{Event, Work, World};
 use crate::simulator::invariants::wire;
+use flotilla_raftstore::health::{Reason, Report};
 use flotilla_raftstore::message::{FetchTask, ShardMessage};
-use flotilla_raftstore::{
-    Envelope, Event as Noted, Fatal, GroupId, Nanos, Payload, ReadCounts, StoreId, reader,
-};
+use flotilla_raftstore::{Envelope, Fatal, GroupId, Nanos, Payload, ReadCounts, StoreId, reader};
 use rand::Rng;
 use std::collections::BTreeMap;
 
@@ -134,6 +133,10 @@ impl World {
         let round = planted::in_round(slot.shard.round(inbox, moment)?, slot);
         let (log, apply) = (round.log.len() as u64, round.apply.len() as u64);
         process.log.queue.extend(round.log);
+        for &(group, reason) in &round.moves {
+            process.health.record_move(Nanos(now), group, reason);
+            process.moves.push(reason);
+        }
         let views = round.views.len() as u64;
         let statuses = process.shards[shard].shard.statuses();
         let sleeps = statuses.iter().any(|status| status.asleep);
@@ -142,9 +145,15 @@ impl World {
         let cuts = waiting.iter().filter(|t| t.write.truncate.is_some()).count() as u64;
         self.counts.add_many("log truncations", cuts);
         self.count_reads(&round.reads);
-        let moved_leaders = |event: &&Noted| **event == Noted::TransferFromSlowDisk;
-        let moved_leaders = round.seen.events.iter().filter(moved_leaders).count();
-        self.counts.add_many("leaders moved off slow disks", moved_leaders as u64);
+        for (group, reason) in &round.moves {
+            self.trace.print_details(|| format!("group {group} gives way: {reason}"));
+            self.counts.add(match reason {
+                Reason::NoQuorum(_) | Reason::BlockedLinks | Reason::LossyLinks(_) => {
+                    "leaders moved off bad links"
+                }
+                _ => "leaders moved off slow disks",
+            });
+        }
         self.note("round", node, [shard as u64, messages, log << 32 | apply << 16 | views]);
         for view in &round.views {
             if view.leading {
@@ -231,18 +240,21 @@ impl World {
     }
 
     fn tick(&mut self, node: usize) -> Result<(), Fatal> {
-        let now = Nanos(self.now);
-        if let Some(process) = &mut self.nodes[node].process {
-            let write = process.disk.writing_since().map(|began| began.0);
-            let apply = process.applies.mailboxes.tick(process.stalls.stall_ticks());
-            process.stalls.tick(now, write, apply);
-        }
-        let process = self.nodes[node].process.as_mut();
-        let verdict = process.and_then(|process| process.disk.tick(now));
+        let links = self.net.links(self.nodes[node].store.0, self.nodes.len());
+        let verdict = self.nodes[node].process.as_mut().and_then(|process| {
+            let report = Report {
+                write: process.health.log.writing_since().map(|began| began.0),
+                apply: process.applies.mailboxes.short_turn(),
+                read: None,
+                links,
+                bytes_in_flight: process.bytes_in_flight,
+            };
+            let (before, after) = process.health.tick(Nanos(self.now), report);
+            let [was_slow, slow] =
+                [before, after].map(|it| matches!(it.impairment, Some(Reason::SlowDisk(_))));
+            (was_slow != slow).then_some(slow)
+        });
         for shard in 0..self.config.shards {
-            if let Some(slow) = verdict {
-                self.send_to_shard(node, shard, ShardMessage::DiskSlow(slow));
-            }
             self.send_to_shard(node, shard, ShardMessage::Tick);
         }
         if let Some(slow) = verdict {
@@ -279,7 +291,7 @@ impl World {
                 )
             });
         }
-        process.disk.begin(Nanos(self.now));
+        process.health.log.begin(Nanos(self.now));
         let done = process.log.worker.run_once(tasks)?;
         let longest = if !done.synced {
             20 * MICROS
@@ -288,8 +300,10 @@ impl World {
         } else {
             self.plan.sync_max
         };
+        let syncs = u64::from(done.synced);
         process.log.done = Some(done);
-        let delay = self.rng.random_range(10 * MICROS..=longest);
+        let delay =
+            self.rng.random_range(10 * MICROS..=longest) + syncs * self.nodes[node].sync_delay;
         let delay = delay + self.nodes[node].log_hangs_until.saturating_sub(self.now);
         self.note("log write", node, [count, delay, u64::from(slow)]);
         self.work_after(delay, node, Work::LogDone);
@@ -301,7 +315,7 @@ impl World {
         let Some(process) = &mut target.process else { return Ok(()) };
         let Some(done) = process.log.done.take() else { return Ok(()) };
         process.log.busy = false;
-        process.disk.end(Nanos(self.now), done.synced);
+        process.health.log.end(Nanos(self.now), done.synced);
         if done.synced {
             target.log.complete();
         }
@@ -348,7 +362,7 @@ impl World {
     }
 
     /// Gives a node's messages to the network.
-    pub(super) fn send(&mut self, node: usize, to: StoreId, envelopes: Vec<Envelope>) {
+    pub(super) fn send(&mut self, node: usize, to: StoreId, mut envelopes: Vec<Envelope>) {
         for envelope in &envelopes {
             self.trace.print_details(|| format!("send: {}", wire::describe(envelope)));
             self.counts.add_many("pre-votes asked", u64::from(wire::is_pre_vote_request(envelope)));
@@ -358,6 +372,12 @@ impl World {
         let from = self.nodes[node].store;
         let target = (to.0 - 1) as usize;
         let count = envelopes.len() as u64;
+        if let Some(lane) = self.net.data_lanes.get_mut(&(from.0, to.0)) {
+            let data: Vec<_> = envelopes.extract_if(.., |it| !it.is_control()).collect();
+            if let Some(at) = lane.carry(self.now, data.iter().map(Envelope::size).sum()) {
+                self.after(at - self.now, Event::Deliver(from, target, data));
+            }
+        }
         let delivery = self.net.send(&mut self.rng, self.now, from.0, to.0);
         match delivery {
             Delivery::Cut => {

@@ -19,12 +19,13 @@ use flotilla_kvserver::engine::{Engine, MemtableEngine};
 use flotilla_kvserver::kv::session::Pacer;
 use flotilla_kvserver::kv::{KvStateMachine, RegionMeta};
 use flotilla_kvserver::placement_agent::stale_replicas::Inquiries;
+use flotilla_raftstore::health::{Health, Reason};
 use flotilla_raftstore::message::{Applied, LogTask, Request, ShardMessage};
 use flotilla_raftstore::snapshot::SnapshotRegistry;
 use flotilla_raftstore::{
     Completion, Config, DiskBudget, GroupId, GroupRecord, LogDone, LogStore, LogWriter, Outcome,
-    RecoveredGroup, ReplicaId, Reply, Shard, ShardConfig, Shortage, SlowDiskDetector,
-    SnapshotStore, SnapshotWorker, StallDetector, StateMachine, StoreId, recover_groups,
+    RecoveredGroup, ReplicaId, Reply, Shard, ShardConfig, Shortage, SnapshotStore, SnapshotWorker,
+    StateMachine, StoreId, recover_groups,
 };
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
@@ -55,6 +56,8 @@ pub struct Node {
     pub paused_until: u64,
     /// Its log disk is slow until then.
     pub slow_until: u64,
+    /// Each sync of its log takes so much longer.
+    pub sync_delay: u64,
     /// No log write that begins ends before then.
     pub log_hangs_until: u64,
     /// The same for applies.
@@ -132,10 +135,12 @@ pub struct Process {
     pub shards: Vec<ShardSlot>,
     /// Its log writer.
     pub log: Worker<LogWriter, LogTask, LogDone>,
-    /// The ticker's view of the log disk's health.
-    pub disk: SlowDiskDetector,
-    /// Notices log writes and applies that hang.
-    pub stalls: StallDetector,
+    /// Owns the verdict on the store.
+    pub health: Health,
+    /// Why its leaders have given way.
+    pub moves: Vec<Reason>,
+    /// The size of the unanswered commands of its real services.
+    pub bytes_in_flight: u64,
     /// The replicas that ask whether they were removed.
     pub inquiries: Inquiries,
     /// Decides which ticks count for sessions.
@@ -220,6 +225,7 @@ impl Node {
             incarnation: 0,
             paused_until: 0,
             slow_until: 0,
+            sync_delay: 0,
             log_hangs_until: 0,
             apply_hangs_until: 0,
             long_turns_hang_until: 0,
@@ -285,7 +291,7 @@ impl Node {
         damaged.for_each(|group| recording.damage(group.log.group));
         // What a start writes is durable before anything else happens.
         self.log.complete();
-        let (mut shards, stalls) = (Vec::new(), StallDetector::new(config));
+        let (mut shards, health) = (Vec::new(), Health::new(config));
         let applies = Applies::new(Arc::clone(&machine), self.apply_workers.unwrap_or(2));
         for shard in 0..config.shards {
             let parts = ShardConfig {
@@ -299,15 +305,16 @@ impl Node {
             let groups = recovered.iter().filter(own).cloned().map(planted::in_recovered).collect();
             let mut shard = Shard::new(parts, groups).map_err(|e| e.to_string())?;
             shard.watch(Arc::clone(&machine));
-            shard.follow_stalls(&stalls);
+            shard.follow_health(&health);
             shard.follow_held_groups(Arc::clone(&applies.held));
             shards.push(ShardSlot { shard, inbox: Vec::new(), scheduled: false, stalled_until: 0 });
         }
         self.process = Some(Process {
             shards,
             log: Worker::new(LogWriter::new(log)),
-            disk: SlowDiskDetector::new(config),
-            stalls,
+            health,
+            moves: Vec::new(),
+            bytes_in_flight: 0,
             inquiries: Inquiries::default(),
             pacer: Pacer::default(),
             applies,

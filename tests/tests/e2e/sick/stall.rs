@@ -4,6 +4,7 @@ use super::{Stage, VICTIM, WAIT_MAX, key_in};
 use flotilla_client::pb::{self, kv_client::KvClient};
 use flotilla_client::watch::Keys;
 use flotilla_harness::cluster::Options;
+use flotilla_harness::playground::kv;
 use prost::Message;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -41,6 +42,8 @@ async fn a_store_whose_log_hangs_hands_its_leaders_over() {
         let call = hang_in_a_write(&stage, 5_000).await;
         let error = timeout(WAIT_MAX, call).await.unwrap().unwrap().expect("an error");
         assert_eq!(error.kind(), pb::error::Kind::Unknown, "{error:?}");
+        let doctor = kv(&stage.cluster.placement_address(), &["--json", "doctor"]);
+        assert!(doctor.out.contains("moved leaders for health"), "{doctor:?}");
     }
 }
 

@@ -57,6 +57,7 @@ impl World {
         let hot_key = placement.hot_key.as_ref().filter(|_| self.faults_active);
         agent.sequence += 1;
         let unexpected = agent.unexpected.iter().filter_map(|id| machine.region(*id));
+        let health = placement.judges_health.then_some(&process.health);
         let request = HeartbeatRequest {
             lookup: unexpected.map(|region| region.start.clone()).collect(),
             store: target.store.0,
@@ -68,7 +69,9 @@ impl World {
                 .collect(),
             stats: report.led().filter_map(|region| measure(process, region, hot_key)).collect(),
             split_keys: std::mem::take(&mut agent.split_keys),
-            slow: target.slow_until > self.now,
+            slow: target.slow_until > self.now
+                || health.is_some_and(|it| it.verdict().impairment.is_some()),
+            vitals: health.map(|health| convert::vitals_to_pb(health.vitals())),
             full: target.shortage.is_some(),
             level: FEATURE_LEVEL,
             prepared: FEATURE_LEVEL,

@@ -12,6 +12,8 @@
 mod agent;
 mod checks;
 mod dump;
+#[cfg(feature = "mutants")]
+mod health;
 mod ideal;
 mod key_groups;
 mod leader;
@@ -63,6 +65,8 @@ pub(super) struct Placement {
     agents: BTreeMap<usize, Agent>,
     /// The region of this key reports much load.
     hot_key: Option<Bytes>,
+    /// Heartbeats carry vitals. A probation would outlast the other runs.
+    judges_health: bool,
 }
 
 /// How the map is replicated.
@@ -73,7 +77,7 @@ enum Replication {
 
 impl Placement {
     fn new(replication: Replication) -> Self {
-        Placement { replication, agents: BTreeMap::new(), hot_key: None }
+        Placement { replication, agents: BTreeMap::new(), hot_key: None, judges_health: false }
     }
 
     /// A store as the newest map has it.

@@ -13,6 +13,7 @@ pub(super) mod locks;
 pub(super) mod overload;
 mod process;
 mod services;
+pub(super) mod waits;
 mod wires;
 mod workload;
 pub(super) mod writes;

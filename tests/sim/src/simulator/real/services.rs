@@ -64,6 +64,9 @@ impl Services {
     pub(super) fn run(&mut self, world: &mut World) -> Checked<Dialed> {
         self.publish(world);
         let dialed = self.process.run(world)?;
+        if let Some(process) = &mut world.nodes[self.node].process {
+            process.bytes_in_flight = self.shards.store.proposal_bytes() as u64;
+        }
         for shard in 0..world.config.shards {
             for message in self.shards.take(shard) {
                 self.check_damage_report(world, &message)?;

@@ -25,6 +25,8 @@ mod real;
 mod regions;
 mod restarts;
 mod shapes;
+#[cfg(feature = "mutants")]
+mod sick;
 mod splits;
 mod stalls;
 
@@ -137,6 +139,14 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: stalls::plan,
         script: stalls::hand_over,
         heals: true,
+    },
+    #[cfg(feature = "mutants")]
+    Scenario {
+        name: "sick",
+        about: "one disk, machine or link is sick, or none, or all: no call fails, and only a victim is evicted",
+        plan: sick::plan,
+        script: sick::one_case,
+        heals: false,
     },
     Scenario {
         name: "isolation",

@@ -107,6 +107,13 @@ fn a_stalled_store_hands_its_leaders_over() {
     holds_in("stalls", 3);
 }
 
+/// One seed for each case.
+#[cfg(feature = "mutants")]
+#[test]
+fn only_a_sick_store_is_evicted_and_no_call_fails() {
+    holds_in("sick", 19);
+}
+
 #[test]
 fn no_group_waits_for_the_apply_of_another() {
     holds_in("isolation", 3);

@@ -34,7 +34,6 @@ pub(super) fn hand_over(world: &mut World) -> ScenarioResult {
     world.nodes.iter_mut().for_each(|node| node.apply_hangs_until = until);
     world.run_for(2 * HANG)?;
     expect(world.leaders() == before, "leaders have moved although all stores were stalled")?;
-    // A follower's answers wait for its log, so these leaders lose their quorum and step down.
     let (before, until) = (world.counts.get(TRANSFERS), world.now + HANG);
     world.nodes.iter_mut().for_each(|node| node.log_hangs_until = until);
     world.run_for(2 * HANG)?;

@@ -1,20 +1,8 @@
-//! Detection of slow disks: while the log syncs of a store take long, other stores should lead.
-//!
-//! 1. The log writer records when a write begins and ends. The ticker evaluates this
-//!    ([`SlowDiskDetector`]), so that a write that does not end counts, too.
-//! 2. When the result changes, the shards are informed. Each sends it to the other stores with its
-//!    heartbeat (`shard/hibernate.rs`); placement gets it with the store's heartbeat.
-//! 3. A shard of a slow store transfers its leaderships, a few groups a tick
-//!    (`shard/leader_eviction.rs`), to members whose disks are fast. Its replicas wait one election
-//!    timeout longer before they campaign, and other leaders do not transfer leadership to them.
-//! 4. If the disks of all members are slow, the leaders stay: a slow disk never leaves a group
-//!    without a leader.
+//! The rule for a slow disk. The log writer records its writes, and the ticker evaluates them, so a
+//! write that does not end counts too.
 
 use crate::config::Config;
-use crate::types::{Nanos, StoreId};
-use parking_lot::RwLock;
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use crate::types::Nanos;
 
 /// The length of a period in nanoseconds.
 const PERIOD: u64 = 1_000_000_000;
@@ -28,21 +16,23 @@ const IDLE_PERIODS: u32 = 60;
 /// A second is *high* when its mean sync took longer than [`Config::slow_sync_ms`], *low* below
 /// half of that. [`Config::slow_sync_s`] high seconds in a row make the disk slow, twice as many
 /// low ones make it fast again. A second without a sync is low if the second before it was low.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct SlowDiskDetector {
     /// 0 = never slow.
     limit: u64,
     periods: u32,
     /// When this period began.
     since: Option<Nanos>,
-    syncs: u64,
-    sync_time: u64,
+    /// The number of all syncs and their time, now and when this period began.
+    pub(super) totals: (u64, u64),
+    totals_before: (u64, u64),
     /// When the write in progress began.
     writing_since: Option<Nanos>,
     high: u32,
     low: u32,
     idle: u32,
-    slow: bool,
+    /// While the disk is slow: the mean sync that has made it so.
+    pub(crate) slow_ms: Option<u64>,
 }
 
 impl SlowDiskDetector {
@@ -52,14 +42,7 @@ impl SlowDiskDetector {
         SlowDiskDetector {
             limit: config.slow_sync_ms.saturating_mul(1_000_000),
             periods: u32::try_from(config.slow_sync_s).unwrap_or(u32::MAX),
-            since: None,
-            syncs: 0,
-            sync_time: 0,
-            writing_since: None,
-            high: 0,
-            low: 0,
-            idle: 0,
-            slow: false,
+            ..SlowDiskDetector::default()
         }
     }
 
@@ -77,8 +60,8 @@ impl SlowDiskDetector {
     /// The write has ended; `synced`: with a sync.
     pub fn end(&mut self, now: Nanos, synced: bool) {
         if let Some(began) = self.writing_since.take().filter(|_| synced) {
-            self.syncs += 1;
-            self.sync_time += now.0.saturating_sub(began.0);
+            self.totals.0 += 1;
+            self.totals.1 += now.0.saturating_sub(began.0);
         }
     }
 
@@ -107,20 +90,20 @@ impl SlowDiskDetector {
         if self.idle >= self.periods {
             self.high = 0;
         }
-        let slow = if self.slow {
+        let was_slow = self.slow_ms.is_some();
+        let slow = if was_slow {
             self.low < self.periods.saturating_mul(FAST_FACTOR) && self.idle < IDLE_PERIODS
         } else {
             self.high >= self.periods
         };
-        let changed = slow != self.slow;
-        self.slow = slow;
-        changed.then_some(slow)
+        self.slow_ms = slow.then(|| self.slow_ms.unwrap_or(mean_sync.unwrap_or(0) / 1_000_000));
+        (slow != was_slow).then_some(slow)
     }
 
     /// Mean duration of a sync in the period that ends; `None` without a measurement.
     fn mean_sync(&mut self, now: Nanos) -> Option<u64> {
-        let (mut syncs, mut sync_time) =
-            (std::mem::take(&mut self.syncs), std::mem::take(&mut self.sync_time));
+        let before = std::mem::replace(&mut self.totals_before, self.totals);
+        let (mut syncs, mut sync_time) = (self.totals.0 - before.0, self.totals.1 - before.1);
         let waits = self.writing_since.map_or(0, |began| now.0.saturating_sub(began.0));
         if waits > self.limit {
             // Count the time that the sync has taken so far. A sync that has just begun says
@@ -128,52 +111,6 @@ impl SlowDiskDetector {
             (syncs, sync_time) = (syncs + 1, sync_time.saturating_add(waits));
         }
         sync_time.checked_div(syncs)
-    }
-}
-
-/// The stores whose disks are slow, as far as a shard knows; shared with its replicas.
-#[derive(Debug, Default)]
-pub(crate) struct SlowStores {
-    own: AtomicBool,
-    own_stalled: AtomicBool,
-    others: RwLock<BTreeSet<StoreId>>,
-}
-
-impl SlowStores {
-    /// A stalled store ([`super::stall`]) counts as slow too.
-    pub(crate) fn own_is_slow(&self) -> bool {
-        self.own.load(Ordering::Relaxed) || self.own_is_stalled()
-    }
-
-    pub(crate) fn own_is_stalled(&self) -> bool {
-        self.own_stalled.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_own_stalled(&self, stalled: bool) {
-        self.own_stalled.store(stalled, Ordering::Relaxed);
-    }
-
-    pub(crate) fn set_own(&self, slow: bool) {
-        self.own.store(slow, Ordering::Relaxed);
-    }
-
-    /// Whether another store has reported a slow disk.
-    pub(crate) fn is_slow(&self, store: StoreId) -> bool {
-        self.others.read().contains(&store)
-    }
-
-    /// Records the report of another store. Returns whether its disk has become fast again.
-    pub(crate) fn update(&self, store: StoreId, slow: bool) -> bool {
-        if slow == self.is_slow(store) {
-            return false;
-        }
-        let mut others = self.others.write();
-        if slow {
-            others.insert(store);
-        } else {
-            others.remove(&store);
-        }
-        !slow
     }
 }
 
@@ -305,14 +242,5 @@ mod tests {
         let mut disk = Disk::new(0);
         disk.syncs(1_000, 30);
         assert_eq!(disk.changes, []);
-    }
-
-    #[test]
-    fn reports_of_other_stores_are_kept() {
-        let disks = SlowStores::default();
-        assert!(!disks.update(StoreId(2), true) && !disks.update(StoreId(3), false));
-        assert!(disks.is_slow(StoreId(2)) && !disks.is_slow(StoreId(3)) && !disks.own_is_slow());
-        assert!(disks.update(StoreId(2), false) && !disks.update(StoreId(2), false));
-        assert!(!disks.is_slow(StoreId(2)));
     }
 }

@@ -1,0 +1,97 @@
+//! A leader reports its progress to [`LeaderHealth`], and acts on the verdict.
+//!
+//! A leader whose entries reach no quorum cannot transfer its leadership, because no follower can catch
+//! up. It steps down instead, which starts an early election (`failover.rs`).
+
+use super::Replica;
+use super::transfer::is_replaceable;
+use crate::health::Reason;
+use crate::health::leader::LeaderReport;
+use crate::types::Nanos;
+use raft::INVALID_ID;
+use rustc_hash::FxBuildHasher;
+use std::hash::BuildHasher;
+
+/// For so many election timeouts, a follower on a slow store may be silent.
+const SLOW_ANSWER_TIMEOUTS: u64 = 3;
+
+impl Replica {
+    /// Call it before raft-rs checks the quorum. A follower's answers wait for its log. If a quorum
+    /// needs a slow store, no other leader would do better, and the election would be slow too.
+    pub(super) fn excuse_slow_followers(&mut self) {
+        crate::planted!("slow_followers_are_no_quorum", return);
+        let core = &mut self.core;
+        let limit = SLOW_ANSWER_TIMEOUTS * core.election_ticks();
+        for member in &core.record.desc.replicas {
+            if core.ticks_silent(member.replica).is_some_and(|ticks| ticks <= limit)
+                && !core.disks.is_healthy(member.store)
+                && let Some(progress) = core.raw.raft.mut_prs().get_mut(member.replica.0)
+            {
+                progress.recent_active = true;
+            }
+        }
+    }
+
+    /// Call it after each tick. Returns the reason if this leader has begun to give way.
+    #[inline]
+    pub(crate) fn give_way_if_stuck(
+        &mut self,
+        is_held: bool,
+        bytes_in_flight: u64,
+    ) -> Option<Reason> {
+        let health = self.transfers.health.take();
+        if !self.core.is_leader() {
+            return None;
+        }
+        let raft = &mut self.core.raw.raft;
+        let has_entries = raft.raft_log.committed < raft.raft_log.last_index();
+        let read = raft.read_only.read_index_queue.front().map(|it| FxBuildHasher.hash_one(it));
+        crate::planted!("heartbeats_count_as_quorum", let has_entries = false);
+        crate::planted!("unconfirmed_reads_unnoticed", let read = None);
+        crate::planted!("hung_group_keeps_leading", let is_held = false);
+        let quorum_index = has_entries.then(|| raft.mut_prs().maximal_committed_index().0);
+        let report =
+            LeaderReport { quorum_index, read, held_at: is_held.then(|| self.apply.applied()) };
+        if report == LeaderReport::default() {
+            return None;
+        }
+        let (core, health) =
+            (&mut self.core, self.transfers.health.insert(health.unwrap_or_default()));
+        let may_step_down = || core.has_control_lane() && is_replaceable(core);
+        match health.tick(&core.config, report, bytes_in_flight, may_step_down)? {
+            reason @ Reason::NoQuorum(_) => {
+                self.step_down();
+                Some(reason)
+            }
+            reason => self.transfers.give_way(core).then_some(reason),
+        }
+    }
+
+    /// Gives way because of the store's condition. Returns whether it has begun to.
+    pub(crate) fn evict(&mut self, impairment: Option<Reason>) -> bool {
+        crate::planted!("transfer_over_blocked_link", let impairment = None::<Reason>);
+        if impairment == Some(Reason::BlockedLinks) && is_replaceable(&self.core) {
+            self.step_down();
+            return true;
+        }
+        self.transfers.evict(&mut self.core)
+    }
+
+    /// The followers take a leader's request for pre-votes as its resignation. This request claims an
+    /// empty log, because the longest log would win the election again.
+    #[cold]
+    fn step_down(&mut self) {
+        let raft = &mut self.core.raw.raft;
+        let (term, queued) = (raft.term, raft.msgs.len());
+        raft.become_follower(term, INVALID_ID);
+        raft.campaign(raft::CAMPAIGN_PRE_ELECTION);
+        // This store may never learn the outcomes, so the callers should ask the next leader now.
+        self.proposals.step_down(Nanos(0));
+        self.proposals.expire(Nanos(0), self.core.record.desc.group);
+        crate::planted!("resigned_leader_campaigns", return);
+        raft.msgs[queued..]
+            .iter_mut()
+            .for_each(|request| (request.index, request.log_term) = (0, 0));
+        raft.become_follower(term, INVALID_ID);
+    }
+}
