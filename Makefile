@@ -325,9 +325,10 @@ mutants: prepare ## plant known mistakes one by one; the simulator must find eac
 	$(DEV_BIN)/mutants $(MUTANTS)
 
 .PHONY: sweep-clients
-sweep-clients: ## simulate the Rust client, backups and comparisons of replicas with 40 seeds each
-	for scenario in client-writes client-locks client-cuts backups backup-barrier healthy-replicas altered-replica; do \
+sweep-clients: ## simulate the Rust client, backups and comparisons of replicas with 40 seeds each, and sick machines with 500
+	for scenario in client-writes client-locks client-cuts backups backup-barrier healthy-replicas altered-replica overload admission; do \
 	  $(MAKE) --no-print-directory hunt SCENARIO=$$scenario SEEDS=1..40; done
+	$(MAKE) --no-print-directory hunt SCENARIO=sick SEEDS=1..500
 
 .PHONY: model-check
 model-check: prepare ## visit every state of splits, merges and moves in a small cluster
