@@ -10,7 +10,7 @@ use super::details::Details;
 use super::finding::Severity::{Critical, Note, Warning};
 use super::finding::{self as remedy, Finding, Findings};
 use super::quorum::{Group, Groups};
-use super::status::{LastMove, Name, Tls};
+use super::status::{Name, Tls};
 use super::survey::Survey;
 
 const CLOCK_OFFSET_MAX_S: f64 = 2.0;
@@ -185,18 +185,8 @@ fn quorum(facts: &Facts<'_>, findings: &mut Findings) {
     }
 }
 
-fn last_health_move(facts: &Facts<'_>, findings: &mut Findings) {
-    let moves =
-        facts.survey.answers().filter_map(|(name, it)| Some((name, it.last_health_move.as_ref()?)));
-    if let Some((name, LastMove { age_s, evidence })) = moves.min_by_key(|(_, it)| it.age_s) {
-        let problem = format!("{name} moved leaders for health {age_s} s ago: {evidence}");
-        findings.add(Note, remedy::HEALTH_MOVE, problem);
-    }
-}
-
 fn placement(facts: &Facts<'_>, findings: &mut Findings) {
     super::lists::check(facts.survey, findings);
-    last_health_move(facts, findings);
     let knows_members = facts.survey.knows_members();
     let has_leader = facts.groups.placement().is_some();
     let overview = match &facts.details.overview {

@@ -83,7 +83,6 @@ remedies! {
     CLOCK: "runbooks/README.md#a-clock-is-wrong", "Synchronise the machine's clock, for example with NTP.";
     DISK_FULL: "runbooks/store-down.md#a-disk-is-full", "Free space on the disk, enlarge it, or add stores.";
     DISK_SLOW: "runbooks/store-down.md#a-disk-is-slow", "Check the device, and other programs that use it.";
-    HEALTH_MOVE: "runbooks/store-down.md#a-store-is-sick", "If this repeats, check the disk, the CPU and the network of that machine.";
     LOG_SYNC: "deploy.md", "Set `sync = true` in the table [log] of the settings file, and restart the store.";
     STORE_DOWN: "runbooks/store-down.md", "Start the store. If it runs, check the network between this machine and the store.";
     STORE_UNUSED: "runbooks/store-down.md", "Start the store, or remove it with `kv store remove`.";

@@ -121,6 +121,9 @@ impl Doctor {
             "kv_version": env!("CARGO_PKG_VERSION"),
             "servers": servers.collect::<Vec<_>>(),
             "survives": survives.as_ref().map(survival::object),
+            "last_health_move": last_health_move(&survey).map(|(name, last)| {
+                json!({"server": name.to_string(), "age_s": last.age_s, "evidence": last.evidence})
+            }),
             "findings": findings,
         });
         let is_piped = self.bundle.as_deref() == Some(Path::new(STDIO));
@@ -146,6 +149,13 @@ impl Doctor {
     }
 }
 
+/// It is history, so it is no finding.
+fn last_health_move(survey: &Survey) -> Option<(status::Name, &status::LastMove)> {
+    let moves =
+        survey.answers().filter_map(|(name, it)| Some((name, it.last_health_move.as_ref()?)));
+    moves.min_by_key(|(_, last)| last.age_s)
+}
+
 fn print(
     survey: &Survey,
     survives: Option<&pb::Survival>,
@@ -160,6 +170,9 @@ fn print(
     out.line(&format!("cluster {cluster}: {stores} and {members} answer"))?;
     if let Some(survives) = survives {
         out.line(&survival::line(survives))?;
+    }
+    if let Some((name, status::LastMove { age_s, evidence })) = last_health_move(survey) {
+        out.line(&format!("{name} began to move leaders for health {age_s} s ago: {evidence}"))?;
     }
     let checks = checks::CHECKS.into_iter().map(|(check, _)| check);
     for check in checks.chain(optional_checks.iter().flatten().copied()) {

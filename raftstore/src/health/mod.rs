@@ -20,7 +20,7 @@ use crate::config::Config;
 
 /// No shorter wait is a stall, whatever the settings are.
 const STALL_MS_MIN: u64 = 500;
-/// The longest wait for anything, in stalls. A split of the largest region must take less.
+/// A long wait, in stalls. A split of the largest region must take less.
 const HANG_STALLS: u64 = 10;
 
 /// Why a leader gives way, with the evidence. The times are in milliseconds.
@@ -51,9 +51,6 @@ pub enum Reason {
     /// The followers answer heartbeats, but acknowledge no entry or confirm no read.
     #[error("only heartbeats have reached a quorum for {0} ms")]
     NoQuorum(u64),
-    /// Another leader of this store has just stepped down with [`Reason::NoQuorum`].
-    #[error("only heartbeats have reached a quorum in a Raft group of this store")]
-    BlockedLinks,
     /// A [held](crate::apply::HeldGroups) group applies nothing.
     #[error("the Raft group has applied nothing for {0} ms")]
     GroupHangs(u64),

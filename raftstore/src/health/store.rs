@@ -60,6 +60,8 @@ pub struct Verdict {
     pub stall: Option<Reason>,
     /// The store serves badly, so its leaders leave a few at a time.
     pub impairment: Option<Reason>,
+    /// A leader has just stepped down with [`Reason::NoQuorum`], so the store accepts no new ones.
+    pub(crate) is_blocked: bool,
     pub(crate) bytes_in_flight: u64,
 }
 
@@ -84,7 +86,7 @@ pub struct Health {
     tick_ms: u64,
     stall_ticks: u64,
     detects_stalls: bool,
-    /// The tick until which the links count as blocked. By then placement has begun a probation.
+    /// The tick until which the links count as blocked. By then the transport has noticed.
     blocked_until: u64,
     report: Report,
     write: Wait,
@@ -134,7 +136,8 @@ impl Health {
             .or(overdue(&self.apply, Reason::ApplyHangs));
         let full = self.connections_full.then_some(Reason::ConnectionsFull);
         let impairment = self.log.slow_ms.map(Reason::SlowDisk).or(self.loss()).or(full);
-        Verdict { stall, impairment, bytes_in_flight: self.report.bytes_in_flight }
+        let is_blocked = self.vitals.ticks < self.blocked_until;
+        Verdict { stall, impairment, is_blocked, bytes_in_flight: self.report.bytes_in_flight }
     }
 
     fn loss(&self) -> Option<Reason> {
@@ -143,8 +146,7 @@ impl Health {
         crate::planted!("one_lossy_link_evicts", let is_cause = links.lossy > 0);
         crate::planted!("lossy_machine_unnoticed", let is_cause = false);
         let reported = self.losing_packets.then_some(Reason::LosingPackets);
-        let blocked = (self.vitals.ticks < self.blocked_until).then_some(Reason::BlockedLinks);
-        is_cause.then_some(Reason::LossyLinks(links)).or(blocked).or(reported)
+        is_cause.then_some(Reason::LossyLinks(links)).or(reported)
     }
 
     /// The totals that placement compares.

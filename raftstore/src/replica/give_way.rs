@@ -1,14 +1,16 @@
-//! A leader reports its progress to [`LeaderHealth`], and acts on the verdict.
+//! A leader reports its progress to `health/leader.rs`, and acts on the verdict.
 //!
 //! A leader whose entries reach no quorum cannot transfer its leadership, because no follower can catch
 //! up. It steps down instead, which starts an early election (`failover.rs`).
 
 use super::Replica;
-use super::transfer::is_replaceable;
+use super::core::Core;
+use super::transfer::answers_heartbeats;
 use crate::health::Reason;
-use crate::health::leader::LeaderReport;
+use crate::health::leader::{Followers, LeaderReport};
+use crate::members::ReplicaDesc;
 use crate::types::Nanos;
-use raft::INVALID_ID;
+use raft::{INVALID_ID, ProgressState};
 use rustc_hash::FxBuildHasher;
 use std::hash::BuildHasher;
 
@@ -57,8 +59,9 @@ impl Replica {
         }
         let (core, health) =
             (&mut self.core, self.transfers.health.insert(health.unwrap_or_default()));
-        let may_step_down = || core.has_control_lane() && is_replaceable(core);
-        match health.tick(&core.config, report, bytes_in_flight, may_step_down)? {
+        match health
+            .tick(&core.config, report, bytes_in_flight, || followers(core, quorum_index))?
+        {
             reason @ Reason::NoQuorum(_) => {
                 self.step_down();
                 Some(reason)
@@ -67,14 +70,10 @@ impl Replica {
         }
     }
 
-    /// Gives way because of the store's condition. Returns whether it has begun to.
-    pub(crate) fn evict(&mut self, impairment: Option<Reason>) -> bool {
-        crate::planted!("transfer_over_blocked_link", let impairment = None::<Reason>);
-        if impairment == Some(Reason::BlockedLinks) && is_replaceable(&self.core) {
-            self.step_down();
-            return true;
-        }
-        self.transfers.evict(&mut self.core)
+    /// Whether this leader is about to step down, unless the other stores wait for a quorum too.
+    pub(crate) fn is_quorum_overdue(&self) -> bool {
+        crate::planted!("overdue_quorum_unannounced", return false);
+        self.transfers.health.as_ref().is_some_and(|health| health.is_overdue)
     }
 
     /// The followers take a leader's request for pre-votes as its resignation. This request claims an
@@ -94,4 +93,31 @@ impl Replica {
             .for_each(|request| (request.index, request.log_term) = (0, 0));
         raft.become_follower(term, INVALID_ID);
     }
+}
+
+#[cold]
+fn followers(core: &Core, quorum_index: Option<u64>) -> Followers {
+    let (desc, log) = (&core.record.desc, core.log());
+    let is_ready = |r: &ReplicaDesc| {
+        r.replica != core.me.replica
+            && answers_heartbeats(core, r.replica)
+            && core.shortage_at(r.store).is_none()
+            && core.progress(r.replica).is_some_and(|it| {
+                (it.pending_snapshot, it.pending_request_snapshot) == (0, 0)
+                    && it.next_idx >= log.first_index()
+            })
+    };
+    let may_lead = |r: &ReplicaDesc| is_ready(r) && r.role.votes() && !desc.never_leads(r.replica);
+    let are_ready =
+        core.has_control_lane() && desc.has_quorum(is_ready) && desc.replicas.iter().any(may_lead);
+    let are_healthy =
+        are_ready && desc.has_quorum(|r| is_ready(r) && core.disks.is_healthy(r.store));
+    crate::planted!("irreplaceable_leader_resigns", let are_ready = true);
+    crate::planted!("irreplaceable_leader_resigns", let are_healthy = true);
+    let streams = |r: &ReplicaDesc| {
+        core.progress(r.replica).is_some_and(|it| it.state == ProgressState::Replicate)
+    };
+    let is_earlier = |index: u64| log.term(index + 1).ok() != Some(core.raw.raft.term);
+    let are_catching_up = quorum_index.is_some_and(is_earlier);
+    Followers { are_ready, are_healthy, are_connected: desc.has_quorum(streams), are_catching_up }
 }

@@ -132,7 +132,7 @@ impl Replica {
                 if message.reject
                     && let Some(health) = &mut self.transfers.health
                 {
-                    health.note_rejection();
+                    health.was_rejected = true;
                 }
                 clear_snapshot_request(core, &message);
                 probe::end_if_accepted(core, &message);

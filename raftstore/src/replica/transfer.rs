@@ -324,27 +324,8 @@ fn can_take_over(core: &Core, replica: ReplicaId) -> bool {
 }
 
 /// Even an idle member answers heartbeats, unless its log writes delay that. It may miss one.
-fn answers_heartbeats(core: &Core, replica: ReplicaId) -> bool {
+pub(super) fn answers_heartbeats(core: &Core, replica: ReplicaId) -> bool {
     core.ticks_silent(replica).is_some_and(|ticks| ticks <= core.election_ticks() / 2)
-}
-
-/// Whether a quorum of other members is ready for entries, and one of them may lead.
-pub(super) fn is_replaceable(core: &Core) -> bool {
-    crate::planted!("irreplaceable_leader_resigns", return true);
-    let is_ready = |r: &ReplicaDesc| {
-        r.replica != core.me.replica
-            && answers_heartbeats(core, r.replica)
-            && core.disks.is_healthy(r.store)
-            && core.shortage_at(r.store).is_none()
-            && core.progress(r.replica).is_some_and(|it| {
-                it.pending_snapshot == 0
-                    && it.pending_request_snapshot == 0
-                    && it.next_idx >= core.log().first_index()
-            })
-    };
-    let desc = &core.record.desc;
-    let may_lead = |r: &ReplicaDesc| is_ready(r) && r.role.votes() && !desc.never_leads(r.replica);
-    desc.has_quorum(is_ready) && desc.replicas.iter().any(may_lead)
 }
 
 /// Whether the others can elect a leader and commit without this replica and without a slow disk.

@@ -93,8 +93,9 @@ async fn carry_out(round: Round, queues: &Queues, shell: &Shell) -> Result<(), F
     shell.router.retract(&round.gone);
     shell.router.metrics.count_reads(&round.reads);
     shell.router.metrics.observe_round(&round.seen);
-    for &(group, reason) in &round.moves {
-        tracing::info!(group = group.0, %reason, "a leader gives way");
+    for moves in round.moves.chunk_by(|a, b| a.1 == b.1) {
+        let (group, reason) = moves[0];
+        tracing::info!(group = group.0, groups = moves.len(), %reason, "a leader gives way");
         shell.router.health.lock().record_move(round.now, group, reason);
     }
     let sends = !round.sends.is_empty();

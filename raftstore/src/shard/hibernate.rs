@@ -207,6 +207,7 @@ impl Shard {
         }
         if ticks.is_multiple_of(self.parts.config.heartbeat_ticks as u64)
             || self.disks.own_is_stalled()
+            || self.leader_eviction.is_overdue
         {
             self.send_store_heartbeats(round);
         }

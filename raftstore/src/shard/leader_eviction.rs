@@ -28,6 +28,8 @@ pub(super) struct LeaderEviction {
     pub(super) verdict: Verdict,
     /// A program that drives the shard has its own [`crate::SlowDiskDetector`].
     reported: Option<Reason>,
+    /// At the last tick, the quorum of a leader was overdue.
+    pub(super) is_overdue: bool,
     /// The store is about to stop.
     is_leaving: bool,
 }
@@ -68,7 +70,8 @@ impl Shard {
 
     /// Whether other stores should transfer no leadership to this one.
     pub(super) fn declines_leaderships(&self) -> bool {
-        self.disks.own_is_slow() || self.leader_eviction.is_leaving
+        let LeaderEviction { verdict, is_overdue, is_leaving, .. } = self.leader_eviction;
+        self.disks.own_is_slow() || verdict.is_blocked || is_overdue || is_leaving
     }
 
     /// The disk of this store's log has become slow, or fast again.
@@ -127,7 +130,7 @@ impl Shard {
                 continue;
             }
             self.wake(group);
-            if self.touch(group, |replica| replica.evict(impairment)) == Some(true) {
+            if self.touch(group, |r| r.transfers.evict(&mut r.core)) == Some(true) {
                 round.moves.extend(stall.or(impairment).map(|reason| (group, reason)));
                 if matches!(impairment, Some(Reason::SlowDisk(_))) {
                     round.note(Event::TransferFromSlowDisk);

@@ -57,6 +57,7 @@ impl Shard {
             self.proposal_scheduler.tick();
             self.read_verdict();
             self.tick_heartbeats(&mut round);
+            self.leader_eviction.is_overdue = false;
             let tick = |shard: &mut Shard, group| shard.tick(group, &mut round);
             self.for_each_prefetched(self.hibernation.awake(), Use::Step, |group| *group, tick);
             self.evict_leaders(&mut round);
@@ -200,15 +201,17 @@ impl Shard {
             Some(Slot::Removed(_)) => self.tick_removed(group, round),
             Some(Slot::Quarantined(damaged)) => damaged.tick(election_ticks, round),
             _ => {
-                let has_begun_election = self.touch(group, |replica| {
+                let ticked = self.touch(group, |replica| {
                     replica.hibernation.set_lost_quorum(lost_quorum);
                     replica.tick(time);
                     if let Some(reason) = replica.give_way_if_stuck(is_held, bytes_in_flight) {
                         round.moves.push((group, reason));
                     }
-                    replica.has_begun_election()
+                    (replica.has_begun_election(), replica.is_quorum_overdue())
                 });
-                if has_begun_election == Some(true) {
+                let (has_begun_election, is_overdue) = ticked.unwrap_or_default();
+                self.leader_eviction.is_overdue |= is_overdue;
+                if has_begun_election {
                     self.note_election(group, false);
                 }
             }

@@ -174,7 +174,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant_in("sick", "first_slow_disk_is_evicted", "the first of equals is evicted", 500),
     mutant_in("sick", "blocked_store_takes_leaders", "leaders return to blocked links", 500),
     mutant_in("sick", "slow_followers_are_no_quorum", "late answers depose a leader", 500),
-    mutant_in("sick", "transfer_over_blocked_link", "idle leaders stay", 144),
+    mutant_in("sick", "overdue_quorum_unannounced", "all leaders resign together", 36),
     mutant_in("sick", "no_probation", "a store leads again at once", 36),
     mutant_in("stalls", "hung_apply_unnoticed", "only the log is watched for stalls", 5),
     mutant_in("stalls", "stalled_store_keeps_callers", "writes wait for a log that hangs", 5),

@@ -196,6 +196,14 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn start(count: u64, config: &Config) -> Cluster {
+        Cluster::start_with(count, config, |from, network| Arc::new(Link { from, network }))
+    }
+
+    pub fn start_with(
+        count: u64,
+        config: &Config,
+        transport: impl Fn(StoreId, Arc<Network>) -> Arc<dyn Transport>,
+    ) -> Cluster {
         let network = Arc::new(Network::default());
         let disk = |_| {
             let (sync_ms, syncs_by_shard) = Default::default();
@@ -209,7 +217,7 @@ impl Cluster {
                 config: config.clone(),
                 store: StoreId(id),
                 clock: Arc::new(SystemClock),
-                transport: Arc::new(Link { from: StoreId(id), network: Arc::clone(&network) }),
+                transport: transport(StoreId(id), Arc::clone(&network)),
                 log: Arc::clone(&disks[at]) as Arc<dyn LogStore>,
                 snapshots: MemorySnapshots::new(),
                 state_machine: Arc::clone(&journals[at]) as Arc<dyn StateMachine>,

@@ -1,6 +1,8 @@
 //! Metrics and automatic reactions of a store whose disk, state machine or network is blocked or
 //! slow.
 
+#[cfg(feature = "grpc")]
+mod blocked_entries;
 mod harness;
 mod metrics;
 mod parked;

@@ -148,9 +148,7 @@ impl World {
         for (group, reason) in &round.moves {
             self.trace.print_details(|| format!("group {group} gives way: {reason}"));
             self.counts.add(match reason {
-                Reason::NoQuorum(_) | Reason::BlockedLinks | Reason::LossyLinks(_) => {
-                    "leaders moved off bad links"
-                }
+                Reason::NoQuorum(_) | Reason::LossyLinks(_) => "leaders moved off bad links",
                 _ => "leaders moved off slow disks",
             });
         }

@@ -25,7 +25,7 @@ async fn a_store_with_the_slowest_disk_leads_again_only_after_a_probation() {
     stage.wait_leading(2).await;
     assert!(!stage.cluster.status().contains(&words));
     let doctor = kv(&stage.cluster.placement_address(), &["--json", "doctor"]);
-    assert!(doctor.out.contains("moved leaders for health"), "{doctor:?}");
+    assert!(doctor.out.contains("\"evidence\":"), "{doctor:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

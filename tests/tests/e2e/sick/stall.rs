@@ -42,8 +42,8 @@ async fn a_store_whose_log_hangs_hands_its_leaders_over() {
         let call = hang_in_a_write(&stage, 5_000).await;
         let error = timeout(WAIT_MAX, call).await.unwrap().unwrap().expect("an error");
         assert_eq!(error.kind(), pb::error::Kind::Unknown, "{error:?}");
-        let doctor = kv(&stage.cluster.placement_address(), &["--json", "doctor"]);
-        assert!(doctor.out.contains("moved leaders for health"), "{doctor:?}");
+        let doctor = kv(&stage.cluster.placement_address(), &["doctor"]);
+        assert!(doctor.out.contains("began to move leaders for health"), "{doctor:?}");
     }
 }
 

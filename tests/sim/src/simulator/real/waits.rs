@@ -18,8 +18,8 @@ use tokio::time::Instant;
 pub(in crate::simulator) struct Callers {
     pub longest_wait: Cell<Duration>,
     pub only_read: Cell<bool>,
-    /// This region gets no calls.
-    pub idle_region: Cell<Option<usize>>,
+    /// The callers pause only briefly.
+    pub are_busy: Cell<bool>,
     /// The next put is so many bytes larger.
     pub padding: Cell<usize>,
 }
@@ -38,10 +38,6 @@ impl Callers {
     async fn call(&self, work: &Workload, client: &Client, region: u8) -> Checked {
         let (key, mut expected) = (Bytes::from(vec![region, b'w']), None);
         while !work.is_closed.get() {
-            if self.idle_region.get() == Some(region.into()) {
-                pause(400).await;
-                continue;
-            }
             if !self.only_read.get() {
                 let value = work.number().to_string() + &" ".repeat(self.padding.take());
                 self.time(client.put(key.clone(), expected.insert(Bytes::from(value)).clone()))
@@ -50,7 +46,7 @@ impl Callers {
             let got = self.time(client.get(key.clone())).await?;
             ensure(got.value == expected, || format!("{key:?} lacks its last put"))?;
             work.count("timed calls");
-            pause(400).await;
+            pause(if self.are_busy.get() { 100 } else { 400 }).await;
         }
         Ok(())
     }

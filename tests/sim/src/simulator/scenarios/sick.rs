@@ -43,7 +43,7 @@ const CASES: [(&str, Case); 19] = [
     ("all applies hang, one for longer", all_hang_unevenly),
     ("all applies hang again and again", all_hang),
     ("all links are narrow", all_narrow),
-    ("blocked entries, and an idle leader", blocked_with_idle_leader),
+    ("all entries are blocked", all_blocked),
 ];
 
 pub(super) fn plan(seed: u64) -> Plan {
@@ -180,24 +180,6 @@ fn blocked_data(run: &mut Run<'_>, only_read: bool) -> ScenarioResult {
     run.expect_verdict(|reason| matches!(reason, Reason::NoQuorum(_)))
 }
 
-/// The victim also leads a region without calls, which notices nothing by itself.
-fn blocked_with_idle_leader(run: &mut Run<'_>) -> ScenarioResult {
-    let (victim, idle, links) = (run.choose_victim(), run.nodes[1], run.outgoing());
-    run.world.placement = None;
-    run.callers.idle_region.set(Some(idle));
-    run.world.transfer(idle, idle, victim);
-    run.nodes.remove(1);
-    run.pass(DIAGNOSIS)?;
-    run.limit_data(links, 0);
-    run.expect_relief(OUTAGE)?;
-    run.world.leader(idle)?;
-    let moves = run.moves(victim);
-    expect(
-        matches!(moves, [Reason::NoQuorum(_), Reason::BlockedLinks]),
-        &format!("the reasons are {moves:?}"),
-    )
-}
-
 /// The leader hears just a quorum, which includes itself.
 fn blocked_without_alternative(run: &mut Run<'_>) -> ScenarioResult {
     let (leader, others) = run.nodes.split_at(1);
@@ -287,13 +269,24 @@ fn all_hang(run: &mut Run<'_>) -> ScenarioResult {
     })
 }
 
-/// One entry needs 1.5 s to reach the followers.
-fn all_narrow(run: &mut Run<'_>) -> ScenarioResult {
+fn limit_all_data(run: &mut Run<'_>, bytes_per_second: u64) -> ScenarioResult {
     for _ in 0..run.nodes.len() {
         run.nodes.rotate_left(1);
-        run.limit_data(run.outgoing(), 200_000);
+        run.limit_data(run.outgoing(), bytes_per_second);
     }
-    run.callers.padding.set(300_000);
     run.wait_max += OUTAGE;
     run.pass(OUTAGE)
+}
+
+/// One entry needs 1.5 s to reach the followers.
+fn all_narrow(run: &mut Run<'_>) -> ScenarioResult {
+    run.callers.padding.set(300_000);
+    limit_all_data(run, 200_000)
+}
+
+/// Only a store with a waiting leader notices this.
+fn all_blocked(run: &mut Run<'_>) -> ScenarioResult {
+    run.callers.are_busy.set(true);
+    run.pass(500 * MILLIS)?;
+    limit_all_data(run, 0)
 }
