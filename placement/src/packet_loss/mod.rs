@@ -50,7 +50,7 @@ pub async fn watch(transport: &GrpcTransport, report_more: impl Fn()) -> Infalli
             Vec::new()
         });
         interval = SAMPLE_INTERVAL.max(INTERVAL_PER_SOCKET * found.len() as u32);
-        found.retain(|it| it.is_own && it.remote != it.local && hosts.contains(&it.remote));
+        found.retain(|it| it.is_own && it.remote != it.local.ip() && hosts.contains(&it.remote));
         transport.set_lossy_hosts(&links.sample(&found));
     }
 }
@@ -127,7 +127,7 @@ mod tests {
             };
             (sent, lost) = (sent.wrapping_add(more_sent), lost.wrapping_add_signed(more_lost));
             let [round_trip, round_trip_min] = round_trips.map(Duration::from_millis);
-            let (id, is_own, local, remote) = (1, true, [0_u8; 4].into(), [1_u8; 4].into());
+            let (id, is_own, local, remote) = (1, true, ([0_u8; 4], 1).into(), [1_u8; 4].into());
             found = links.sample(&[Socket {
                 id,
                 is_own,

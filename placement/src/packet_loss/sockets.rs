@@ -4,7 +4,7 @@
 use rustc_hash::FxHashSet;
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 const HEADER_BYTES: usize = 16;
@@ -20,15 +20,16 @@ const INET_DIAG_INFO: u16 = 2;
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 const IPPROTO_TCP: u8 = 6;
-const TCPF_ESTABLISHED: u32 = 2;
+const TCP_ESTABLISHED: u8 = 1;
+const TCP_LISTEN: u8 = 10;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Socket {
     /// The kernel never uses it twice.
     pub id: u64,
-    /// It belongs to this process.
+    /// This process has opened it. The other end of an accepted connection can be any program.
     pub is_own: bool,
-    pub local: IpAddr,
+    pub local: SocketAddr,
     pub remote: IpAddr,
     /// The segments with data that it has sent. The number wraps around.
     pub sent: u32,
@@ -51,6 +52,9 @@ pub(super) fn read() -> io::Result<Vec<Socket>> {
     let mut sockets = read_family(AF_INET, &own)?;
     // A kernel may have no IPv6.
     sockets.extend(read_family(AF_INET6, &own).unwrap_or_default());
+    let listeners = sockets.extract_if(.., |it| it.remote.is_unspecified());
+    let ports: FxHashSet<u16> = listeners.map(|it| it.local.port()).collect();
+    sockets.iter_mut().for_each(|it| it.is_own &= !ports.contains(&it.local.port()));
     Ok(sockets)
 }
 
@@ -81,7 +85,8 @@ fn request(family: u8) -> [u8; REQUEST_BYTES] {
     request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request[6..8].copy_from_slice(&NLM_F_REQUEST_DUMP.to_ne_bytes());
     request[16..19].copy_from_slice(&[family, IPPROTO_TCP, 1 << (INET_DIAG_INFO - 1)]);
-    request[20..24].copy_from_slice(&TCPF_ESTABLISHED.to_ne_bytes());
+    request[20..24]
+        .copy_from_slice(&((1_u32 << TCP_ESTABLISHED) | (1 << TCP_LISTEN)).to_ne_bytes());
     request
 }
 
@@ -97,7 +102,7 @@ fn parse(message: &[u8], own: &FxHashSet<u32>) -> Option<Socket> {
     Some(Socket {
         id: u64::from_ne_bytes(field(message, 44)?),
         is_own: own.contains(&u32::from_ne_bytes(field(message, 68)?)),
-        local: address(8)?,
+        local: SocketAddr::new(address(8)?, u16::from_be_bytes(field(message, 4)?)),
         remote: address(24)?,
         sent: data_segs_out?,
         lost: total_retrans?.wrapping_sub(dsack_dups?),
@@ -145,6 +150,8 @@ mod tests {
             "{socket:?}"
         );
         assert!((5..20).contains(&socket.sent) && socket.is_own, "{socket:?}");
+        let accepted = (0..10).flat_map(|_| read().unwrap()).find(|it| it.local == address);
+        assert!(!accepted.unwrap().is_own);
 
         let sender = std::os::fd::OwnedFd::from(sender);
         let mut other_program = std::process::Command::new("cat").stdin(sender).spawn().unwrap();
