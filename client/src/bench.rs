@@ -51,7 +51,15 @@ impl Packing {
             let operation = Operation::Put { key: key.clone(), value: value.clone() };
             let basis = Some(region.basis.clone());
             let (region, epoch, reply_to) = (region.region, region.epoch, ReplyTo::Call(answer));
-            queue.push_back(Job { operation, region, epoch, basis, expires, reply_to });
+            queue.push_back(Job {
+                operation,
+                region,
+                epoch,
+                basis,
+                expires,
+                deadline: expires,
+                reply_to,
+            });
         }
         std::iter::from_fn(|| self.inflight.pack(&mut queue)).collect()
     }

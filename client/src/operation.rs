@@ -218,6 +218,8 @@ pub(crate) struct Job {
     pub(crate) basis: Option<Arc<Basis>>,
     /// Deadline of this attempt.
     pub(crate) expires: Instant,
+    /// Deadline of the call. A slow tunnel can extend the attempt until then.
+    pub(crate) deadline: Instant,
     pub(crate) reply_to: ReplyTo,
 }
 

@@ -204,14 +204,22 @@ impl Pipeline {
             });
             return;
         };
-        let expires = attempt::expiry(&operation, 0, began, began + self.timeout);
+        let deadline = began + self.timeout;
+        let expires = attempt::expiry(&operation, 0, began, deadline);
         let (region, epoch) = (target.region.region, target.region.epoch);
         let basis = router.basis(&operation, &target.region);
         let connection = target.connection.clone();
         let attempt = AttemptInfo { tag, target, began, is_read: operation.is_read() };
         let reply = PipelineReply::new(self.results.clone(), self.attempts.insert(attempt));
-        let job =
-            Job { operation, region, epoch, basis, expires, reply_to: ReplyTo::Pipeline(reply) };
+        let job = Job {
+            operation,
+            region,
+            epoch,
+            basis,
+            expires,
+            deadline,
+            reply_to: ReplyTo::Pipeline(reply),
+        };
         match self.staged.iter_mut().find(|staged| Arc::ptr_eq(&staged.connection, &connection)) {
             Some(staged) => staged.jobs.push_back(job),
             None => self.staged.push(Staged { connection, jobs: VecDeque::from([job]) }),

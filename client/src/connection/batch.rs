@@ -266,6 +266,10 @@ impl InflightRequests {
         self.recount();
     }
 
+    pub(super) fn jobs_mut(&mut self) -> impl Iterator<Item = &mut Job> {
+        self.batches.values_mut().flat_map(|batch| &mut batch.jobs).flatten()
+    }
+
     /// The store is silent: gives up the writes that another store can settle.
     pub(crate) fn abandon_stamped(&mut self) {
         let reason = "sent, but the store has fallen silent".into();

@@ -10,7 +10,15 @@ fn job(operation: Operation, region: u64) -> (Job, oneshot::Receiver<Outcome>) {
     let expires = Instant::now() + std::time::Duration::from_secs(5);
     let epoch = pb::Epoch { version: 1, members: 1 };
     (
-        Job { operation, region, epoch, basis: None, expires, reply_to: ReplyTo::Call(answer) },
+        Job {
+            operation,
+            region,
+            epoch,
+            basis: None,
+            expires,
+            deadline: expires,
+            reply_to: ReplyTo::Call(answer),
+        },
         outcome,
     )
 }

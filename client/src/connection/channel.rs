@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use rand::Rng;
+use tokio::time::Instant;
 use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{self, Endpoint};
@@ -163,9 +164,28 @@ impl ClientContext {
         self.direct_channel(&self.way_to(address)).await
     }
 
-    /// Opens a connection to `address` itself, within [`CONNECT_TIMEOUT`].
+    /// Opens a connection to `address` itself, within [`CONNECT_TIMEOUT`] after its turn has come.
     pub(crate) async fn direct_channel(&self, address: &str) -> Result<Channel, String> {
-        Ok(open(address.to_owned(), self.credentials.clone()).await?)
+        Ok(self.opening(address).await?)
+    }
+
+    /// The retries for all stores meet at a tunnel, so a failing one limits its new connections.
+    fn opening(
+        &self,
+        address: &str,
+    ) -> impl Future<Output = Result<Channel, ConnectError>> + use<> {
+        let tunnel = self.detours.tunnel(address);
+        let (address, credentials) = (address.to_owned(), self.credentials.clone());
+        async move {
+            while let Some(Err(at)) = tunnel.as_ref().map(|it| it.lock().admit(Instant::now())) {
+                tokio::time::sleep_until(at).await;
+            }
+            let opened = open(address, credentials).await;
+            if let (Some(tunnel), Err(_)) = (&tunnel, &opened) {
+                tunnel.lock().on_failure();
+            }
+            opened
+        }
     }
 
     /// `address`, or that of a store that forwards there.
@@ -198,17 +218,26 @@ impl ClientContext {
         request: pb::RoutesRequest,
     ) -> Result<Result<pb::RoutesResponse, tonic::Status>, ConnectError> {
         let request = self.request_for((way != address).then_some(address), request);
-        let opening = open(way.to_owned(), self.credentials.clone());
+        let opening = self.opening(way);
         // A detour is probed all the time, and a new connection through a tunnel is expensive.
         let is_tunnel = way != address && !self.detours.is_store(way);
         let channel = match self.credentials.has_tls() || is_tunnel {
             true => self.recent.get(way, opening).await?,
             false => opening.await?,
         };
+        let sent = Instant::now();
         let routes = kv_client(channel).routes(request).await;
+        if routes.is_ok() {
+            self.detours.note_round_trip(way, sent.elapsed());
+        }
         // A status with a cause comes from the connection, not from the server.
-        if routes.as_ref().is_err_and(|status| std::error::Error::source(status).is_some()) {
+        if let Err(status) = &routes
+            && std::error::Error::source(status).is_some()
+        {
             self.recent.forget(way);
+            if let Some(tunnel) = self.detours.tunnel(way) {
+                tunnel.lock().on_failure();
+            }
         }
         let routes = routes.map(tonic::Response::into_inner);
         self.note_routes(way, &routes);

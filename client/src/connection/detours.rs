@@ -1,21 +1,28 @@
 //! The stores that this client reaches only through a relay, and the servers that can be one: other
 //! stores, and the addresses that the caller gave (the *seeds*). `health` finds and ends detours.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
+use super::tunnel::Tunnel;
 use crate::simulation;
 
 /// A probe tries so many stores, and so many seeds. Two of five stores may be sick, and one may be the
 /// client's own.
 const RELAYS_MAX: usize = 4;
+/// The round trips until the first response: TCP, TLS, HTTP/2, the stream and the request.
+const OPENING_ROUND_TRIPS: u32 = 5;
 
 pub(crate) struct Detours {
     table: Mutex<Table>,
+    /// One for each seed.
+    tunnels: FxHashMap<String, Arc<Mutex<Tunnel>>>,
     has_logged: AtomicBool,
     /// Notified when only a seed leads to a store. The other stores then probably need it too.
     pub(crate) seed_needed: Notify,
@@ -32,9 +39,15 @@ struct Table {
 
 impl Detours {
     pub(crate) fn new(seeds: &[String]) -> Detours {
+        let tunnels = seeds.iter().map(|seed| (seed.clone(), Arc::default())).collect();
         let seeds = seeds.iter().map(|seed| (seed.clone(), false)).collect();
         let table = Table { stores: FxHashMap::default(), seeds, has_reached_store: false };
-        Detours { table: table.into(), has_logged: false.into(), seed_needed: Notify::new() }
+        Detours {
+            table: table.into(),
+            tunnels,
+            has_logged: false.into(),
+            seed_needed: Notify::new(),
+        }
     }
 
     pub(crate) fn set_stores<'a>(&self, addresses: impl Iterator<Item = &'a String>) {
@@ -48,9 +61,32 @@ impl Detours {
         let Table { stores, seeds, has_reached_store } = &mut *self.table.lock();
         *has_reached_store |= stores.contains_key(address);
         if let Some(index) = seeds.iter().position(|(seed, _)| seed == address) {
+            self.tunnels[address].lock().on_answer();
             seeds[index].1 = true;
             seeds[..=index].rotate_right(1);
         }
+    }
+
+    pub(super) fn note_round_trip(&self, address: &str, time: Duration) {
+        if let Some(tunnel) = self.tunnels.get(address) {
+            tunnel.lock().on_round_trip(time);
+        }
+    }
+
+    /// `None` unless `address` is a seed that has relayed, and no store has ever answered directly.
+    pub(super) fn tunnel(&self, address: &str) -> Option<Arc<Mutex<Tunnel>>> {
+        let tunnel = self.tunnels.get(address).filter(|tunnel| tunnel.lock().has_relayed)?;
+        (!self.table.lock().has_reached_store).then(|| tunnel.clone())
+    }
+
+    /// The tunnel that leads to the store at `address` now.
+    pub(super) fn tunnel_to(&self, address: &str) -> Option<Arc<Mutex<Tunnel>>> {
+        self.tunnel(&self.relay(address)?)
+    }
+
+    /// The time that the tunnel to `address` adds to the first answer on a new connection.
+    pub(super) fn opening_time(&self, address: &str) -> Option<Duration> {
+        self.tunnel_to(address).map(|tunnel| OPENING_ROUND_TRIPS * tunnel.lock().round_trip())
     }
 
     pub(super) fn is_store(&self, address: &str) -> bool {
@@ -73,6 +109,9 @@ impl Detours {
 
     /// Returns whether the way to `address` has changed.
     pub(super) fn set_relay(&self, address: &str, relay: Option<String>) -> bool {
+        if let Some(tunnel) = relay.as_ref().and_then(|relay| self.tunnels.get(relay)) {
+            tunnel.lock().has_relayed = true;
+        }
         let stores = &mut self.table.lock().stores;
         let is_new_seed = |at| !stores.contains_key(at) && stores.values().all(|it| *it != relay);
         if relay.as_ref().is_some_and(is_new_seed) {

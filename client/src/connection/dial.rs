@@ -82,8 +82,8 @@ impl Service<Uri> for Dialer {
     }
 }
 
-/// When a connection has last received bytes.
-pub(super) type Heard = Arc<Mutex<Instant>>;
+/// When a connection has last received bytes, and how many it has received in all.
+pub(super) type Heard = Arc<Mutex<(Instant, u64)>>;
 
 /// A [`Dialer`] with credentials of its own.
 #[derive(Clone)]
@@ -224,6 +224,7 @@ impl AsyncRead for Link {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
         match Pin::new(&mut self.stream).poll_read(context, buffer) {
             // A server that was killed sends no TLS closure alert. HTTP/2 detects truncation itself.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -231,7 +232,8 @@ impl AsyncRead for Link {
             }
             Poll::Ready(Ok(())) => {
                 if let Some(heard) = &self.heard {
-                    *heard.lock() = Instant::now();
+                    let mut heard = heard.lock();
+                    *heard = (Instant::now(), heard.1 + (buffer.filled().len() - before) as u64);
                 }
                 Poll::Ready(Ok(()))
             }

@@ -186,7 +186,9 @@ impl Health {
 
     /// Returns whether the store has a detour afterwards.
     async fn probe(&self) -> bool {
-        let found = timeout(2 * CONNECT_TIMEOUT, find_way(&self.context, &self.address)).await.ok();
+        let tunnel_time = self.context.detours.opening_time(&self.address).unwrap_or_default();
+        let limit = tunnel_time.max(2 * CONNECT_TIMEOUT);
+        let found = timeout(limit, find_way(&self.context, &self.address)).await.ok();
         *self.probe_error.lock() = found.clone().and_then(Result::err);
         let way = found.and_then(Result::ok).map(|relay| relay.map_or(Way::Direct, Way::Relay));
         let (has_changed, relay) = self.update(|detector, now| {

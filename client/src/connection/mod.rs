@@ -9,7 +9,7 @@
 //! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
 //!    done something, and `denial` whether the caller lacks a right. If a `probe` reaches the store only
 //!    through a relay, `detours` sends all connections that way. `detector` makes these decisions for
-//!    one store, and `contact` knows whether any server answers.
+//!    one store, and `contact` knows whether any server answers. A `tunnel` gets more time.
 //! 4. `watch` has the stream of changes, on a connection of its own. So has each call of `admin`.
 
 mod admin;
@@ -31,6 +31,7 @@ mod secure_channel;
 mod settle;
 mod status;
 mod stream;
+mod tunnel;
 mod txn;
 mod unary;
 mod unary_body;

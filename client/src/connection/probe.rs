@@ -60,6 +60,7 @@ pub(super) async fn find_way(
                 || detours.relay(address).is_some_and(|relay| !detours.is_store(&relay));
             // Otherwise a silent relay gets little time, because the store may have started again.
             let limit = if needs_seed { TUNNEL_TIME } else { 4 * HEAD_START };
+            let limit = limit.max(detours.opening_time(address).unwrap_or_default());
             timeout(limit, &mut relayed).await.ok().flatten().map(Some).ok_or(why)
         }
     }
@@ -85,7 +86,10 @@ async fn first_relay(context: &ClientContext, address: &str) -> Option<String> {
 /// itself. A relay refuses to forward to an address that no store has.
 async fn forwards(context: &ClientContext, server: &str, address: &str) -> bool {
     let detours = &context.detours;
-    if detours.is_store(server) || detours.relay(address).is_some_and(|relay| relay == server) {
+    if detours.is_store(server)
+        || detours.tunnel(server).is_some()
+        || detours.relay(address).is_some_and(|relay| relay == server)
+    {
         return true;
     }
     let request = pb::RoutesRequest { limit: 1, ..Default::default() };

@@ -50,7 +50,7 @@ impl Channel {
     /// called on a tokio runtime.
     #[must_use]
     pub fn new(endpoint: Endpoint, limit: Duration, credentials: &Credentials) -> Channel {
-        let heard = Some(Arc::new(Mutex::new(Instant::now())));
+        let heard = Some(Arc::new(Mutex::new((Instant::now(), 0))));
         let connector = Connector { limit, credentials: credentials.clone(), heard };
         let runtime = Handle::current();
         let (open, forward_to) = (Mutex::default(), OnceLock::new());
@@ -67,7 +67,11 @@ impl Channel {
 
     /// For how long no byte has arrived. Parts of messages and answers to pings count.
     pub(super) fn silence(&self) -> Duration {
-        self.0.connector.heard.as_ref().map_or(Duration::ZERO, |heard| heard.lock().elapsed())
+        self.0.connector.heard.as_ref().map_or(Duration::ZERO, |heard| heard.lock().0.elapsed())
+    }
+
+    pub(super) fn bytes_received(&self) -> u64 {
+        self.0.connector.heard.as_ref().map_or(0, |heard| heard.lock().1)
     }
 
     /// Connects now, so that an error is known before the first call.

@@ -17,6 +17,7 @@
 //! 7. When the way to the store changes, the task sends no more frames, waits for the responses
 //!    unless the stream is silent, and opens another stream.
 //! 8. A connection that carries nothing while the store answers probes counts as broken.
+//! 9. The delays of a tunnel count neither as silence nor against the time of an attempt.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -25,6 +26,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
@@ -42,6 +44,7 @@ use super::dial::TLS_EXTRA_TIME;
 use super::health::Health;
 use super::secure_channel::Channel;
 use super::status::is_settled;
+use super::tunnel::{Transfer, Tunnel};
 use super::unary::UnaryClient;
 use crate::operation::{Job, Operation};
 use crate::pb;
@@ -138,6 +141,7 @@ struct OpenStream {
     settled: bool,
     /// It leads to another store, which forwards the requests.
     relayed: bool,
+    tunnel: Option<(Arc<Mutex<Tunnel>>, Transfer)>,
     /// Resolves when the credentials with which it was opened have changed.
     outdated: Shared<BoxFuture<'static, ()>>,
 }
@@ -202,12 +206,16 @@ impl ConnectionTask {
     async fn open(&mut self) -> Result<OpenStream, OpenError> {
         let mut opening = pin!(self.opening());
         let started = Instant::now();
+        let tunnel_time = self.context.detours.opening_time(&self.health.address);
         loop {
             simulation::select! {
                 opened = &mut opening => return opened,
                 closed = self.incoming.take(&mut self.queue), if !self.closed =>
                     self.closed = closed,
                 _ = self.tick.tick() => {
+                    if let Some(time) = tunnel_time {
+                        self.extend_attempts(started + time);
+                    }
                     self.expire_queue();
                     self.health.check_after(started.elapsed());
                 }
@@ -287,22 +295,50 @@ impl ConnectionTask {
                 }
                 opened = &mut replacement, if !has_changed => (next_stream, has_changed) = (opened, true),
                 // Only wakes the loop, which then sends frames.
-                _ = stream.frames.reserve(), if !self.queue.is_empty() && stream.frames.capacity() == 0 => {}
+                () = stream.frames.reserve().map(drop), if !self.queue.is_empty() && stream.frames.capacity() == 0 => {}
                 _ = self.tick.tick(), if waiting => {
                     tick_passed = true;
-                    self.expire_queue();
                     let now = Instant::now();
+                    let silent = now - self.allow_for_tunnel(stream, now, silent_since);
+                    self.expire_queue();
                     self.inflight.expire(now);
                     is_rerouted = is_rerouted || (&mut rerouted).now_or_never().is_some();
-                    self.on_silence(now - silent_since, is_rerouted);
+                    self.on_silence(silent, is_rerouted);
                     leader_check.tick(now, &mut self.inflight, &self.context, &self.health);
-                    is_doubted = (is_doubted || now - silent_since > STALL)
+                    is_doubted = (is_doubted || silent > STALL)
                         && stream.channel.silence() > STALL;
                     if is_doubted && self.is_dead(&stream.channel) {
                         return Some(format!("{} does not answer on this connection", self.name()));
                     }
                 }
             }
+        }
+    }
+
+    /// Extends the attempts that wait for a large message in a tunnel. Returns from when on the silence
+    /// counts against the store.
+    fn allow_for_tunnel(
+        &mut self,
+        stream: &mut OpenStream,
+        now: Instant,
+        silent_since: Instant,
+    ) -> Instant {
+        let Some((tunnel, transfer)) = &mut stream.tunnel else { return silent_since };
+        // One for the request, and one for its probe.
+        let round_trips = 2 * tunnel.lock().round_trip();
+        let sent = || self.inflight.jobs_mut().map(|job| job.operation.bytes()).sum::<usize>();
+        let busy_until =
+            transfer.busy_until(now, silent_since, stream.channel.bytes_received(), sent);
+        if let Some(until) = busy_until {
+            self.extend_attempts(until + round_trips);
+        }
+        busy_until.unwrap_or(silent_since) + round_trips
+    }
+
+    /// Gives the store time to answer after `delayed_until`, within the deadline of each call.
+    fn extend_attempts(&mut self, delayed_until: Instant) {
+        for job in self.queue.iter_mut().chain(self.inflight.jobs_mut()) {
+            job.expires = job.expires.max(job.deadline.min(delayed_until + STALL));
         }
     }
 
@@ -456,6 +492,7 @@ async fn open_stream(
         answers,
         settled: false,
         relayed: context.is_relayed(&address),
+        tunnel: context.detours.tunnel_to(&address).map(|tunnel| (tunnel, Transfer::default())),
         outdated,
     })
 }

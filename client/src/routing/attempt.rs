@@ -36,7 +36,7 @@ pub(super) async fn send(
     let expires = expiry(&operation, losses, Instant::now(), deadline);
     let outcome = match router.context.rpc {
         Rpc::Stream => {
-            let answer = submit(router, target, operation, expires);
+            let answer = submit(router, target, operation, expires, deadline);
             answer.await.map_err(|_| runtime_shut_down(is_read))?
         }
         Rpc::Unary => {
@@ -65,6 +65,7 @@ pub(super) fn submit(
     target: &Target,
     mut operation: Operation,
     expires: Instant,
+    deadline: Instant,
 ) -> Unconstrained<oneshot::Receiver<Outcome>> {
     operation.clip_to_region(&target.region.start, &target.region.end);
     let (answer, outcome) = oneshot::channel();
@@ -75,6 +76,7 @@ pub(super) fn submit(
         region,
         epoch,
         expires,
+        deadline,
         reply_to: ReplyTo::Call(answer),
     });
     unconstrained(outcome)

@@ -48,7 +48,7 @@ pub(crate) async fn run(
             Some(target) => {
                 let is_read = operation.is_read();
                 let expires = expiry(&operation, 0, now, deadline);
-                let answer = submit(router, &target, operation, expires);
+                let answer = submit(router, &target, operation, expires, deadline);
                 match answer.await {
                     Ok(outcome) => Attempt::Finished(target, outcome),
                     Err(_) => return Err(runtime_shut_down(is_read)),
