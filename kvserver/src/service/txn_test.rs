@@ -13,6 +13,12 @@ fn write(key: impl Into<Bytes>, value_bytes: usize) -> Op {
     }
 }
 
+fn refusal(fixture: &Fixture, request: pb::Request) -> Box<pb::Error> {
+    let call = fixture.service().begin(&Default::default(), &Default::default()).unwrap();
+    let mut inflight = call.open(&request, Default::default());
+    call.core.prepare(&mut inflight, request, &call.caller, &call.meter).map(drop).unwrap_err()
+}
+
 fn then(then: Vec<Op>) -> pb::Request {
     pb::Request { txns: vec![Txn { then, ..Txn::default() }], ..request(1, 1) }
 }
@@ -79,10 +85,7 @@ async fn every_limit_holds_at_its_edge() {
                 "{field}: {response:?}"
             );
         }
-        let error = fixture
-            .core()
-            .prepare(sized(limit + 1), &Default::default(), &Default::default())
-            .unwrap_err();
+        let error = refusal(&fixture, sized(limit + 1));
         assert!(
             error.kind() == Kind::Invalid
                 && error.message.contains(&format!("{field}: {}", limit + 1)),
@@ -107,18 +110,10 @@ fn wrong_transactions_are_refused_with_their_field() {
         (read(renew(1), 1, 0), "consistency"),
         (pb::Request { renew: renew(1).renew, ..join(1_000) }, "more than one"),
     ] {
-        let error =
-            fixture.core().prepare(request, &Default::default(), &Default::default()).unwrap_err();
+        let error = refusal(&fixture, request);
         assert!(error.kind() == Kind::Invalid && error.message.contains(message), "{error:?}");
     }
-    assert!(
-        Fixture::start()
-            .core()
-            .prepare(join(1_000), &Default::default(), &Default::default())
-            .unwrap_err()
-            .message
-            .contains("feature level 3")
-    );
+    assert!(refusal(&Fixture::start(), join(1_000)).message.contains("feature level 3"));
 }
 
 #[tokio::test]
