@@ -30,8 +30,6 @@ pub(super) const WINDOW_BYTES: u32 = 8 << 20;
 /// which was cut off is noticed even when nothing is sent to it.
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time for a byte on a slow link, of 1 Mbit/s.
-pub(crate) const BYTE_TIME: Duration = Duration::from_micros(8);
 /// Timeout for opening a connection and its stream.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -34,8 +34,7 @@ use tonic::Streaming;
 
 use super::batch::InflightRequests;
 use super::channel::{
-    BYTE_TIME, CONNECT_TIMEOUT, ClientContext, PING_INTERVAL, RENEWALS_METADATA, describe,
-    kv_client,
+    CONNECT_TIMEOUT, ClientContext, PING_INTERVAL, RENEWALS_METADATA, describe, kv_client,
 };
 use super::denial::denial_in;
 use super::deposed::LeaderCheck;
@@ -44,7 +43,7 @@ use super::dial::TLS_EXTRA_TIME;
 use super::health::Health;
 use super::secure_channel::Channel;
 use super::status::is_settled;
-use super::tunnel::{Transfer, Tunnel};
+use super::tunnel::{BYTE_TIME, Transfer, Tunnel};
 use super::unary::UnaryClient;
 use crate::operation::{Job, Operation};
 use crate::pb;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::channel::BYTE_TIME;
-
+/// The time for a byte on a slow link, of 1 Mbit/s.
+pub(crate) const BYTE_TIME: Duration = Duration::from_micros(8);
 /// After a failure, so many connections may open at once. Later ones keep the interval.
 const CONNECT_BURST: u32 = 12;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
