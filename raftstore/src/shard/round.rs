@@ -34,11 +34,8 @@ impl Shard {
     /// The round itself: not generic, so that it is compiled once, together with what it calls.
     fn decide(&mut self, inbox: Vec<ShardMessage>) -> Result<Round, Fatal> {
         let mut round = Round::like(&self.round_size, self.time.now);
-        for record in std::mem::take(&mut self.removed_at_start) {
-            self.remove(record.desc.group, record, &mut round);
-        }
-        for group in std::mem::take(&mut self.damaged_at_start) {
-            self.notify_quarantine(group, &mut round);
+        if !self.removed_at_start.is_empty() || !self.damaged_at_start.is_empty() {
+            self.finish_start(&mut round);
         }
         self.poll_reshape(&mut round);
         // 1. All messages, in their order. They mark the replicas dirty that have to decide.
@@ -88,6 +85,17 @@ impl Shard {
         round.close();
         self.round_size.note(&round);
         Ok(round)
+    }
+
+    /// Handles the replicas that the start has found removed or damaged.
+    #[cold]
+    fn finish_start(&mut self, round: &mut Round) {
+        for record in std::mem::take(&mut self.removed_at_start) {
+            self.remove(record.desc.group, record, round);
+        }
+        for group in std::mem::take(&mut self.damaged_at_start) {
+            self.notify_quarantine(group, round);
+        }
     }
 
     /// Lets one replica decide on all that has arrived for it. `scheduled`: its group has waited
