@@ -224,7 +224,7 @@ impl Input<'_> {
         Ok(*first)
     }
 
-    #[inline(always)]
+    #[inline]
     fn varint(&mut self) -> Result<u64, UnexpectedEnd> {
         varint::take(&mut self.rest).ok_or(UnexpectedEnd)
     }
