@@ -24,6 +24,8 @@ const IN_FLIGHT: usize = 48;
 const VALUE_BYTES: usize = 8 << 10;
 /// Longer than a write may wait for its turn.
 const HANG: u64 = 3 * SECONDS;
+/// After so long without an answer, the window is too small for a whole flood.
+const SHRINK: u64 = 400 * MILLIS;
 
 pub(in crate::simulator) fn run(world: &mut World) -> Checked {
     let mut programs = Programs::new(world, &[]);
@@ -42,7 +44,8 @@ pub(in crate::simulator) fn run(world: &mut World) -> Checked {
         .spawn(world, "light", async |work| put(&work, &work.connect().await, "light", 16).await);
     programs.run_for(world, SECONDS)?;
     ensure(world.counts.get("light") > 0, || "no light put has ended".to_owned())?;
-    world.nodes.iter_mut().for_each(|node| node.apply_hangs_until = world.now + HANG);
+    world.nodes.iter_mut().for_each(|node| node.apply_hangs_until = world.now + SHRINK + HANG);
+    programs.run_for(world, SHRINK)?;
     programs.spawn(world, "late", async |work| flood(&work, "late", Rpc::Stream).await);
     programs.run_for(world, HANG)?;
     programs.workload.is_closed.set(true);
