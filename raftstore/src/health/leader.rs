@@ -9,7 +9,7 @@ use crate::config::Config;
 /// The shortest wait for a quorum, in stalls. An entry can wait for two log writes of a healthy follower.
 const QUORUM_STALLS: u64 = 2;
 /// A link that works carries at least this, which is 1 Mbit/s.
-const LINK_BYTES_PER_MS: u64 = 125;
+pub(crate) const LINK_BYTES_PER_MS: u64 = 125;
 
 /// What a leader waits for.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -29,6 +29,8 @@ pub(crate) struct Followers {
     pub are_ready: bool,
     /// Such a quorum is on healthy stores.
     pub are_healthy: bool,
+    /// The leader also waits for a healthy one that may lead. So unhealthy ones are not the only cause.
+    pub has_healthy_laggard: bool,
     /// The transport has reported no break on the way to a quorum.
     pub are_connected: bool,
     /// The quorum needs entries of an earlier term, which are not among the bytes in flight.
@@ -74,7 +76,9 @@ impl LeaderHealth {
         let limit =
             stall.saturating_mul(QUORUM_STALLS).saturating_add(transmission).clamp(least, most);
         self.is_overdue = followers.are_ready && waited >= limit - stall;
-        if followers.are_healthy && waited >= limit {
+        let could_serve =
+            followers.are_healthy || (followers.has_healthy_laggard && waited >= long);
+        if could_serve && waited >= limit {
             return Some(Reason::NoQuorum(waited * tick_ms));
         }
         let hangs = self.apply.tick(report.held_at) >= long && config.slow_sync_ms > 0;
@@ -89,6 +93,7 @@ mod tests {
     const GOOD: Followers = Followers {
         are_ready: true,
         are_healthy: true,
+        has_healthy_laggard: false,
         are_connected: true,
         are_catching_up: false,
     };
@@ -112,6 +117,14 @@ mod tests {
             verdict(|tick, _| (7, 0, if tick > 30 { GOOD } else { Followers::default() })),
             Some(40)
         );
+    }
+
+    #[test]
+    fn a_quorum_that_needs_an_unhealthy_store_gets_the_long_wait() {
+        const MIXED: Followers =
+            Followers { are_healthy: false, has_healthy_laggard: true, ..GOOD };
+        assert_eq!(verdict(|_, _| (7, 0, MIXED)), Some(50));
+        assert_eq!(verdict(|_, _| (7, 4_000_000, MIXED)), Some(330));
     }
 
     #[test]

@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 /// One lossy link does not show which of its ends is the cause.
 const LOSSY_LINKS_MIN: usize = 2;
+/// Links that are blocked again within so many stalls count as lossy, so that placement sets a probation.
+const RELAPSE_STALLS: u64 = 120;
 
 /// Totals since the start of a store, by which its speed can be compared with that of others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -88,6 +90,8 @@ pub struct Health {
     detects_stalls: bool,
     /// The tick until which the links count as blocked. By then the transport has noticed.
     blocked_until: u64,
+    /// The links were blocked shortly before, too.
+    is_relapse: bool,
     report: Report,
     write: Wait,
     apply: Wait,
@@ -120,7 +124,8 @@ impl Health {
         self.vitals.ticks += 1;
         self.vitals.tick_delay.0 += passed.saturating_sub(interval);
         self.vitals.stall_time.0 += u64::from(verdict.stall.is_some()) * interval;
-        self.vitals.lossy_time.0 += u64::from(self.loss().is_some()) * interval;
+        let is_lossy = self.loss().is_some() || (verdict.is_blocked && self.is_relapse);
+        self.vitals.lossy_time.0 += u64::from(is_lossy) * interval;
         (std::mem::replace(&mut self.published.lock(), verdict), verdict)
     }
 
@@ -161,6 +166,10 @@ impl Health {
         self.last_move = Some((now, group, reason));
         crate::planted!("blocked_store_takes_leaders", return);
         if matches!(reason, Reason::NoQuorum(_)) {
+            if let Some(quiet) = self.vitals.ticks.checked_sub(self.blocked_until) {
+                self.is_relapse =
+                    self.blocked_until > 0 && quiet < RELAPSE_STALLS * self.stall_ticks;
+            }
             self.blocked_until = self.vitals.ticks + HANG_STALLS * self.stall_ticks;
         }
     }
@@ -249,6 +258,21 @@ mod tests {
         };
         assert_eq!([(2, 2), (3, 4)].map(is_cause), [true; 2]);
         assert_eq!([(0, 0), (1, 1), (1, 2), (2, 4)].map(is_cause), [false; 4]);
+    }
+
+    #[test]
+    fn links_that_are_blocked_again_within_a_minute_count_as_lossy() {
+        let lossy_ticks = |moves: &[u64]| {
+            let mut health = Health::new(&Config::default());
+            for tick in 0..1_000 {
+                health.tick(Nanos(tick * TICK), Report::default());
+                if moves.contains(&tick) {
+                    health.record_move(Nanos(tick * TICK), GroupId(1), Reason::NoQuorum(1_000));
+                }
+            }
+            health.vitals().lossy_time.0 / TICK
+        };
+        assert_eq!([&[1, 2, 40][..], &[1, 700], &[1, 100]].map(lossy_ticks), [0, 0, 50]);
     }
 
     #[test]

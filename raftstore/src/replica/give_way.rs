@@ -114,10 +114,20 @@ fn followers(core: &Core, quorum_index: Option<u64>) -> Followers {
         are_ready && desc.has_quorum(|r| is_ready(r) && core.disks.is_healthy(r.store));
     crate::planted!("irreplaceable_leader_resigns", let are_ready = true);
     crate::planted!("irreplaceable_leader_resigns", let are_healthy = true);
+    let reads = &core.raw.raft.read_only;
+    let oldest_read =
+        reads.read_index_queue.front().and_then(|it| reads.pending_read_index.get(it));
+    let lags = |r: &ReplicaDesc| match quorum_index {
+        Some(index) => core.progress(r.replica).is_some_and(|it| it.matched <= index),
+        None => oldest_read.is_some_and(|read| !read.acks.contains(&r.replica.0)),
+    };
+    let has_healthy_laggard = are_ready
+        && desc.replicas.iter().any(|r| may_lead(r) && core.disks.is_healthy(r.store) && lags(r));
     let streams = |r: &ReplicaDesc| {
         core.progress(r.replica).is_some_and(|it| it.state == ProgressState::Replicate)
     };
     let is_earlier = |index: u64| log.term(index + 1).ok() != Some(core.raw.raft.term);
     let are_catching_up = quorum_index.is_some_and(is_earlier);
-    Followers { are_ready, are_healthy, are_connected: desc.has_quorum(streams), are_catching_up }
+    let are_connected = desc.has_quorum(streams);
+    Followers { are_ready, are_healthy, has_healthy_laggard, are_connected, are_catching_up }
 }

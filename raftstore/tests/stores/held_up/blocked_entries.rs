@@ -40,6 +40,15 @@ fn proxy_to(target: SocketAddr) -> String {
 
 #[test]
 fn a_leader_that_can_send_only_heartbeats_gives_way() {
+    block_entries(false);
+}
+
+#[test]
+fn a_blocked_leader_also_gives_way_if_one_follower_is_unhealthy() {
+    block_entries(true);
+}
+
+fn block_entries(has_unhealthy_store: bool) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let transports = [1, 2, 3].map(|store| {
         GrpcTransport::new(
@@ -64,6 +73,8 @@ fn a_leader_that_can_send_only_heartbeats_gives_way() {
     let (group, small) = (GroupId(1), Bytes::from_static(b"small"));
     cluster.create(group);
     cluster.write(group, &small);
+    cluster.lead(group, StoreId(1));
+    cluster.store(StoreId(3)).set_connections_full(has_unhealthy_store);
 
     until("a leader names the reason", || {
         let leader = cluster.store(cluster.leader(group));
