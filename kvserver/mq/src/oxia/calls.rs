@@ -255,7 +255,7 @@ impl Call {
         message: Bytes,
     ) -> OxiaResult<impl Future<Output = OxiaResult<pb::WriteResponse>> + use<>> {
         let counted = self.shards.context.resources.count_request(&self.caller);
-        counted.map_err(|it| Failure::OverQuota(it.to_string()))?;
+        counted.map_err(|it| Failure::Unavailable(it.to_string()))?;
         let bytes = message.len();
         self.submit(shard, stream, decode(message)?, bytes).await
     }

@@ -18,9 +18,6 @@ pub enum Failure {
     /// The client should repeat the call. A write may have been applied.
     #[error("{0}")]
     Unavailable(String),
-    /// The same for the client. The request metrics do not blame the server.
-    #[error("{0}")]
-    OverQuota(String),
     /// The client should repeat the put later. Deletes still succeed.
     #[error("{0}")]
     DiskFull(String),
@@ -51,8 +48,8 @@ impl Failure {
     /// The label `reason` in the request metrics.
     pub(super) fn reason(&self) -> Reason {
         match self {
-            Failure::OverQuota(_) => Reason::Quota,
-            Failure::Unavailable(_) | Failure::DiskFull(_) => Reason::Unavailable,
+            Failure::Unavailable(message) => Reason::Unavailable.or_quota(message),
+            Failure::DiskFull(_) => Reason::Unavailable,
             Failure::Invalid(_) | Failure::InvalidSessionTimeout(_) => Reason::Invalid,
             Failure::Unauthenticated(_) | Failure::Forbidden(_) => Reason::Denied,
             Failure::Damaged(_) => Reason::Unknown,
@@ -100,7 +97,7 @@ pub fn reason_of(status: &Status) -> Option<String> {
 impl From<Failure> for Status {
     fn from(failure: Failure) -> Status {
         let (code, reason) = match failure {
-            Failure::Unavailable(_) | Failure::OverQuota(_) | Failure::DiskFull(_) => {
+            Failure::Unavailable(_) | Failure::DiskFull(_) => {
                 (Code::Unavailable, Some("RESOURCE_UNAVAILABLE"))
             }
             Failure::NamespaceNotFound(_) => (Code::NotFound, Some("NAMESPACE_NOT_FOUND")),
@@ -158,8 +155,7 @@ impl From<Error> for Failure {
 
 impl From<Busy> for Failure {
     fn from(busy: Busy) -> Failure {
-        let failure = if busy == Busy::Quota { Failure::OverQuota } else { Failure::Unavailable };
-        failure(busy.to_string())
+        Failure::Unavailable(busy.to_string())
     }
 }
 
@@ -177,7 +173,7 @@ impl From<Failure> for MqError {
     fn from(failure: Failure) -> MqError {
         let message = failure.to_string();
         match failure {
-            Failure::Unavailable(_) | Failure::OverQuota(_) => MqError::unavailable(message),
+            Failure::Unavailable(_) => MqError::unavailable(message),
             Failure::NamespaceNotFound(_) | Failure::ShardNotFound(_) => {
                 MqError::not_found(message)
             }

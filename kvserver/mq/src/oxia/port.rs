@@ -199,8 +199,8 @@ async fn run(call: Call, method: String, mut requests: Streaming<Bytes>) {
     };
     timer.end(served.as_ref().err().map(Failure::reason), || 0);
     let Err(failure) = served else { return };
-    if let Failure::Unavailable(why) | Failure::OverQuota(why) | Failure::DiskFull(why) = &failure {
-        tracing::debug!(method, reason = why, "an Oxia call ends as unavailable");
+    if let Failure::Unavailable(reason) | Failure::DiskFull(reason) = &failure {
+        tracing::debug!(method, reason, "an Oxia call ends as unavailable");
         call.shards.metrics.unavailable.inc();
         sleep(UNAVAILABLE_PAUSE).await;
     }

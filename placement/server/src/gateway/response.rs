@@ -16,7 +16,6 @@ use serde_json::Value;
 pub(crate) struct Answer {
     status: StatusCode,
     pub(super) line: Bytes,
-    is_over_quota: bool,
 }
 
 impl Answer {
@@ -30,7 +29,7 @@ impl Answer {
 
     /// Why the request counts as failed.
     pub(super) fn failure(&self) -> Option<Reason> {
-        if self.is_over_quota { Some(Reason::Quota) } else { failure(self.status) }
+        failure(self.status).map(|reason| reason.or_quota(&String::from_utf8_lossy(&self.line)))
     }
 
     pub(crate) fn with_status(self, status: StatusCode) -> Answer {
@@ -73,7 +72,7 @@ pub(super) fn failure(status: StatusCode) -> Option<Reason> {
 impl From<Value> for Answer {
     fn from(object: Value) -> Answer {
         let status = object["error"]["kind"].as_str().map_or(StatusCode::OK, status);
-        Answer { status, line: format!("{object}\n").into(), is_over_quota: false }
+        Answer { status, line: format!("{object}\n").into() }
     }
 }
 
@@ -100,7 +99,7 @@ impl From<Denial> for Answer {
 
 impl From<Busy> for Answer {
     fn from(busy: Busy) -> Answer {
-        Answer { is_over_quota: busy == Busy::Quota, ..Answer::error("busy", &busy.to_string()) }
+        Answer::error("busy", &busy.to_string())
     }
 }
 
@@ -129,7 +128,7 @@ impl From<WatchError> for Answer {
 
 impl IntoResponse for Answer {
     fn into_response(self) -> Response {
-        let Answer { status, line, .. } = self;
+        let Answer { status, line } = self;
         let length = line.len();
         let mut response = (status, Body::from(line)).into_response();
         let headers = response.headers_mut();

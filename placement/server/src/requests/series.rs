@@ -81,6 +81,17 @@ impl Reason {
         REASONS[self as usize]
     }
 
+    /// Tells a user's quota from an overloaded server, for a refusal that may come from another
+    /// server. The protocols have one kind of error for both, so only the `message` differs.
+    #[must_use]
+    pub fn or_quota(self, message: &str) -> Reason {
+        let names_quota = || ["the quota ", "user's quota"].iter().any(|it| message.contains(it));
+        match self {
+            Reason::Busy | Reason::Unavailable if names_quota() => Reason::Quota,
+            other => other,
+        }
+    }
+
     #[must_use]
     pub fn of_kv(error: &pb::Error) -> Reason {
         use pb::error::Kind;
@@ -105,7 +116,7 @@ impl Reason {
             ErrorKind::NotFound => return None,
             ErrorKind::Invalid => Reason::Invalid,
             ErrorKind::Denied => Reason::Denied,
-            ErrorKind::Busy => Reason::Busy,
+            ErrorKind::Busy => Reason::Busy.or_quota(&error.message),
             ErrorKind::Unavailable => Reason::Unavailable,
             ErrorKind::Unknown => Reason::Unknown,
             _ => Reason::Refused,

@@ -8,7 +8,7 @@ use super::measure;
 use crate::context::Context;
 use crate::memory;
 use flotilla_client::mq::{ErrorKind, MqError, MqResult};
-use flotilla_server::budget::{Account, Busy, Charge};
+use flotilla_server::budget::{Account, Charge};
 use flotilla_server::drain::Drain;
 use flotilla_server::peer::Peer as Identity;
 use flotilla_server::resources::Resources;
@@ -118,7 +118,6 @@ impl Dispatcher {
         }
         self.requests.inc();
         let mut timer = measure::begin(&request.command, &identity);
-        timer.trace.is_over_quota = request.memory.is_err() && account.check(0) == Err(Busy::Quota);
         let handled = self.handle(peer, &identity, request, &arrival).await;
         measure::end(&mut timer, &handled);
         let response = handled.unwrap_or_else(|error| self.refuse(peer, Some(code), error));
