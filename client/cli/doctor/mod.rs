@@ -172,7 +172,7 @@ fn print(
         out.line(&survival::line(survives))?;
     }
     if let Some((name, status::LastMove { age_s, evidence })) = last_health_move(survey) {
-        out.line(&format!("{name} began to move leaders for health {age_s} s ago: {evidence}"))?;
+        out.line(&format!("{name} had a reason to move leaders {age_s} s ago: {evidence}"))?;
     }
     let checks = checks::CHECKS.into_iter().map(|(check, _)| check);
     for check in checks.chain(optional_checks.iter().flatten().copied()) {

@@ -43,7 +43,7 @@ async fn a_store_whose_log_hangs_hands_its_leaders_over() {
         let error = timeout(WAIT_MAX, call).await.unwrap().unwrap().expect("an error");
         assert_eq!(error.kind(), pb::error::Kind::Unknown, "{error:?}");
         let doctor = kv(&stage.cluster.placement_address(), &["doctor"]);
-        assert!(doctor.out.contains("began to move leaders for health"), "{doctor:?}");
+        assert!(doctor.out.contains("had a reason to move leaders"), "{doctor:?}");
     }
 }
 
