@@ -320,7 +320,8 @@ impl LockGuard {
 
     /// Waits until the lock cannot be relied on: stop the work then, and drop the guard. A lease that
     /// runs out is told before anybody else can get the lock. That somebody has deleted the record or
-    /// ended the session is told afterwards, by a watch.
+    /// ended the session is told afterwards, by a watch. A user who may no longer read the record
+    /// gives the lock up.
     pub async fn lost(&self) {
         let Held { client, key, session, token, monitor } = &*self.0;
         monitor.get_or_init(|| {
@@ -385,6 +386,10 @@ async fn until_deleted(client: &Client, key: &Bytes, token: u64) {
     loop {
         match is_recorded(client, key, token).await {
             Ok(false) => return,
+            // Renewals need no grant, so the session would hide a later loss.
+            Err(KvError::Call(error)) if error.is_denied() => {
+                return tracing::warn!(token, %error, "a lock is given up: it cannot be watched");
+            }
             Ok(true) if waiter.wait(|_| true).await.is_ok() => {}
             _ => sleep(LOOK_AGAIN).await,
         }

@@ -5,6 +5,7 @@ mod certificates;
 mod console;
 mod grants;
 mod incidents;
+mod locks;
 mod monitoring;
 mod relays;
 mod restores;
