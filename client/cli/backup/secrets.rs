@@ -64,11 +64,22 @@ impl Secrets {
         }
         let mut stores = client.routes().await?.stores;
         stores.retain(|store| !store.address.is_empty());
-        let answers =
-            join_all(stores.iter().map(|store| self.ask(client, &store.address, common))).await;
+        let ask = async |address: &String| {
+            self.ask(MqClient::at_cluster(&[address], Some(client.cluster_id()))?, common).await
+        };
+        let names = stores.iter().map(|it| format!("store {} at {}", it.store, it.address));
+        let mut answers: Vec<_> =
+            names.zip(join_all(stores.iter().map(|store| ask(&store.address))).await).collect();
+        // Behind a forwarded port, only a relay reaches a store.
+        if answers.iter().all(|(_, answer)| answer.is_err())
+            && let Ok(any) = MqClient::of(client.clone()).await
+            && let Ok(answer) = self.ask(any, common).await
+        {
+            print_note(common.json, "the key file of only one store is checked, through a relay");
+            answers = vec![("the relay's store".to_owned(), Ok(answer))];
+        }
         let (mut notes, mut answered, mut proven) = (Vec::new(), false, false);
-        for (store, answer) in stores.iter().zip(answers) {
-            let store = format!("store {} at {}", store.store, store.address);
+        for (store, answer) in answers {
             answered |= answer.is_ok();
             match answer {
                 Ok(answer) if !answer.problem.is_empty() => {
@@ -102,11 +113,9 @@ impl Secrets {
     /// The first answer with a problem, or the last one.
     async fn ask(
         &self,
-        client: &Client,
-        address: &str,
+        store: MqClient,
         common: &Common,
     ) -> Result<pb::CheckSecretsResponse, MqError> {
-        let store = MqClient::at_cluster(&[address], Some(client.cluster_id()))?;
         let (store, mut answer) = (store.with_timeout(common.timeout), Default::default());
         for records in self.records.chunks(RECORDS_A_REQUEST) {
             answer =
