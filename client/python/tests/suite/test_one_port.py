@@ -83,3 +83,17 @@ def test_kv_writes_and_reads(port: Port) -> None:
     kv.append(f"--tls-dir={port.certs / 'users/root'}")
     subprocess.check_output([*kv, "put", "tool", "relayed"])
     assert b"relayed" in subprocess.check_output([*kv, "get", "tool"])
+
+
+def test_kv_loads_secrets(port: Port, tmp_path: Path) -> None:
+    def kv(*arguments: str) -> subprocess.CompletedProcess[str]:
+        flags = [f"--placement={port.address}", f"--tls-dir={port.certs / 'users/root'}"]
+        command = [program("kv"), *flags, "--timeout=10s", *arguments]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+
+    (tmp_path / "secret").write_text("s3cret")
+    until(lambda: kv("mq", "user", "put", "billing", "--secret-file=secret").returncode == 0)
+    kv("dump", "--prefix=/mq-auth/user/", "--file=users").check_returncode()
+    loaded = kv("load", "users")
+    assert loaded.returncode == 0, loaded.stderr
+    assert "through a relay" in loaded.stderr
