@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import threading
+import time
 import traceback
 from contextlib import closing
 from pathlib import Path
@@ -18,6 +19,7 @@ from test_aio import HOUR, in_loop
 from test_detours import divert
 
 from flotilla import CallReport, Client, ConflictError, UnavailableError, aio, prefix
+from flotilla._connectivity import Connectivity
 from flotilla.mq import MqClient
 from flotilla.proto.kv_pb2 import Request
 
@@ -200,3 +202,20 @@ def test_a_given_address_relays_to_silent_stores_until_they_answer(
 
         until(are_direct)
     assert caplog.text.count(f"relays through {port.address}") == len(routers)
+
+
+def test_a_listener_needs_no_new_thread_and_ends_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    def threads() -> set[threading.Thread]:
+        return {each for each in threading.enumerate() if each.name == "flotilla-listener"}
+
+    monkeypatch.setattr("flotilla._pool.IDLE_SECONDS", 0.01)
+    connectivity, before = Connectivity(lambda: "no answer"), threads()
+    states: list[str] = []
+    connectivity.listen(states.append)
+    time.sleep(0.1)
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no thread")))
+        connectivity.heard()
+        connectivity.close()
+    until(lambda: states[-2:] == ["connected", "closed"])
+    until(lambda: threads() <= before)

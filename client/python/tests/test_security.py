@@ -222,3 +222,20 @@ def test_invalid_settings_are_rejected_at_once(secure: Playground) -> None:
     for create, reason in cases:
         with pytest.raises(InvalidError, match=reason):
             create()
+
+
+def test_a_holder_that_loses_its_grants_gives_its_lock_up(
+    secure: Playground, caplog: pytest.LogCaptureFixture
+) -> None:
+    grants = ["read:held/", "write:held/"]
+    token = secure.add_user("holder", *grants)
+    with (
+        Client(secure.address, tls_ca=secure.ca, token=token, timeout=PATIENCE) as kv,
+        Client(secure.address, tls_dir=secure.root, timeout=PATIENCE) as root,
+    ):
+        lock = kv.lock("held/lock", ttl=3)
+        assert lock.acquire()
+        secure.auth("revoke", "holder", *grants)
+        assert lock.lost.wait(PATIENCE)
+        assert root.lock("held/lock").acquire(timeout=PATIENCE)
+        assert "cannot be watched" in caplog.text

@@ -69,7 +69,8 @@ class Connectivity:
         with self._lock:
             if self._state:
                 post(self._state)
-            self._listeners[key] = post
+            if self._state != "closed":
+                self._listeners[key] = post
         self._start()
 
         def remove() -> None:
@@ -87,7 +88,12 @@ class Connectivity:
             except Exception:
                 _logger.exception("a connection listener has failed")
 
-        return self.subscribe(lambda state: pool.submit(lambda: tell(state)))
+        def post(state: ConnectionState) -> None:
+            pool.submit(lambda: tell(state))
+
+        # Otherwise a change would be lost while the process cannot start a thread.
+        pool.keep_thread_for(post)
+        return self.subscribe(post)
 
     def add_dependent(self, dependent: object) -> None:
         if not _green.calls_block_threads():
@@ -128,6 +134,8 @@ class Connectivity:
             for post in self._listeners.copy().values():
                 with suppress(RuntimeError):  # its event loop is closed, or the process exits
                     post(state)
+            if state == "closed":
+                self._listeners.clear()
         if state in ("disconnected", "other_cluster"):
             _logger.warning("no connection to the cluster: %s", why)
         elif state == "connected" and old:

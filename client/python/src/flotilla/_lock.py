@@ -21,7 +21,6 @@ from ._watch import Watch
 from .errors import (
     CompactedError,
     CrossRegionError,
-    DeniedError,
     FlotillaError,
     ForkError,
     InvalidError,
@@ -246,8 +245,8 @@ class Lock:
                 with self._telling:
                     if self.token == token:
                         self.lost.set()
-        except (DeniedError, InvalidError):
-            pass  # the user's rights were revoked, or the client was closed
+        except InvalidError:
+            pass  # the client was closed
         except Exception:
             session.ended.set()
             logging.getLogger("flotilla").exception("%r cannot be watched, and is lost", self._key)

@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TypeVar
+from weakref import WeakSet
 
-from ._signal import Promise
+from ._signal import Latch, Promise
 
 _T = TypeVar("_T")
 
@@ -28,7 +29,7 @@ class Pool:
         self._jobs: deque[Callable[[], None]] = deque()
         self._threads = 0
         self._idle = 0
-        self._keepers = 0
+        self._keepers: WeakSet[object] = WeakSet()
         self._standby = standby
         self._changed = threading.Condition()
 
@@ -49,18 +50,21 @@ class Pool:
             self._changed.notify()
         return promise
 
-    @contextmanager
-    def keep_thread(self) -> Iterator[None]:
-        """Starts a thread if that is possible. No thread exits during the block."""
+    def keep_thread_for(self, keeper: object) -> None:
+        """Starts a thread if that is possible. No thread exits while `keeper` exists."""
         with self._changed, suppress(RuntimeError):
-            self._keepers += 1
+            self._keepers.add(keeper)
             if not self._threads:
                 self.submit(lambda: None)
+
+    @contextmanager
+    def keep_thread(self) -> Iterator[None]:
+        """The same for the time of a block."""
+        self.keep_thread_for(keeper := Latch())
         try:
             yield
         finally:
-            with self._changed:
-                self._keepers -= 1
+            self._keepers.discard(keeper)
 
     def _run(self) -> None:
         while job := self._next():
