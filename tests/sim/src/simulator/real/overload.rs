@@ -14,7 +14,7 @@ use prometheus::{Registry, TextEncoder};
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 const HEAVY: [(&str, Rpc); 2] = [("heavy stream", Rpc::Stream), ("heavy unary", Rpc::Unary)];
 const BURST: u64 = 2_048;
@@ -42,12 +42,11 @@ pub(in crate::simulator) fn run(world: &mut World) -> Checked {
     });
     programs
         .spawn(world, "light", async |work| put(&work, &work.connect().await, "light", 16).await);
+    programs.spawn(world, "late", async |work| late_flood(&work).await);
     programs.run_for(world, SECONDS)?;
     ensure(world.counts.get("light") > 0, || "no light put has ended".to_owned())?;
     world.nodes.iter_mut().for_each(|node| node.apply_hangs_until = world.now + SHRINK + HANG);
-    programs.run_for(world, SHRINK)?;
-    programs.spawn(world, "late", async |work| flood(&work, "late", Rpc::Stream).await);
-    programs.run_for(world, HANG)?;
+    programs.run_for(world, SHRINK + HANG)?;
     programs.workload.is_closed.set(true);
     programs.await_clients(world)?;
     programs.run_for(world, 3 * SECONDS)?;
@@ -95,6 +94,15 @@ async fn burst(work: &Workload) -> Checked {
 async fn flood(work: &Workload, name: &'static str, rpc: Rpc) -> Checked {
     let client = connect(work, rpc).await?;
     try_join_all((0..IN_FLIGHT).map(|_| put(work, &client, name, VALUE_BYTES))).await.map(drop)
+}
+
+/// It begins during the hang. A client's first put needs a read, so that put comes before.
+async fn late_flood(work: &Workload) -> Checked {
+    let start = sleep(Duration::from_nanos(SECONDS + SHRINK));
+    let client = connect(work, Rpc::Stream).await?;
+    client.put("late", "").await.map_err(|error| error.to_string())?;
+    start.await;
+    try_join_all((0..IN_FLIGHT).map(|_| put(work, &client, "late", VALUE_BYTES))).await.map(drop)
 }
 
 async fn put(work: &Workload, client: &Client, name: &'static str, bytes: usize) -> Checked {
