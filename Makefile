@@ -291,6 +291,7 @@ python: $(if $(SUITE_HAS_JAVA),deps java,deps-without-java) build ## check the P
 .PHONY: protos go-example python-long deps-without-java
 
 python-long: test-peers ## run the long cases of the clients' suite, other systems' incidents, Java 8, and the Go example
+	@scripts/tool nft nftables
 	@$(MAKE) --no-print-directory python PYTEST_FLAGS='tests/suite/long_cases.py tests/suite/long_incidents.py tests/server_incidents.py tests/java_8.py tests/go_example.py tests/older_releases.py'
 
 protos: ## write the client protocol under flotilla/…, with options for Go and Java; GO_PREFIX is Go's import path
