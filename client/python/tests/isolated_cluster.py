@@ -55,13 +55,14 @@ def serve(listener: str, deployment: str, placement: str, *stores: str) -> None:
 
     subprocess.check_call(["ip", "link", "set", "lo", "up"])
     subprocess.check_output([program("kv"), "cert", "init", "certs", "--hosts=localhost"])
+    subprocess.check_output([program("kv"), "mq", "key", "add", "secrets.key"])
     with ExitStack() as running:
         join = f"--peers={','.join(stores)}"
         if deployment != "peers":
             start("placement", placement, "--regions=1", f"--stores={len(stores)}")
             join = f"--placement={placement}"
         for store in stores:
-            start("kvserver", store, join)
+            start("kvserver", store, join, "--secrets-key-file=secrets.key")
         until(lambda: kv("add", "ready").returncode == 0)
         until(lambda: kv("auth", "user", "add", "app").returncode == 0)
         kv("auth", "grant", "app", *GRANTS).check_returncode()

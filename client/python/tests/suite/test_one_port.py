@@ -93,7 +93,7 @@ def test_kv_loads_secrets(port: Port, tmp_path: Path) -> None:
 
     (tmp_path / "secret").write_text("s3cret")
     until(lambda: kv("mq", "user", "put", "billing", "--secret-file=secret").returncode == 0)
-    kv("dump", "--prefix=/mq-auth/user/", "--file=users").check_returncode()
+    kv("dump", "--prefix", "/mq-auth/user/", "--file=users").check_returncode()
     loaded = kv("load", "users")
     assert loaded.returncode == 0, loaded.stderr
     assert "through a relay" in loaded.stderr

@@ -17,5 +17,6 @@ async fn a_holder_that_loses_its_grant_is_told_and_frees_the_lock() {
     let grants = ["read:app/", "write:app/"].map(|grant| grant.parse().unwrap());
     site.root.auth().revoke("app", &grants).await.unwrap();
     timeout(WAIT_MAX, guard.lost()).await.unwrap();
-    site.root.lock("app/x").acquire_within(WAIT_MAX).await.unwrap();
+    let next = site.root.lock("app/x").acquire_within(WAIT_MAX).await.unwrap();
+    assert!(next.token() > guard.token());
 }
