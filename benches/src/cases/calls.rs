@@ -252,7 +252,8 @@ async fn serve(
         directory.features().raise(level);
     }
     let connections = Connections::new(None, Arc::clone(machine.resources()));
-    let kv = KvService::new(store.clone(), machine, directory, Limits::default(), Arc::default());
+    let kv = KvService::new(store.clone(), machine, directory, Limits::default(), Arc::default())
+        .with_stopped_clock();
     let router = ServerRouter::new(&Health::new(&[]), Routes::default());
     router.set_routes(Routes::new(kv_service(kv.clone())));
     kv.set_shortcuts(&router);
