@@ -101,8 +101,8 @@ impl Playground {
         listener: impl Fn(&str) + Send + 'static,
     ) -> Result<Self, Error> {
         let dir = files::temp_dir("flotilla-")?;
-        let mut ports = Block::reserve()?;
-        let base_port = ports.take(PORTS)?;
+        let mut ports = Block::reserve().map_err(Error::system("cannot reserve ports"))?;
+        let base_port = ports.take(PORTS).map_err(Error::system("cannot reserve ports"))?;
         let mut command = Command::new(match &options.programs {
             Some(folder) => folder.join("kvserver"),
             None => programs::find("kvserver")?,

@@ -12,6 +12,8 @@ pub mod fuzz;
 pub mod http2;
 mod ids;
 pub mod mutant;
+#[doc(hidden)]
+pub mod ports;
 pub mod private;
 pub mod varint;
 pub mod version;
