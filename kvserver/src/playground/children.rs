@@ -120,13 +120,24 @@ impl Children {
         self.stop_those(|_| true).await;
     }
 
+    /// Kills all children, and waits until they have exited.
+    pub async fn kill(&mut self) {
+        self.kill_those(|_| true).await;
+    }
+
     async fn stop_those(&mut self, which: fn(&str) -> bool) {
         self.signal_those(which, Signal::TERM);
+        // A paused child handles no signal until it continues.
+        self.signal_those(which, Signal::CONT);
         let ended = tokio::time::timeout(STOP_TIMEOUT, self.wait_for_those(which)).await;
         if ended.is_err() {
-            self.signal_those(which, Signal::KILL);
-            self.wait_for_those(which).await;
+            self.kill_those(which).await;
         }
+    }
+
+    async fn kill_those(&mut self, which: fn(&str) -> bool) {
+        self.signal_those(which, Signal::KILL);
+        self.wait_for_those(which).await;
     }
 
     async fn wait_for_those(&mut self, which: fn(&str) -> bool) {

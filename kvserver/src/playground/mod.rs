@@ -1,21 +1,24 @@
 //! `kvserver playground`: a whole cluster on this machine, as direct child processes.
 //!
-//! 1. `plan.rs` turns the flags, and what an existing folder says, into one command a child.
-//!    `secrets_key.rs` provides the key for the secrets of MQ users, and `secure.rs` the
-//!    certificates and roles of `--secure`.
+//! 1. `plan.rs` turns the flags of `args.rs`, and what an existing folder says, into one command a
+//!    child. `network.rs` provides the addresses, `secrets_key.rs` the key for the secrets of MQ
+//!    users, and `secure.rs` the certificates and roles of `--secure`.
 //! 2. The ports are checked, then `children.rs` spawns placement and stores, logs in files.
 //! 3. `ready.rs` asks placement and stores until every region has a leader, evenly spread.
 //! 4. The line `ready placement=HOST:PORT[,…][ rocketmq=HOST:PORT][ oxia=HOST:PORT][ tls-dir=DIR]` is printed;
 //!    from then on a child that dies is reported and not restarted.
-//! 5. SIGTERM, Ctrl-C or the parent's end stops the stores, then the others.
+//! 5. SIGTERM, Ctrl-C or the parent's end stops the stores, then the others. If the directory is
+//!    temporary, all are killed at once.
 
+mod args;
 mod children;
+mod network;
 mod plan;
 mod ready;
 mod secrets_key;
 mod secure;
 
-pub use plan::PlaygroundArgs;
+pub use args::PlaygroundArgs;
 
 use crate::process::Stop;
 use children::{Children, Exited};
@@ -23,7 +26,6 @@ use comfy_table::{ContentArrangement, Table, presets};
 use flotilla_server::folder::FolderError;
 use plan::{Plan, is_store};
 use std::io::Write;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -105,8 +107,14 @@ pub fn run(args: PlaygroundArgs) -> Result<(), PlaygroundError> {
         temporary.as_ref().expect("made when no folder is given").path().to_owned()
     });
     let plan = Plan::new(&args, &dir)?;
-    check_ports(&plan)?;
+    plan.children().iter().try_for_each(|spec| plan.network().check(&spec.name, spec.port))?;
     plan.record()?;
+    if let Some(host) = plan.network().exposed_host().filter(|_| plan.certificates().is_none()) {
+        eprintln!(
+            "warning: the playground listens on {host} without TLS and roles. Everybody who \
+             reaches it can read and change all data; see --secure."
+        );
+    }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -115,7 +123,11 @@ pub fn run(args: PlaygroundArgs) -> Result<(), PlaygroundError> {
         let stop = Stop::listen().map_err(|source| io("listening to signals", source))?;
         let mut children = Children::default();
         let result = run_children(&plan, &mut children, &stop).await;
-        children.stop().await;
+        match temporary {
+            // A clean stop would only save data that is removed next.
+            Some(_) => children.kill().await,
+            None => children.stop().await,
+        }
         result
     })
 }
@@ -218,21 +230,6 @@ fn ended_at_start(ended: Exited) -> PlaygroundError {
     }
 }
 
-/// Binds every port once and lets it go: an error here is one line that names the port, before
-/// any child exists.
-fn check_ports(plan: &Plan) -> Result<(), PlaygroundError> {
-    for spec in plan.children() {
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, spec.port)).is_err() {
-            return Err(PlaygroundError::PortInUse {
-                port: spec.port,
-                name: spec.name.clone(),
-                address: spec.address(),
-            });
-        }
-    }
-    Ok(())
-}
-
 fn print_children(plan: &Plan, children: &Children) {
     let mut table = Table::new();
     table
@@ -241,7 +238,7 @@ fn print_children(plan: &Plan, children: &Children) {
         .set_header(["name", "pid", "address", "data directory"]);
     for spec in plan.children() {
         let pid = children.pid(&spec.name).map_or_else(String::new, |pid| pid.to_string());
-        table.add_row([&spec.name, &pid, &spec.address(), &spec.folder.display().to_string()]);
+        table.add_row([&spec.name, &pid, &spec.address, &spec.folder.display().to_string()]);
     }
     print_line(&table.to_string());
     print_line(&format!("Key file for MQ secrets: {}", plan.secrets_key_file().display()));

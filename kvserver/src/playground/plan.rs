@@ -1,16 +1,20 @@
 //! Flags and folder to one command a child. Starts nothing.
 
 use super::PlaygroundError;
+use super::args::PlaygroundArgs;
+use super::network::Network;
 use super::secrets_key::SecretsKey;
 use super::secure::Certificates;
 use crate::config::{self, Storage};
 use crate::folder;
-use clap::Args;
 use flotilla_placement::config::MEMBERS_MAX;
+use flotilla_placement::hold;
+use flotilla_raftstore::feature::FEATURE_LEVEL;
 use flotilla_raftstore::log::LogEngine;
 use flotilla_server::folder::{DataFolder, FolderKind};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 /// Stores listen from here on, counted from the base port.
@@ -25,79 +29,6 @@ const MANIFEST: &str = "playground";
 const STORES_DEFAULT: u16 = 3;
 const KIND: FolderKind = FolderKind { owner: "playground", marker: MANIFEST, ..folder::KIND };
 
-/// Flags of `kvserver playground`.
-#[derive(Args, Clone, Debug)]
-#[command(mut_args(flotilla_client::settings::given))]
-pub struct PlaygroundArgs {
-    /// The number of stores. An existing playground keeps its number [default: 3]
-    #[arg(long, env = "FLOTILLA_STORES", value_name = "N",
-          value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub stores: Option<u16>,
-    /// The number of placement members. An existing playground can grow, but not shrink
-    /// [default: 1]
-    #[arg(long, env = "FLOTILLA_PLACEMENTS", value_name = "N",
-          value_parser = clap::value_parser!(u16).range(1..=MEMBERS_MAX as i64))]
-    pub placements: Option<u16>,
-    /// The number of initial regions. They divide the key space evenly
-    #[arg(long, env = "FLOTILLA_REGIONS", value_name = "N", default_value_t = 24,
-          value_parser = clap::value_parser!(u32).range(1..=65_536))]
-    pub regions: u32,
-    /// Split the initial regions at these keys, instead of evenly. List the keys in ascending
-    /// order, separated by commas. The escapes \n \t \\ \xNN work
-    #[arg(
-        long,
-        env = "FLOTILLA_SPLIT_AT",
-        value_name = "KEY,…",
-        value_delimiter = ',',
-        conflicts_with = "regions"
-    )]
-    pub split_at: Vec<String>,
-    /// The storage engine for the data. An existing playground keeps its engine [default: rocksdb]
-    #[arg(long, env = "FLOTILLA_STORAGE")]
-    pub storage: Option<Storage>,
-    /// The storage engine for the Raft logs. An existing playground keeps its engine
-    /// [default: raft-engine]
-    #[arg(long, env = "FLOTILLA_LOG_ENGINE", value_parser = config::log_engine_parser())]
-    pub log_engine: Option<LogEngine>,
-    /// The playground's data directory. If it holds a cluster, that cluster starts again. Without
-    /// this flag, a temporary directory is used and removed on exit
-    #[arg(long, env = "FLOTILLA_DIR", value_name = "DIR")]
-    pub dir: Option<PathBuf>,
-    /// The port of the first placement member. The first store listens on this port + 10. All
-    /// processes listen on 127.0.0.1
-    #[arg(long, env = "FLOTILLA_BASE_PORT", value_name = "PORT", default_value_t = 7100,
-          value_parser = clap::value_parser!(u16).range(1..))]
-    pub base_port: u16,
-    /// Also start mqgate, which acts as RocketMQ's name server and controller, on the base port + 9
-    #[arg(long, env = "FLOTILLA_ROCKETMQ")]
-    pub rocketmq: bool,
-    /// Make every store a gate for Oxia's clients, such as Apache Pulsar. The gates' ports follow
-    /// those of the stores
-    #[arg(long, env = "FLOTILLA_OXIA")]
-    pub oxia: bool,
-    /// The number of shards of the Oxia namespace `default`, if it does not exist yet [default: 8]
-    #[arg(long, env = "FLOTILLA_OXIA_SHARDS", value_name = "N", requires = "oxia",
-          value_parser = clap::value_parser!(u32).range(1..=256))]
-    pub oxia_shards: Option<u32>,
-    /// Require TLS and turn roles on. The certificates are kept in DIR/tls, and the ready line names
-    /// the files of the user root. An existing secure playground stays secure
-    #[arg(long, env = "FLOTILLA_SECURE", value_parser = clap::builder::FalseyValueParser::new())]
-    pub secure: bool,
-    /// A TOML file with settings for every store
-    #[arg(long, env = "FLOTILLA_CONFIG", value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// The file with the keys that encrypt the secrets of MQ users. Without it, or
-    /// `secrets_key_file` in --config, the playground creates and keeps DIR/secrets.key
-    #[arg(long, env = "FLOTILLA_SECRETS_KEY_FILE", value_name = "FILE")]
-    pub secrets_key_file: Option<PathBuf>,
-    /// Keep the cluster at this feature level, as in `kvserver run`
-    #[arg(long, env = "FLOTILLA_HOLD_FEATURE_LEVEL", value_name = "LEVEL")]
-    pub hold_feature_level: Option<u32>,
-    /// The log level of every child process [default: info]
-    #[arg(long, env = "FLOTILLA_LOG_LEVEL", value_name = "LEVEL")]
-    pub log_level: Option<String>,
-}
-
 /// The settings that the folder keeps, so that a second start continues the same cluster.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Manifest {
@@ -111,6 +42,9 @@ struct Manifest {
     log_engine: LogEngine,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     secure: bool,
+    /// The base port that the last start with `--base-port 0` has chosen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    chosen_port: Option<u16>,
 }
 
 fn one() -> u16 {
@@ -131,8 +65,10 @@ pub struct ChildSpec {
     pub program: PathBuf,
     /// Its arguments.
     pub args: Vec<String>,
-    /// Where it listens on 127.0.0.1.
+    /// The port on which it listens.
     pub port: u16,
+    /// The `HOST:PORT` at which others reach it.
+    pub address: String,
     /// Its data folder; empty for the gate, which has none.
     pub folder: PathBuf,
     /// Where its output goes.
@@ -140,9 +76,8 @@ pub struct ChildSpec {
 }
 
 impl ChildSpec {
-    /// `HOST:PORT`.
-    pub fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+    fn address(&self) -> String {
+        self.address.clone()
     }
 
     /// The command as one would type it into a shell.
@@ -162,10 +97,12 @@ pub struct Plan {
     manifest: Manifest,
     is_new: bool,
     regions_at_least: usize,
+    feature_level: u32,
     secrets_key: SecretsKey,
     certificates: Option<Certificates>,
     children: Vec<ChildSpec>,
     oxia_addresses: Vec<String>,
+    network: Network,
     _lock: File,
 }
 
@@ -174,6 +111,7 @@ impl Plan {
     pub fn new(args: &PlaygroundArgs, dir: &Path) -> Result<Plan, PlaygroundError> {
         let file = args.config.as_deref().map(config::read_file).transpose()?.unwrap_or_default();
         let asked_engine = args.log_engine.or(file.log.engine);
+        let holds = [args.hold_feature_level, file.hold_feature_level];
         let config = args.config.as_deref().map(Path::canonicalize).transpose();
         let config = config.map_err(|e| super::io("finding the config file", e))?;
         let given_key = args.secrets_key_file.as_ref().or(file.mq.secrets_key_file.as_ref());
@@ -192,19 +130,13 @@ impl Plan {
             None if args.split_at.is_empty() => args.regions as usize,
             None => args.split_at.len() + 1,
         };
-        let manifest = merge_manifest(&dir, old, args, asked_engine)?;
+        let mut manifest = merge_manifest(&dir, old, args, asked_engine)?;
         let store_ports = manifest.stores * if args.oxia { 2 } else { 1 };
-        let last_port = u32::from(args.base_port) + u32::from(STORE_PORT_OFFSET + store_ports) - 1;
-        if last_port > u32::from(u16::MAX) {
-            return Err(PlaygroundError::Invalid(format!(
-                "--base-port {}: the last of {} stores would listen on port {last_port}; at most {}",
-                args.base_port,
-                manifest.stores,
-                u32::from(u16::MAX) - (last_port - u32::from(args.base_port)),
-            )));
-        }
-        let member =
-            |number| placement_spec(number, args, &dir, &manifest, placement_program.clone());
+        let network = Network::new(args, STORE_PORT_OFFSET + store_ports, manifest.chosen_port)?;
+        manifest.chosen_port = network.chosen_port().or(manifest.chosen_port);
+        let member = |number| {
+            placement_spec(number, args, &network, &dir, &manifest, placement_program.clone())
+        };
         let mut children: Vec<_> = (1..=manifest.placements).map(member).collect();
         let placement = children.iter().map(ChildSpec::address).collect::<Vec<_>>().join(",");
         if manifest.placements > 1 {
@@ -215,18 +147,20 @@ impl Plan {
         let mut oxia_addresses = Vec::new();
         for number in 1..=manifest.stores {
             let program = own_program.clone();
-            let mut spec = store_spec(number, args, &dir, &manifest, program, &placement);
+            let mut spec = store_spec(number, &network, &dir, &manifest, program, &placement);
             if let Some(config) = &config {
                 spec.args.extend(["--config".to_owned(), config.display().to_string()]);
             }
             spec.args.extend(secrets_key.store_args());
             if args.oxia {
-                let address = format!("127.0.0.1:{}", spec.port + manifest.stores);
-                spec.args.extend(["--oxia-addr".to_owned(), address.clone()]);
+                // Oxia's clients keep the address that they have connected to.
+                let port = spec.port + manifest.stores;
+                let listen = network.listen_address(port).to_string();
+                spec.args.extend(["--oxia-addr".to_owned(), listen]);
                 if let Some(shards) = args.oxia_shards {
                     spec.args.extend(["--oxia-shards".to_owned(), shards.to_string()]);
                 }
-                oxia_addresses.push(address);
+                oxia_addresses.push(network.address(port));
             }
             children.push(spec);
         }
@@ -236,7 +170,7 @@ impl Plan {
             }
         }
         if args.rocketmq {
-            children.push(gate_spec(args, &dir, sibling(GATE)?, &placement));
+            children.push(gate_spec(&network, &dir, sibling(GATE)?, &placement));
         }
         if let Some(level) = &args.log_level {
             for child in &mut children {
@@ -247,6 +181,10 @@ impl Plan {
         if let Some(tls_dir) = certificates.as_ref().map(Certificates::node_dir) {
             for child in &mut children {
                 child.args.extend(["--tls-dir".to_owned(), tls_dir.display().to_string()]);
+                if args.listen_host != Ipv4Addr::LOCALHOST {
+                    // Otherwise other machines could write until the playground turns roles on.
+                    child.args.extend(["--roles-from-start".to_owned(), "true".to_owned()]);
+                }
             }
         }
         Ok(Plan {
@@ -254,10 +192,12 @@ impl Plan {
             manifest,
             is_new,
             regions_at_least,
+            feature_level: holds.into_iter().fold(FEATURE_LEVEL, hold::limit),
             secrets_key,
             certificates,
             children,
             oxia_addresses,
+            network,
             _lock: lock,
         })
     }
@@ -280,6 +220,11 @@ impl Plan {
     /// `None` unless the playground is secure.
     pub fn certificates(&self) -> Option<&Certificates> {
         self.certificates.as_ref()
+    }
+
+    /// Where the children listen.
+    pub fn network(&self) -> &Network {
+        &self.network
     }
 
     /// The file with the keys for the secrets of MQ users.
@@ -326,38 +271,39 @@ impl Plan {
     pub fn regions_at_least(&self) -> usize {
         self.regions_at_least
     }
+
+    /// The feature level that the cluster is to reach.
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
 }
 
 fn placement_spec(
     number: u16,
     args: &PlaygroundArgs,
+    network: &Network,
     dir: &Path,
     manifest: &Manifest,
     program: PathBuf,
 ) -> ChildSpec {
     let name = if number == 1 { PLACEMENT.to_owned() } else { format!("{PLACEMENT}-{number}") };
     let folder = dir.join(&name);
-    let port = args.base_port + number - 1;
-    let mut words = vec![
-        "run".to_owned(),
-        "--dir".to_owned(),
-        folder.display().to_string(),
-        "--addr".to_owned(),
-        format!("127.0.0.1:{port}"),
-        "--stores".to_owned(),
-        manifest.stores.to_string(),
-    ];
+    let port = network.port(number - 1);
+    let mut words = vec!["run".to_owned(), "--dir".to_owned(), folder.display().to_string()];
+    words.extend(network.flags("", port));
+    words.extend(["--stores".to_owned(), manifest.stores.to_string()]);
     if args.split_at.is_empty() {
         words.extend(["--regions".to_owned(), args.regions.to_string()]);
     } else {
         words.extend(["--split-at".to_owned(), args.split_at.join(",")]);
     }
-    ChildSpec { program, args: words, port, folder, log: dir.join(format!("{name}.log")), name }
+    let (address, log) = (network.address(port), dir.join(format!("{name}.log")));
+    ChildSpec { name, program, args: words, port, address, folder, log }
 }
 
 fn store_spec(
     number: u16,
-    args: &PlaygroundArgs,
+    network: &Network,
     dir: &Path,
     manifest: &Manifest,
     program: PathBuf,
@@ -365,38 +311,26 @@ fn store_spec(
 ) -> ChildSpec {
     let name = format!("store-{number}");
     let folder = dir.join(&name);
-    let port = args.base_port + STORE_PORT_OFFSET + number - 1;
-    let words = [
-        "run",
-        "--dir",
-        &folder.display().to_string(),
-        "--addr",
-        &format!("127.0.0.1:{port}"),
-        "--placement",
-        placement,
-        "--storage",
-        &manifest.storage.to_string(),
-        "--log-engine",
-        manifest.log_engine.name(),
-    ];
-    ChildSpec {
-        program,
-        args: words.map(str::to_owned).to_vec(),
-        port,
-        folder,
-        log: dir.join(format!("{name}.log")),
-        name,
-    }
+    let port = network.port(STORE_PORT_OFFSET + number - 1);
+    let mut words = vec!["run".to_owned(), "--dir".to_owned(), folder.display().to_string()];
+    words.extend(network.flags("", port));
+    words.extend(["--placement".to_owned(), placement.to_owned()]);
+    words.extend(["--storage".to_owned(), manifest.storage.to_string()]);
+    words.extend(["--log-engine".to_owned(), manifest.log_engine.name().to_owned()]);
+    let (address, log) = (network.address(port), dir.join(format!("{name}.log")));
+    ChildSpec { name, program, args: words, port, address, folder, log }
 }
 
-fn gate_spec(args: &PlaygroundArgs, dir: &Path, program: PathBuf, placement: &str) -> ChildSpec {
-    let port = args.base_port + GATE_PORT_OFFSET;
-    let words = ["--placement", placement, "--rocketmq-addr", &format!("127.0.0.1:{port}")];
+fn gate_spec(network: &Network, dir: &Path, program: PathBuf, placement: &str) -> ChildSpec {
+    let port = network.port(GATE_PORT_OFFSET);
+    let mut words = vec!["--placement".to_owned(), placement.to_owned()];
+    words.extend(network.flags("rocketmq-", port));
     ChildSpec {
         name: GATE.to_owned(),
         program,
-        args: words.map(str::to_owned).to_vec(),
+        args: words,
         port,
+        address: network.address(port),
         folder: PathBuf::new(),
         log: dir.join(format!("{GATE}.log")),
     }
@@ -408,7 +342,7 @@ fn merge_manifest(
     args: &PlaygroundArgs,
     log_engine: Option<LogEngine>,
 ) -> Result<Manifest, PlaygroundError> {
-    flotilla_placement::hold::check(args.hold_feature_level).map_err(PlaygroundError::Invalid)?;
+    hold::check(args.hold_feature_level).map_err(PlaygroundError::Invalid)?;
     let Some(old) = old else {
         return Ok(Manifest {
             format: args.hold_feature_level.map_or(folder::FORMAT, folder::format_of),
@@ -417,6 +351,7 @@ fn merge_manifest(
             storage: args.storage.unwrap_or(Storage::Rocksdb),
             log_engine: log_engine.unwrap_or_default(),
             secure: args.secure,
+            chosen_port: None,
         });
     };
     if let Some(stores) = args.stores.filter(|stores| *stores != old.stores) {

@@ -16,12 +16,13 @@ use tonic::transport::Endpoint;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REGISTERED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a cluster that is not new has to spread its leaders. Rules, drained stores and
-/// schedulers that are off may keep them uneven for good.
+/// How long a cluster that is not new has to spread its leaders and to reach its feature level.
+/// Rules, drained stores and schedulers that are off may keep the leaders uneven for good.
 const SPREAD_WAIT: Duration = Duration::from_secs(10);
 
 /// Returns once every region has a leader, the leaders are spread evenly over all stores, and
-/// the stores say so themselves. `progress` holds, at any time, what is missing.
+/// the stores say so themselves and know the feature level. `progress` holds, at any time, what is
+/// missing.
 pub async fn wait(plan: &Plan, progress: &mut String) {
     let begun = Instant::now();
     loop {
@@ -40,7 +41,7 @@ pub async fn registered(spec: &ChildSpec) {
     }
 }
 
-async fn check(plan: &Plan, even: bool) -> Result<(), String> {
+async fn check(plan: &Plan, strict: bool) -> Result<(), String> {
     let stores = plan.store_addresses();
     let members = plan.placement_addresses();
     check_members(&members).await.map_err(|e| format!("placement: {e}"))?;
@@ -49,10 +50,14 @@ async fn check(plan: &Plan, even: bool) -> Result<(), String> {
         check_oxia(address).await.map_err(|e| format!("the Oxia gate at {address}: {e}"))?;
     }
     let routes = routes(&members[0]).await.map_err(|e| format!("placement: {e}"))?;
-    let leaders = leaders_by_store(&routes, &stores, plan.regions_at_least(), even)?;
+    let leaders = leaders_by_store(&routes, &stores, plan.regions_at_least(), strict)?;
     for (number, address) in stores.iter().enumerate() {
         let name = format!("store-{}", number + 1);
         let own = self::routes(address).await.map_err(|e| format!("{name}: {e}"))?;
+        // Below its level, a store refuses a client's first transaction or lock.
+        if strict && own.feature_level < plan.feature_level() {
+            return Err(format!("{name} is still at feature level {}", own.feature_level));
+        }
         let confirmed: BTreeMap<u64, u64> =
             own.regions.iter().map(|r| (r.region, r.leader_store)).collect();
         for (region, leader) in leaders.get(address).into_iter().flatten() {

@@ -41,6 +41,7 @@ mod placement_lost;
 mod placement_members;
 mod placement_process;
 mod planned_stops;
+mod playground_fixture;
 mod playground_key;
 mod power;
 mod reach;
