@@ -86,6 +86,8 @@ mod consistency;
 mod error;
 #[doc(hidden)]
 pub mod escape;
+#[doc(hidden)]
+pub mod hosted;
 #[cfg(feature = "json")]
 #[doc(hidden)]
 #[path = "../json/mod.rs"]

@@ -4,6 +4,7 @@
 //! its `select!` and its blocking threads from here, and its time from tokio. Without the Cargo feature
 //! `mutants`, each hook is the library's own function.
 
+use crate::hosted::{watched, watched_call};
 use tokio::task::JoinHandle;
 
 #[cfg(feature = "mutants")]
@@ -16,8 +17,8 @@ pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
     match is_active() {
-        true => tokio::spawn(async { work() }),
-        false => tokio::task::spawn_blocking(work),
+        true => tokio::spawn(watched(async { work() })),
+        false => tokio::task::spawn_blocking(watched_call(work)),
     }
 }
 

@@ -402,7 +402,7 @@ pub struct Settings {
     pub hold_feature_level: Option<u32>,
     /// The memory budget; `None` = the default.
     pub memory_budget_mib: Option<u64>,
-    /// The TLS directory and mode of the whole process.
+    /// The TLS directory and mode.
     pub tls: TlsSettings,
     /// Filter of log lines.
     pub log_level: String,
@@ -652,11 +652,13 @@ pub fn read_file(path: &Path) -> Result<File, SettingsError> {
 pub(crate) fn read_with_text(path: &Path) -> Result<(File, String), SettingsError> {
     let text = sources::read_file(path)
         .map_err(|source| SettingsError::Unreadable { path: path.to_owned(), source })?;
-    let file = units::from_toml(&text).map_err(|error| SettingsError::Malformed {
-        path: path.to_owned(),
-        reason: one_line(&error, &text),
-    })?;
-    Ok((file, text))
+    let malformed = |reason| SettingsError::Malformed { path: path.to_owned(), reason };
+    Ok((parse(&text).map_err(malformed)?, text))
+}
+
+/// Checks the fields of the text of a file.
+pub(crate) fn parse(text: &str) -> Result<File, String> {
+    units::from_toml(text).map_err(|error| one_line(&error, text))
 }
 
 /// Line number and message. toml's own text has several lines, of which `grep` would find only one.

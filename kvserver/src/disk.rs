@@ -7,19 +7,19 @@
 //! Two threads, `disk` and `reclaim`: a measurement must not wait for a compaction. With RocksDB, a
 //! third thread samples its metrics.
 
-use crate::PROGRAM;
 use crate::config::{Settings, Storage};
 use crate::engine::reserve_bytes_min;
 use crate::kv::{KvStateMachine, Urgency};
 use crate::metrics::RocksMetrics;
+use flotilla_base::scope::spawn_thread;
 use flotilla_placement::disk_metrics::{self, DiskMetrics};
 use flotilla_raftstore::disk::file_system_bytes;
-use flotilla_raftstore::{DiskGauge, Shortage, Store};
+use flotilla_raftstore::{DiskGauge, Fatal, Shortage, Store};
 use prometheus::{IntGauge, Registry};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -52,6 +52,7 @@ impl DiskMonitor {
         gauge: DiskGauge,
         store: Store,
         machine: Arc<KvStateMachine>,
+        on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
     ) -> io::Result<DiskMonitor> {
         let (stop, stopped) = channel();
         let (reserve, reserves) = channel();
@@ -70,14 +71,15 @@ impl DiskMonitor {
         };
         check.run_once();
         let reserve_bytes = check.reserve.clone();
-        let reclaim_loop = move || reclaim(&machine, &woken);
+        let reclaim_loop =
+            move || reclaim(&machine, &woken).unwrap_or_else(|fatal| on_fatal(fatal));
         let mut threads = vec![
-            Builder::new().name("disk".to_owned()).spawn(move || check.run(&reserves))?,
-            Builder::new().name("reclaim".to_owned()).spawn(reclaim_loop)?,
+            spawn_thread("disk", move || check.run(&reserves))?,
+            spawn_thread("reclaim", reclaim_loop)?,
         ];
         if let Some(rocks) = rocks {
             let sample_loop = move || sample(&rocks, &stopped);
-            threads.push(Builder::new().name("rocks-metrics".to_owned()).spawn(sample_loop)?);
+            threads.push(spawn_thread("rocks-metrics", sample_loop)?);
         }
         Ok(DiskMonitor {
             reserve: Some(reserve),
@@ -180,7 +182,7 @@ fn sample(rocks: &RocksMetrics, stopped: &Receiver<()>) {
     }
 }
 
-fn reclaim(machine: &KvStateMachine, woken: &Receiver<Measurement>) {
+fn reclaim(machine: &KvStateMachine, woken: &Receiver<Measurement>) -> Result<(), Fatal> {
     let mut paused_until = Instant::now();
     while let Ok((shortage, free)) = woken.recv() {
         // The engine does not check whether its own compactions fit. After one has filled the disk, it
@@ -195,14 +197,13 @@ fn reclaim(machine: &KvStateMachine, woken: &Receiver<Measurement>) {
         if urgency == Urgency::Routine && begun < paused_until {
             continue;
         }
-        match machine.reclaim(urgency, free, begun) {
-            Err(fatal) => PROGRAM.exit_on_fatal(&fatal),
-            // The measurement is outdated now.
-            Ok(true) => {}
-            Ok(false) => reclaim_overwritten(machine, if is_severe { free / 2 } else { spare }),
+        // After a compaction, the measurement is outdated.
+        if !machine.reclaim(urgency, free, begun)? {
+            reclaim_overwritten(machine, if is_severe { free / 2 } else { spare });
         }
         paused_until = Instant::now() + PAUSE_FACTOR * begun.elapsed();
     }
+    Ok(())
 }
 
 fn reclaim_overwritten(machine: &KvStateMachine, spare: u64) {

@@ -29,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The newest format that this program reads. The layout is the same in all: each feature level that the folder is
 /// prepared for adds one, so that programs which would misread its content refuse it.
@@ -106,7 +107,7 @@ pub struct Folder {
     files: DataFolder,
     identity: Identity,
     starts: StartsFile,
-    _lock: File,
+    lock: Arc<File>,
 }
 
 impl Folder {
@@ -136,7 +137,12 @@ impl Folder {
         check_complete(&files, &identity)?;
         let starts = StartsFile::open(&files)?;
         check_engines(path, (identity.storage, identity.log_engine), storage, log_engine)?;
-        Ok(Folder { files, identity, starts, _lock: lock })
+        Ok(Folder { files, identity, starts, lock: Arc::new(lock) })
+    }
+
+    /// A clone keeps the folder locked.
+    pub(crate) fn lock(&self) -> &Arc<File> {
+        &self.lock
     }
 
     /// Opens the folder of a store that was there before.

@@ -2,8 +2,7 @@
 
 use clap::{Parser, Subcommand};
 use flotilla_kvserver::config::{self, RunArgs, Settings};
-use flotilla_kvserver::node::{NodeError, RETIRED};
-use flotilla_kvserver::placement_agent::AgentError;
+use flotilla_kvserver::node::RETIRED;
 use flotilla_kvserver::playground::{self, PlaygroundArgs, PlaygroundError};
 use flotilla_kvserver::process::{self, start_logging};
 use flotilla_kvserver::recover::{self, RecoverArgs, RecoverError};
@@ -212,16 +211,8 @@ fn run(args: RunArgs) -> Result<(), Failure> {
         tracing::warn!(%error, "memory that is free may stay with this process while it rests");
     }
     let is_peer = settings.placement_member.is_some();
-    recover_cluster::run_store(settings).map_err(|error| match error {
-        // A removed peer ends with the same code, whether its store or its member hears of it first.
-        NodeError::Placement(AgentError::Placement { error: ref refusal, .. })
-            if is_peer && refusal.is_given_up() =>
-        {
-            Failure(error.to_string(), RETIRED)
-        }
-        NodeError::Retired(_) | NodeError::Placement(AgentError::Retired(_)) => {
-            Failure(error.to_string(), RETIRED)
-        }
-        error => Failure::other(&error),
+    recover_cluster::run_store(settings).map_err(|error| match error.is_retired(is_peer) {
+        true => Failure(error.to_string(), RETIRED),
+        false => Failure::other(&error),
     })
 }

@@ -1,7 +1,8 @@
-//! Lets the Raft transport dial with the TLS files of this process.
+//! Lets the Raft transport dial with the TLS files of this node.
 
 use flotilla_client::Credentials;
 use flotilla_client::dial::Dialer;
+use flotilla_client::hosted::Partition;
 use flotilla_raftstore::transport::grpc::{Connector, GrpcTransport};
 use futures::future::BoxFuture;
 use std::time::Duration;
@@ -11,9 +12,10 @@ use tonic::transport::{Channel, Endpoint, Error};
 /// pauses its messages for two round trips, and all handshakes at once would make those long.
 const REPLACEMENT_SPREAD: Duration = Duration::from_secs(4);
 
-/// Call it before the transport gets an address. Without a TLS directory it has no effect.
+/// Call it before the transport gets an address. Without a TLS directory it has no effect, except in
+/// a test cluster, whose partitions need the dialer.
 pub fn use_process_tls(transport: &GrpcTransport) {
-    if flotilla_server::tls::server().is_some() {
+    if flotilla_server::tls::server().is_some() || Partition::of_thread().is_some() {
         transport.set_connector(ProcessTls);
     }
 }

@@ -59,7 +59,7 @@ impl DiskMetrics {
         };
         measure();
         let (stop, stopped) = channel();
-        std::thread::Builder::new().name("disk".to_owned()).spawn(move || {
+        flotilla_base::scope::spawn_thread("disk", move || {
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 measure();
             }

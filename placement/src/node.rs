@@ -29,6 +29,7 @@ use crate::service::{MemberState, PlacementService};
 use crate::state_machine::{DumpError, MapStateMachine};
 use crate::status;
 use crate::witness::{RolledBack, Witness};
+use flotilla_base::scope::{watched, watched_call};
 use flotilla_client::pb::founding_server::FoundingServer;
 use flotilla_client::pb::kv_server::{KvServer, SERVICE_NAME as KV_SERVICE};
 use flotilla_client::pb::placement_members_server::PlacementMembersServer;
@@ -207,7 +208,7 @@ impl Node {
             create_group(&store, &identity, &on_fatal);
         }
 
-        let watched = Arc::clone(&transport);
+        let links = Arc::clone(&transport);
         let replicated = ReplicatedMap::new(store, machine, GROUP);
         let peers = Peers::new(open::greeting(settings, &folder), transport);
         let shared =
@@ -222,19 +223,21 @@ impl Node {
         let own = Arc::clone(&shared);
         health.serve_while(move || own.check_serving().map_err(|reason| reason.to_string()));
         let tasks = vec![
-            tokio::spawn(Arc::clone(&shared).found_cluster(recovered)),
-            tokio::spawn(reachability::watch(Arc::clone(&shared))),
-            tokio::spawn(Arc::clone(&shared).maintain_members()),
-            tokio::spawn(Arc::clone(&shared).run_schedulers()),
-            tokio::spawn(async move { match crate::packet_loss::watch(&watched, || ()).await {} }),
+            tokio::spawn(watched(Arc::clone(&shared).found_cluster(recovered))),
+            tokio::spawn(watched(reachability::watch(Arc::clone(&shared)))),
+            tokio::spawn(watched(Arc::clone(&shared).maintain_members())),
+            tokio::spawn(watched(Arc::clone(&shared).run_schedulers())),
+            tokio::spawn(watched(async move {
+                match crate::packet_loss::watch(&links, || ()).await {}
+            })),
         ];
         let own = Arc::clone(&shared);
-        let greetings = tokio::spawn(async move {
+        let greetings = tokio::spawn(watched(async move {
             tokio::select! {
                 () = own.greet_until_excluded() => {}
                 RolledBack = admit::exchange_progress(&own) => {}
             }
-        });
+        }));
         tracing::info!(
             addr = %settings.addr,
             cluster = %identity.cluster,
@@ -274,7 +277,10 @@ impl Node {
         self.health.http_calls().finish().await;
         let store = self.shared.replicated.store().clone();
         // Where that fails, the others hold an election.
-        let _ = tokio::task::spawn_blocking(move || store.evict_leaders(HAND_OVER_TIMEOUT)).await;
+        let _ = tokio::task::spawn_blocking(watched_call(move || {
+            store.evict_leaders(HAND_OVER_TIMEOUT)
+        }))
+        .await;
         self.stop.send_replace(true);
         self.shared.peers.transport.shutdown();
         let mut server = self.server;
@@ -283,7 +289,7 @@ impl Node {
         }
         let store = self.shared.replicated.store().clone();
         // Joins threads: not on a network thread. It fails only when those are being torn down.
-        let _ = tokio::task::spawn_blocking(move || store.shutdown()).await;
+        let _ = tokio::task::spawn_blocking(watched_call(move || store.shutdown())).await;
         self.shared.witness.stop().await;
     }
 }

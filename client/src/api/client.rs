@@ -15,6 +15,7 @@ use super::scan::{Record, Scanner};
 use super::session::KeepAlive;
 use crate::connection::{ConnectionListener, ConnectionState};
 use crate::consistency::Consistency;
+use crate::hosted::watched;
 use crate::observer::{Observer, observed, unreported};
 use crate::operation::{OpResponse, Operation};
 use crate::pb::update::Kind;
@@ -131,7 +132,7 @@ impl Client {
     /// the caller may end earlier.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> JoinSet<()> {
         let mut task = JoinSet::new();
-        task.spawn_on(unreported(work), &self.inner.runtime);
+        task.spawn_on(watched(unreported(work)), &self.inner.runtime);
         task
     }
 

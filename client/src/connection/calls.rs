@@ -18,6 +18,7 @@ use super::channel::{
 use super::dial::Connector;
 use super::health::Health;
 use super::unary_body::UnaryBody;
+use crate::hosted::watched;
 use crate::pb;
 use crate::simulation;
 
@@ -70,13 +71,13 @@ impl Calls {
             std::future::pending::<()>().await;
         };
         // Dropping the connection fails all of its calls.
-        tokio::spawn(async move {
+        tokio::spawn(watched(async move {
             simulation::select! {
                 _ = connection => {}
                 () = until_silent(pings) => {}
                 () = retire => {}
             }
-        });
+        }));
         let mut headers = context.request_to(address, ()).into_parts().0.into_headers();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(header::TE, HeaderValue::from_static("trailers"));

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::batch::InflightRequests;
 use super::channel::{CONNECT_TIMEOUT, ClientContext};
 use super::health::Health;
+use crate::hosted::watched;
 use crate::pb;
 
 /// The store is asked this often, about the writes that are at least this old.
@@ -49,11 +50,11 @@ impl LeaderCheck {
         let (start, end) = (first.to_vec().into(), [last, &[0]].concat().into());
         let request = pb::RoutesRequest { start, end, limit: REGIONS_MAX };
         let (context, health) = (context.clone(), health.clone());
-        self.lookup.spawn(async move {
+        self.lookup.spawn(watched(async move {
             let routes = timeout(2 * CONNECT_TIMEOUT, context.routes(&health.address, request));
             let regions = routes.await.ok()?.ok()?.ok()?.regions.into_iter();
             let moved = regions.filter(|region| ![0, health.store].contains(&region.leader_store));
             Some(moved.map(|region| region.region).collect())
-        });
+        }));
     }
 }

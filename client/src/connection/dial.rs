@@ -31,11 +31,12 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::codegen::Service;
 use tonic::transport::Uri;
 
 use super::hedge::Hedged;
+use crate::hosted::{Partition, Partitioned};
 use crate::security::{Credentials, Handshake, PREFACE, Socket};
 
 /// Delay between the attempts at two addresses.
@@ -104,9 +105,18 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let (limit, tls, heard) = (self.limit, self.credentials.handshake(), self.heard.clone());
+        let partition = Partition::of_thread();
         Box::pin(async move {
-            let addresses = resolve(uri.authority().map_or("", |name| name.as_str())).await?;
-            let link = connect(&addresses, tls.as_deref(), Instant::now() + limit).await?;
+            let name = uri.authority().map_or("", |name| name.as_str());
+            if let Some(partition) = &partition {
+                timeout(limit, partition.reached(name)).await.map_err(|_| timed_out())?;
+            }
+            let addresses = resolve(name).await?;
+            let mut link = connect(&addresses, tls.as_deref(), Instant::now() + limit).await?;
+            if let Some(partition) = partition {
+                let (stream, address) = (link.stream, name.to_owned());
+                link.stream = Box::new(Partitioned { stream, address, partition });
+            }
             Ok(TokioIo::new(Link { heard, ..link }))
         })
     }

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::channel::{CONNECT_TIMEOUT, ClientContext, FORWARD_LEVEL};
 use super::detector::{CHECK_AFTER, CHECK_INTERVAL, Detector, STALL, Way};
 use super::probe::find_way;
+use crate::hosted::watched;
 use crate::pb;
 
 /// The address of a store and whether it answers; shared by the handle and the task.
@@ -170,7 +171,7 @@ impl Health {
     /// Probes once, and again and again while the store has a detour.
     fn start_probes(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
-        self.runtime.spawn(async move {
+        self.runtime.spawn(watched(async move {
             let mut due = weak.upgrade();
             while let Some(health) = due {
                 if !health.probe().await {
@@ -181,7 +182,7 @@ impl Health {
                 // If a caller has started the next probe, its task continues.
                 due = weak.upgrade().filter(|health| health.update(Detector::poll));
             }
-        });
+        }));
     }
 
     /// Returns whether the store has a detour afterwards.

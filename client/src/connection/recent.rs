@@ -4,6 +4,7 @@
 //! handshake, the handshakes of many clients would keep the store slow. An attempt to connect also
 //! continues when its caller gives up, so that the next call can use the result.
 
+use crate::hosted::watched;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,7 +58,7 @@ impl<T: Clone + Send + Sync + 'static, E: Clone + Send + Sync + 'static> Recent<
         let (attempt, lifetime) = (open.boxed().shared(), self.lifetime);
         let (running, all, address) =
             (attempt.clone(), Arc::downgrade(&self.attempts), address.to_owned());
-        tokio::spawn(async move {
+        tokio::spawn(watched(async move {
             // This task must not keep the connection open after the client is dropped.
             let own = running.downgrade();
             if running.await.is_ok() {
@@ -66,7 +67,7 @@ impl<T: Clone + Send + Sync + 'static, E: Clone + Send + Sync + 'static> Recent<
             if let (Some(all), Some(own)) = (all.upgrade(), own.and_then(|own| own.upgrade())) {
                 all.lock().retain(|at, attempt| *at != address || !attempt.ptr_eq(&own));
             }
-        });
+        }));
         attempt
     }
 }

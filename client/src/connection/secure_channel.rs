@@ -1,6 +1,7 @@
 //! A gRPC channel that follows its [`Credentials`]: it adds the token to every call, and drops its
 //! connection when the credentials change. Calls in flight finish on the old connection.
 
+use crate::hosted::{watch_tasks, watched};
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
@@ -52,7 +53,7 @@ impl Channel {
     pub fn new(endpoint: Endpoint, limit: Duration, credentials: &Credentials) -> Channel {
         let heard = Some(Arc::new(Mutex::new((Instant::now(), 0))));
         let connector = Connector { limit, credentials: credentials.clone(), heard };
-        let runtime = Handle::current();
+        let (endpoint, runtime) = (watch_tasks(endpoint), Handle::current());
         let (open, forward_to) = (Mutex::default(), OnceLock::new());
         Channel(Arc::new(Shared { endpoint, connector, runtime, open, forward_to }))
     }
@@ -115,12 +116,12 @@ impl Channel {
         let (_dropped, dropped) = oneshot::channel();
         if self.0.connector.credentials.can_change() {
             let shared = Arc::downgrade(&self.0);
-            self.0.runtime.spawn(async move {
+            self.0.runtime.spawn(watched(async move {
                 simulation::select! {
                     _ = dropped => {}
                     () = changed => drop(shared.upgrade().and_then(|it| it.open.lock().take())),
                 }
-            });
+            }));
         }
         Open { channel, _dropped }
     }

@@ -45,6 +45,7 @@ use super::secure_channel::Channel;
 use super::status::is_settled;
 use super::tunnel::{BYTE_TIME, Transfer, Tunnel};
 use super::unary::UnaryClient;
+use crate::hosted::watched;
 use crate::operation::{Job, Operation};
 use crate::pb;
 use crate::queue::{self, Receiver, Sender};
@@ -83,7 +84,7 @@ impl StoreConnection {
                 inflight: InflightRequests::new(context.ops_max),
                 tick: sweep_ticks(),
             };
-            tokio::spawn(task.run());
+            tokio::spawn(watched(task.run()));
             jobs
         });
         Arc::new(StoreConnection { health, jobs, renewals, unary: UnaryClient::default() })

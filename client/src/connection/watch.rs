@@ -18,6 +18,7 @@ use tonic::{Code, Status};
 use super::channel::{self, ClientContext, MESSAGE_BYTES_MAX};
 use super::health::Health;
 use super::secure_channel::Channel;
+use crate::hosted::watched;
 use crate::pb;
 use crate::pb::watch_client::WatchClient;
 use crate::simulation;
@@ -251,7 +252,7 @@ impl WatchStream {
         let (owner, health) = (EndOnDrop(Arc::downgrade(&stream)), store.clone());
         let rerouted = store.rerouted();
         // Not on the runtime of this subscriber, which others may outlive.
-        store.runtime.spawn(async move {
+        store.runtime.spawn(watched(async move {
             // The watchers subscribe again, as after any break.
             let ended = simulation::select! {
                 () = context.credentials.changed() => {
@@ -264,7 +265,7 @@ impl WatchStream {
                 context.contact.doubt();
                 owner.end(&end);
             }
-        });
+        }));
         stream
     }
 

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::log::unique_id;
 use super::{MqClient, MqError, MqResult, pb};
+use crate::hosted::watched;
 use crate::observer::{observed, unreported};
 
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
@@ -42,7 +43,7 @@ impl MqClient {
         let (counters, outbox) = Default::default();
         let shared = Shared { mq: self.clone(), id: unique_id(), counters, outbox };
         let recorder = UsageRecorder(Arc::new(shared));
-        tokio::spawn(unreported(recorder.clone().run()));
+        tokio::spawn(watched(unreported(recorder.clone().run())));
         recorder
     }
 }

@@ -1,5 +1,6 @@
 //! The credentials of a client, which may change while it runs.
 
+use std::cell::RefCell;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
@@ -9,6 +10,10 @@ use tonic::codegen::http::{HeaderMap, HeaderValue, header};
 use super::socket::Handshake;
 
 static PROCESS_DEFAULT: OnceLock<Credentials> = OnceLock::new();
+
+thread_local! {
+    static THREAD_DEFAULT: RefCell<Option<Credentials>> = const { RefCell::new(None) };
+}
 
 /// The CAs that a client trusts, and its certificate or token. Cheap to clone.
 ///
@@ -60,7 +65,14 @@ impl Credentials {
     /// The credentials from [`set_default`](Self::set_default), or else plaintext.
     #[must_use]
     pub fn process_default() -> Credentials {
-        PROCESS_DEFAULT.get().cloned().unwrap_or_else(Credentials::plaintext)
+        let own = THREAD_DEFAULT.try_with(|own| own.borrow().clone()).ok().flatten();
+        own.or_else(|| PROCESS_DEFAULT.get().cloned()).unwrap_or_else(Credentials::plaintext)
+    }
+
+    /// For the threads of an embedded node: replaces the default on the calling thread.
+    #[doc(hidden)]
+    pub fn set_for_thread(credentials: Option<Credentials>) {
+        THREAD_DEFAULT.set(credentials);
     }
 
     /// Whether new connections use TLS.

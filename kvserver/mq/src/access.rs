@@ -13,7 +13,7 @@ use bytes::Bytes;
 use flotilla_client::auth::ANY_CLUSTER;
 use flotilla_client::mq::{ErrorKind, Method, MqError, MqResult, MqStream, pb};
 use flotilla_server::access::{Caller, Grants, Role, role_of, until_denied, wide};
-use flotilla_server::users::{State, users};
+use flotilla_server::users::{self, State};
 use futures::StreamExt;
 use prost::Message;
 use std::sync::Arc;
@@ -117,7 +117,7 @@ impl Access {
     /// request does not fail with the record, because the broker's next one writes it again.
     pub(crate) async fn record_owner(&self, subjects: &[Subject], registers: bool) {
         let (name, claimed) = match subjects {
-            _ if users().state() == State::Off => return,
+            _ if users::state() == State::Off => return,
             [Subject::Cluster(cluster), Subject::Broker(name)] if registers => {
                 (name, Some(cluster))
             }

@@ -3,6 +3,7 @@
 use crate::Settings;
 use crate::write_fence::WriteFence;
 use bytes::Bytes;
+use flotilla_base::scope::watched;
 use flotilla_client::scheduling::KeyGroup;
 use flotilla_client::{Client, KeyRange};
 use flotilla_server::budget::Budget;
@@ -82,12 +83,12 @@ impl Context {
     pub fn spawn(&self, job: impl Future<Output = ()> + Send + 'static) {
         let mut running = self.running.clone();
         let job: futures::future::BoxFuture<'static, ()> = Box::pin(job);
-        tokio::spawn(async move {
+        tokio::spawn(watched(async move {
             tokio::select! {
                 () = job => {}
                 _ = running.changed() => {}
             }
-        });
+        }));
     }
 
     /// Has placement keep these keys in one region, unless an operator has declared them already.

@@ -10,6 +10,7 @@ use crate::{Services, Settings, memory};
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use flotilla_base::scope::watched;
 use flotilla_client::mq::{MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCodec};
 use flotilla_client::{Client, background};
 use flotilla_server::access::Caller;
@@ -23,7 +24,7 @@ use parking_lot::Mutex;
 use prometheus::Registry;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 use tokio::sync::{SetOnce, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -132,12 +133,9 @@ impl Host {
 
     fn runtime(self: &Arc<Self>) -> MqResult<&Handle> {
         let start = || -> std::io::Result<Handle> {
-            let runtime = Builder::new_current_thread().thread_name("mq").enable_all().build()?;
-            let (handle, host) = (runtime.handle().clone(), Arc::clone(self));
-            std::thread::Builder::new()
-                .name("mq".into())
-                .spawn(move || runtime.block_on(host.run()))?;
-            Ok(handle)
+            let (runtime, host) = (flotilla_server::runtime::start("mq")?, Arc::clone(self));
+            runtime.spawn(watched(async move { host.run().await }));
+            Ok(runtime)
         };
         let failed = |error| MqError::unavailable(format!("the services have no thread: {error}"));
         self.runtime.get_or_init(|| start().map_err(failed)).as_ref().map_err(MqError::clone)
@@ -151,7 +149,6 @@ impl Host {
             Services::start_on(std::mem::take(&mut *self.ports.lock()), context)
         });
         assert!(self.services.set(services).is_ok(), "the services start once");
-        std::future::pending().await
     }
 
     async fn connect(&self) -> MqResult<Client> {
@@ -204,7 +201,7 @@ impl Host {
         timer.trace.bytes = request.get_ref().len();
         let served = access.serve(methods, who.clone(), path.to_owned(), request.into_inner());
         let (mut caller, responses) = oneshot::channel();
-        self.runtime()?.spawn(background::run_if(is_background, async move {
+        self.runtime()?.spawn(watched(background::run_if(is_background, async move {
             let _memory = memory;
             let served = tokio::select! {
                 served = served => served,
@@ -221,7 +218,7 @@ impl Host {
                 }
                 served => drop(caller.send(served)),
             }
-        }));
+        })));
         let given_up = |_| Err(MqError::unknown("the server has given the call up"));
         let responses = responses.await.unwrap_or_else(given_up);
         timer.end(responses.as_ref().err().and_then(Reason::of_mq), || 0);

@@ -6,6 +6,7 @@
 pub use crate::context::ReadFirst;
 use crate::host::Host;
 use bytes::Bytes;
+use flotilla_base::scope::watched_call;
 use flotilla_client::KeyRange;
 use flotilla_client::mq::jobs::{IMPORT_JOB, STANDBY_JOBS, outside_job};
 use std::convert::Infallible;
@@ -26,7 +27,7 @@ pub async fn start_services(host: &Arc<Host>, read: Arc<ReadFirst>) -> Infallibl
     while sightings < SIGHTINGS_MIN {
         tokio::time::sleep(INTERVAL).await;
         let read = Arc::clone(&read);
-        let found = tokio::task::spawn_blocking(move || needs_server(&*read)).await;
+        let found = tokio::task::spawn_blocking(watched_call(move || needs_server(&*read))).await;
         sightings = if found.unwrap_or(false) { sightings + 1 } else { 0 };
     }
     if let Err(error) = host.started().await {

@@ -9,6 +9,7 @@
 
 use super::Engine;
 use super::misses::{Extent, Miss};
+use flotilla_base::scope::spawn_thread;
 use flotilla_raftstore::GroupId;
 use flotilla_raftstore::apply::{Wait, Wake};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -19,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::mpsc::sync_channel;
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 
 /// The disk reads that apply has in flight.
 const APPLY_THREADS_MAX: usize = 32;
@@ -227,7 +228,7 @@ impl Shared {
         if !state.is_waking && state.threads.len() < self.threads_max {
             let shared = Arc::clone(self);
             // If the system refuses the thread, the others do its work.
-            let thread = Builder::new().name("load".to_owned()).spawn(move || shared.run());
+            let thread = spawn_thread("load", move || shared.run());
             state.is_waking = thread.is_ok();
             state.threads.extend(thread);
         }

@@ -6,6 +6,7 @@
 //!    committed. A replica whose log has not changed since is not asked again, so it can hibernate.
 
 use super::running::RunningStore;
+use flotilla_base::scope::watched_call;
 use flotilla_client::pb;
 use flotilla_placement::regions::REPLICAS;
 use flotilla_placement::reply::oneshot_reply;
@@ -84,7 +85,7 @@ impl<'a> CaughtUp<'a> {
 
     async fn count_lagging(&mut self) -> usize {
         let (running, store) = (self.running, self.running.store.clone());
-        let replicas = tokio::task::spawn_blocking(move || store.describe()).await;
+        let replicas = tokio::task::spawn_blocking(watched_call(move || store.describe())).await;
         let replicas = replicas.unwrap_or_default().into_iter().map(|it| (it.group, it));
         let replicas: BTreeMap<GroupId, ReplicaStatus> = replicas.collect();
         self.confirmed.retain(|group, _| replicas.contains_key(group));

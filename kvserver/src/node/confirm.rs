@@ -7,6 +7,7 @@ use super::server::StoreServer;
 use crate::config::Settings;
 use crate::folder::Member;
 use crate::placement_agent::{self, ConfirmContext, StartStatus};
+use flotilla_base::scope::watched_call;
 use flotilla_placement::client::PlacementClient;
 use flotilla_placement::witness::RolledBack;
 use flotilla_raftstore::quarantine_all;
@@ -41,7 +42,7 @@ pub(super) async fn confirm(
     flotilla_placement::hold::log_effect(hold, opened.folder.prepared());
     if opened.folder.starts().unmarked_reason().is_some() {
         let log = Arc::clone(&opened.log);
-        let marking = tokio::task::spawn_blocking(move || quarantine_all(&*log));
+        let marking = tokio::task::spawn_blocking(watched_call(move || quarantine_all(&*log)));
         let replicas = marking.await.expect("marking does not panic")?;
         tracing::warn!(replicas, "replicas of an older copy take no part until they are rebuilt");
         opened.folder.starts_mut().set_marked()?;

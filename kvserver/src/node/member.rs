@@ -1,15 +1,16 @@
 //! The placement member inside a store that was given `--peers`. It has a runtime of its own, since the
-//! store's network thread may also run its Raft groups. If the member fails, the process ends.
+//! store's network thread may also run its Raft groups. If the member fails, the store is aborted.
 
-use super::{FINISH_TIMEOUT, NodeError, RETIRED};
-use crate::{PROGRAM, process};
+use super::owner::{Abort, Owner, on_fatal};
+use super::{FINISH_TIMEOUT, NodeError};
+use flotilla_base::scope::watched;
 use flotilla_placement::config::Settings;
-use flotilla_placement::node::{Node, NodeError as MemberError};
+use flotilla_placement::node::{Node, NodeError as MemberError, OnFatal};
 use flotilla_placement::relay;
 use flotilla_server::resources::Resources;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -42,30 +43,31 @@ impl PlacementMember {
     pub(super) fn start(
         settings: Settings,
         listener: TcpListener,
-        resources: Arc<Resources>,
+        resources: &Arc<Resources>,
+        owner: &Arc<dyn Owner>,
     ) -> Result<Self, NodeError> {
-        let mut builder = Builder::new_multi_thread();
-        let runtime = builder.worker_threads(2).thread_name("placement").enable_all().build();
-        let runtime =
-            runtime.map_err(|source| NodeError::Io { what: "starting placement", source })?;
+        let runtime = flotilla_server::runtime::build("placement", 2)
+            .map_err(|source| NodeError::Io { what: "starting placement", source })?;
         let (keep_running, stop) = oneshot::channel();
-        let task = runtime.spawn(async move {
-            match run(&settings, listener, resources, stop).await {
-                Ok(()) => {}
-                Err(MemberError::Removed { .. }) => process::exit_with_message(
-                    "error: this peer was removed from placement: keep its data directory, and start with a new --dir to join again",
-                    RETIRED,
-                ),
-                Err(error) => process::exit_with_message(&format!("error: placement: {error}"), 1),
+        let (resources, owner) = (Arc::clone(resources), Arc::clone(owner));
+        let task = runtime.spawn(watched(async move {
+            if let Err(error) = run(&settings, listener, resources, on_fatal(&owner), stop).await {
+                owner.abort(Abort::Member(error));
             }
-        });
+        }));
         Ok(PlacementMember { runtime, task, keep_running })
     }
 
-    /// Hands its leadership over. Blocks.
-    pub(super) fn stop(self) {
+    /// Hands its leadership over, unless the store is aborted. Blocks.
+    pub(super) fn stop(self, owner: &dyn Owner) {
         drop(self.keep_running);
-        self.runtime.block_on(self.task).expect("a member does not panic");
+        self.runtime.block_on(async {
+            tokio::select! {
+                biased;
+                () = owner.aborted() => {}
+                ended = self.task => ended.expect("a member does not panic"),
+            }
+        });
         self.runtime.shutdown_timeout(FINISH_TIMEOUT);
     }
 }
@@ -74,9 +76,9 @@ async fn run(
     settings: &Settings,
     listener: TcpListener,
     resources: Arc<Resources>,
+    on_fatal: OnFatal,
     mut stop: oneshot::Receiver<()>,
 ) -> Result<(), MemberError> {
-    let on_fatal = Arc::new(|fatal| PROGRAM.exit_on_fatal(&fatal));
     let mut node = tokio::select! {
         node = Node::start(settings, listener, resources, on_fatal) => node?,
         _ = &mut stop => return Ok(()),

@@ -3,6 +3,7 @@
 //! The thread of the reload reads and checks the settings, and publishes them. The running store then
 //! passes them to its parts. A store that is still starting does so when it begins to serve.
 
+use super::owner::Reloads;
 use super::running::RunningStore;
 use crate::config::{RunArgs, Settings};
 use crate::disk::check_reserve;
@@ -11,7 +12,7 @@ use flotilla_server::reload::{self, Common};
 use flotilla_server::resources::Resources;
 use parking_lot::Mutex;
 use std::convert::Infallible;
-use std::sync::{LazyLock, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use tokio::sync::watch;
 
 /// What [`RunningStore::apply`] changes.
@@ -29,7 +30,7 @@ const RELOADABLE: [&str; 7] = [
 static RELOADED: LazyLock<watch::Sender<Option<Settings>>> =
     LazyLock::new(|| watch::Sender::new(None));
 /// The node that has started last. Its budget changes at once, also while it starts.
-pub(super) static NODE: Mutex<Weak<Resources>> = Mutex::new(Weak::new());
+static NODE: Mutex<Weak<Resources>> = Mutex::new(Weak::new());
 
 /// From now on SIGHUP reloads the settings file that `args` names.
 pub fn enable_reload(args: RunArgs) {
@@ -42,15 +43,26 @@ pub fn enable_reload(args: RunArgs) {
     });
 }
 
+/// The reloads of this process, for its store.
+pub(super) fn subscribe(resources: &Arc<Resources>) -> Reloads {
+    *NODE.lock() = Arc::downgrade(resources);
+    RELOADED.subscribe()
+}
+
 impl RunningStore {
     /// Applies the settings of each reload.
-    pub(super) async fn follow_reloads(&self, connections: &Connections) -> Infallible {
-        let mut reloads = RELOADED.subscribe();
+    pub(super) async fn follow_reloads(
+        &self,
+        mut reloads: Reloads,
+        connections: &Connections,
+    ) -> Infallible {
         loop {
             if let Some(settings) = &*reloads.borrow_and_update() {
                 self.apply(settings, connections);
             }
-            reloads.changed().await.expect("the sender is never dropped");
+            if reloads.changed().await.is_err() {
+                return std::future::pending().await;
+            }
         }
     }
 

@@ -2,9 +2,9 @@
 
 use super::core_waits::CoreWaits;
 use super::open::OpenedStore;
+use super::owner::{Owner, on_fatal};
 use super::server::StoreServer;
 use super::{Embedded, NodeError};
-use crate::PROGRAM;
 use crate::config::Settings;
 use crate::directory::Directory;
 use crate::disk::{DiskMonitor, check_reserve};
@@ -14,6 +14,7 @@ use crate::metrics::{Metrics, SessionMetrics};
 use crate::placement_agent::StartStatus;
 use crate::service::{self, BackupService, CheckService, ClientStreams, KvService, WatchService};
 use crate::status::StatusSource;
+use flotilla_base::scope::{self, watched};
 use flotilla_client::Client;
 use flotilla_raftstore::transport::grpc::GrpcTransport;
 use flotilla_raftstore::{DiskGauge, SnapshotDir, Store, StoreBuilder, SystemClock};
@@ -26,6 +27,7 @@ use tonic::service::Routes;
 
 /// A store whose groups run.
 pub(super) struct RunningStore {
+    pub(super) owner: Arc<dyn Owner>,
     pub(super) settings: Settings,
     pub(super) member: Member,
     pub(super) start: StartStatus,
@@ -58,11 +60,10 @@ fn start_store(
             shard.await;
         };
         if shares_thread {
-            tokio::spawn(shard);
+            tokio::spawn(watched(shard));
             return Ok(());
         }
-        let thread = std::thread::Builder::new().name("shard".to_owned());
-        thread.spawn(move || futures::executor::block_on(shard)).map(drop)
+        scope::spawn_thread("shard", move || futures::executor::block_on(shard)).map(drop)
     })?;
     machine.engine().throttle_while(Box::new(move || waits.shards_lack_a_core()));
     Ok(store)
@@ -75,6 +76,7 @@ impl RunningStore {
         settings: Settings,
         (member, start): (Member, StartStatus),
         opened: OpenedStore,
+        owner: Arc<dyn Owner>,
     ) -> Result<(RunningStore, Folder), NodeError> {
         let OpenedStore { folder, log, snapshots, machine } = opened;
         let mut config = settings.transport.clone();
@@ -102,15 +104,17 @@ impl RunningStore {
             log,
             snapshots: Arc::clone(&snapshots) as _,
             state_machine: Arc::clone(&machine) as _,
-            on_fatal: Arc::new(|fatal| PROGRAM.exit_on_fatal(&fatal)),
+            on_fatal: on_fatal(&owner),
             seed: rand::random(),
         };
         let store = start_store(builder, &settings, &machine)?;
+        let own = Arc::clone(&machine);
+        scope::defer(move || own.close());
         check_reserve(folder.identity().storage, &settings, settings.server.disk_reserve_mib);
         let reserve = settings.server.disk_reserve_bytes();
         let folders = vec![folder.log_dir(), folder.data_dir(), folder.snapshots_dir()];
         let gauge = DiskGauge::new(folders, reserve);
-        let disk = DiskMonitor::start(gauge, store.clone(), Arc::clone(&machine))
+        let disk = DiskMonitor::start(gauge, store.clone(), Arc::clone(&machine), on_fatal(&owner))
             .map_err(|source| NodeError::Io { what: "watching the disk", source })?;
         transport.set_inbound(Arc::new(store.clone()));
         let address = settings.advertise.to_string();
@@ -139,6 +143,7 @@ impl RunningStore {
             disk.reserve_bytes.clone(),
         );
         let running = RunningStore {
+            owner,
             settings,
             member,
             start,
@@ -179,7 +184,7 @@ impl RunningStore {
         })
     }
 
-    pub(super) fn kv_service(&self) -> KvService {
+    fn kv_service(&self) -> KvService {
         KvService::new(
             self.store.clone(),
             Arc::clone(&self.machine),
@@ -207,9 +212,16 @@ impl RunningStore {
         flotilla_server::reflection::add(routes, &sets, &absent)
     }
 
-    /// All routes of a store that serves.
-    pub(super) fn routes(&self, server: &StoreServer, kv: KvService, folder: &Folder) -> Routes {
+    /// Takes requests from now on.
+    pub(super) fn open_for_requests(&self, server: &StoreServer, folder: &Folder) {
+        let kv = self.kv_service();
         let backup = BackupService::new(&kv, folder.files().clone());
+        let metrics = Arc::new(self.metrics(server, &backup));
+        server.serve(self.routes(server, kv.clone(), backup, Arc::clone(&metrics)), kv);
+        self.owner.on_serving(&self.member.cluster, metrics);
+    }
+
+    fn metrics(&self, server: &StoreServer, backup: &BackupService) -> Metrics {
         let own = Registry::new();
         own.register(Box::new(self.snapshots.failures())).expect("it is alone there");
         SessionMetrics::register(Arc::clone(&self.machine), &own).expect("the names are unique");
@@ -225,7 +237,17 @@ impl RunningStore {
             server.mq.metrics(),
             own,
         ];
-        let metrics = Arc::new(Metrics::new(registries).expect("names of metrics are valid"));
+        Metrics::new(registries).expect("names of metrics are valid")
+    }
+
+    /// All routes of a store that serves.
+    fn routes(
+        &self,
+        server: &StoreServer,
+        kv: KvService,
+        backup: BackupService,
+        metrics: Arc<Metrics>,
+    ) -> Routes {
         let status = self.status(server);
         let pages = http_pages(&server.health, move || status.json(), move || metrics.text());
         let addresses = self.settings.placement.iter().chain([&self.settings.advertise]);

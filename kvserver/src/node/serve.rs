@@ -1,14 +1,16 @@
 //! Serves requests until the store is told to stop, and stops it.
 
 use super::caught_up::CaughtUp;
+use super::owner::Reloads;
 use super::running::RunningStore;
 use super::server::StoreServer;
 use super::{FINISH_TIMEOUT, NodeError};
 use crate::folder::Folder;
 use crate::kv::local::first_record;
 use crate::placement_agent::{AgentContext, PlacementAgent, StatsReporter};
-use crate::process::{self, Stop};
+use crate::process::Stop;
 use crate::service::{expire_sessions, raise_restored};
+use flotilla_base::scope::watched_call;
 use flotilla_mq::stored_jobs;
 use flotilla_placement::client::PlacementClient;
 use flotilla_placement::packet_loss;
@@ -26,6 +28,13 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// A stop that takes longer is cut short: everything acknowledged is on disk.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// What the owner can ask of a store that serves.
+pub(super) struct Requests {
+    pub(super) stop: Stop,
+    pub(super) describe: Option<Signal>,
+    pub(super) reloads: Reloads,
+}
+
 impl RunningStore {
     /// Serves requests and sends heartbeats to placement, until a stop is requested or an error
     /// ends it.
@@ -34,8 +43,7 @@ impl RunningStore {
         mut server: StoreServer,
         client: PlacementClient,
         mut folder: Folder,
-        stop: &Stop,
-        describe: Signal,
+        Requests { stop, describe, reloads }: Requests,
     ) -> Result<(), NodeError> {
         let (status, files) = (self.status(&server), folder.files().clone());
         describe::on_signal(describe, folder.files().path(), move || {
@@ -45,8 +53,7 @@ impl RunningStore {
         let stats =
             StatsReporter::start(Arc::clone(&self.machine), self.store.clone(), folder.data_dir())
                 .map_err(|source| NodeError::Io { what: "measuring regions", source })?;
-        let kv = self.kv_service();
-        server.serve(self.routes(&server, kv.clone(), &folder), kv);
+        self.open_for_requests(&server, &folder);
         let (suspend, suspension) = oneshot::channel();
         let context = AgentContext {
             client,
@@ -82,7 +89,7 @@ impl RunningStore {
         };
         let machine = Arc::clone(&self.machine);
         let read_locally = Arc::new(move |keys| first_record(&machine, keys));
-        let mut replicas = CaughtUp::new(&self);
+        let (checks, mut replicas) = (caught_up::enable(), CaughtUp::new(&self));
         let level = folder.starts().level();
         let age = server.witness.backup_age();
         let raises = raise_restored(&self.store, &self.machine, &self.directory, level, age);
@@ -96,9 +103,9 @@ impl RunningStore {
             never = raises => match never {},
             never = self.backup_control.run() => match never {},
             never = stored_jobs::start_services(&server.mq, read_locally) => match never {},
-            never = caught_up::enable().answer(async || replicas.check().await) => match never {},
+            never = checks.answer(async || replicas.check().await) => match never {},
             never = self.check.run() => match never {},
-            never = self.follow_reloads(&server.connections) => match never {},
+            never = self.follow_reloads(reloads, &server.connections) => match never {},
             never = self.watch.run() => match never {},
             error = agent.run(&mut folder) => Err(error.into()),
             error = server.mq.run_if_configured() => Err(error.into()),
@@ -145,7 +152,7 @@ impl RunningStore {
     /// Transfers leaderships, unless the store ends by an error; answers pending requests; stops
     /// the threads.
     async fn stop(self, server: StoreServer, folder: &Folder, orderly: bool) {
-        force_exit_after(STOP_TIMEOUT, orderly);
+        self.owner.on_stopping(STOP_TIMEOUT, orderly);
         server.health.enter(Phase::Stopping, "stopping");
         if orderly {
             let http_calls = server.health.http_calls();
@@ -158,10 +165,11 @@ impl RunningStore {
         let _ = tokio::time::timeout(FINISH_TIMEOUT, self.streams.close()).await;
         let store = self.store.clone();
         let answered =
-            tokio::task::spawn_blocking(move || store.evict_leaders(FINISH_TIMEOUT)).await;
+            tokio::task::spawn_blocking(watched_call(move || store.evict_leaders(FINISH_TIMEOUT)))
+                .await;
         answered.expect("handing over does not panic");
         let store = self.store.clone();
-        let ended = tokio::task::spawn_blocking(move || store.shutdown()).await;
+        let ended = tokio::task::spawn_blocking(watched_call(move || store.shutdown())).await;
         ended.expect("stopping the store does not panic");
         self.machine.watches().save_to(&folder.watch_history());
         server.witness.stop().await;
@@ -176,21 +184,11 @@ impl RunningStore {
     async fn transfer_leaders(&self) {
         let store = self.store.clone();
         let before = store.groups().iter().filter(|view| view.leading).count();
-        let handed =
-            tokio::task::spawn_blocking(move || store.evict_leaders(HAND_OVER_TIMEOUT)).await;
+        let handed = tokio::task::spawn_blocking(watched_call(move || {
+            store.evict_leaders(HAND_OVER_TIMEOUT)
+        }))
+        .await;
         let left = handed.expect("handing over does not panic");
         tracing::info!(before, left, "leaderships handed over");
     }
-}
-
-/// Ends the process if stopping takes too long: everything acknowledged is on disk already.
-fn force_exit_after(limit: Duration, orderly: bool) {
-    std::thread::spawn(move || {
-        std::thread::sleep(limit);
-        let seconds = limit.as_secs();
-        let line = format!(
-            "the stop took longer than {seconds} s and is cut short; nothing acknowledged is lost"
-        );
-        process::exit_with_message(&line, u8::from(!orderly));
-    });
 }

@@ -33,6 +33,7 @@ use crate::folder::{Folder, Member};
 use crate::kv::{KvStateMachine, reshape};
 use convert::region_from_pb;
 use execute::Executor;
+use flotilla_base::scope::watched_call;
 use flotilla_placement::client::{PlacementClient, PlacementError};
 use flotilla_placement::pb;
 use flotilla_placement::reply::oneshot_reply;
@@ -276,11 +277,11 @@ impl PlacementAgent {
     /// may run on this one.
     async fn has_damage(&self) -> bool {
         let store = self.context.store.clone();
-        let check = tokio::task::spawn_blocking(move || {
+        let check = tokio::task::spawn_blocking(watched_call(move || {
             let all = store.describe();
             // A shard that is busy does not answer in time.
             all.len() < store.groups().len() || all.iter().any(|replica| replica.damage.is_some())
-        });
+        }));
         check.await.unwrap_or(true)
     }
 
@@ -444,7 +445,7 @@ impl PlacementAgent {
             cut.iter().for_each(|order| executor.split(order));
             if search.len() + response.find_keys.len() > 0 && self.key_search.is_none() {
                 let split = move || executor.search(search, response.find_keys);
-                self.key_search = Some(tokio::task::spawn_blocking(split));
+                self.key_search = Some(tokio::task::spawn_blocking(watched_call(split)));
             }
         }
         self.to_describe = response.describe.into_iter().collect();
@@ -502,7 +503,9 @@ impl PlacementAgent {
         // Syncs files: not on a network thread.
         let machine = Arc::clone(&self.context.machine);
         let written = move || machine.create_regions(&created);
-        tokio::task::spawn_blocking(written).await.expect("creating regions does not panic")?;
+        tokio::task::spawn_blocking(watched_call(written))
+            .await
+            .expect("creating regions does not panic")?;
         let mut outcomes = Vec::new();
         for (region, record) in records {
             let (reply, outcome) = oneshot_reply();

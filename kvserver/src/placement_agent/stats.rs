@@ -4,6 +4,7 @@
 use super::report::RegionReport;
 use crate::kv::KvStateMachine;
 use crate::kv::stats::{PASS_INTERVAL, StatsCollector};
+use flotilla_base::scope::spawn_thread;
 use flotilla_placement::pb;
 use flotilla_raftstore::Store;
 use flotilla_server::requests;
@@ -13,7 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::Instant;
 
 /// The handle of the thread. Dropping it stops and joins that.
@@ -43,7 +44,7 @@ impl StatsReporter {
         let shared = Arc::new(Mutex::new(Shared { disk: disk_bytes(&dir), ..Shared::default() }));
         let (own, (stop, stopped)) = (Arc::clone(&shared), channel());
         let work = move || run(StatsCollector::new(machine), &store, &dir, &own, &stopped);
-        let thread = Builder::new().name("stats".to_owned()).spawn(work)?;
+        let thread = spawn_thread("stats", work)?;
         Ok(StatsReporter { shared, thread: Some((stop, thread)) })
     }
 

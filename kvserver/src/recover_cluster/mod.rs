@@ -19,6 +19,7 @@ mod start;
 pub use decide::{Approval, Orders, Recovery, Step, decide};
 pub use evidence::{Absence, Answer, Evidence, Missing, Name, StoreReport};
 pub use refusal::Refusal;
+pub(crate) use start::check_majority;
 pub use start::run_store;
 
 use crate::config::{RunArgs, Settings};

@@ -12,6 +12,7 @@ use crate::kv::answer::ApplyResult;
 use crate::kv::reshape::{self, Part, Raise, ReshapeCommand, Step};
 use crate::kv::{KvStateMachine, MergeState, RegionMeta, sequences};
 use bytes::Bytes;
+use flotilla_base::scope::watched_call;
 use flotilla_client::pb;
 use flotilla_client::pb::admin_server::Admin;
 use flotilla_client::pb::change::What;
@@ -187,7 +188,9 @@ impl AdminService {
         while let Some(start) = next {
             let (machine, region) = (Arc::clone(&self.core.machine), Arc::clone(meta));
             let search = move || sequences::page(&machine, &region, &start, sequences::MARGIN);
-            let page = tokio::task::spawn_blocking(search).await.expect("a search does not panic");
+            let page = tokio::task::spawn_blocking(watched_call(search))
+                .await
+                .expect("a search does not panic");
             let page = page.map_err(|cause| error(Kind::Refused, cause.to_string()))?;
             if let Some(command) = page.command {
                 self.apply(meta.group, command).await?;
@@ -254,7 +257,7 @@ impl Admin for AdminService {
         let regions = machine.regions_in(b"", b"", usize::MAX);
         let mut regions: BTreeMap<_, _> = regions.into_iter().map(|m| (m.group, m)).collect();
         // Waits for the shards: not on a network thread.
-        let statuses = tokio::task::spawn_blocking(move || store.describe()).await;
+        let statuses = tokio::task::spawn_blocking(watched_call(move || store.describe())).await;
         let statuses = statuses.expect("describing does not panic");
         let reshapes = self.core.check_level(reshape::LEVEL).is_ok();
         let replicas = statuses

@@ -15,12 +15,13 @@ use super::forward::{Addressee, Hop};
 use super::request::{InflightRequest, Operation, RaftRequest, error, refused};
 use super::{access, cold, measure};
 use crate::config::Limits;
+use flotilla_base::scope::watched;
 use flotilla_client::pb;
 use flotilla_raftstore::{GroupId, Reply, Request};
 use flotilla_server::access::{Caller, wide};
 use flotilla_server::budget::{HEAVY_BYTES, Load, Meter, Permit, Size};
 use flotilla_server::requests::{Micros, Timer, Trace};
-use flotilla_server::users::{State, users};
+use flotilla_server::users::{self, State};
 use futures::future::BoxFuture;
 use prost::Message;
 use std::slice::from_mut;
@@ -80,7 +81,7 @@ impl Call {
     #[inline]
     pub(super) fn check(&self, it: &mut InflightRequest, request: pb::Request) -> Checked<Work> {
         let Call { core, caller, meter, .. } = self;
-        if users().state() != State::Off {
+        if users::state() != State::Off {
             let (node, renews) = (core.machine.resources(), access::is_renewal(&request));
             if self.only_renews && !renews {
                 let message = "a call with the metadata flotilla-renewals takes only renewals";
@@ -191,7 +192,7 @@ impl Call {
                 // The answer is built even if the caller leaves, so the permit lasts until then.
                 let outcome;
                 (outcome, it) =
-                    tokio::spawn(async { (pending.await, it) }).await.map_err(stopping)?;
+                    tokio::spawn(watched(async { (pending.await, it) })).await.map_err(stopping)?;
                 self.core.outcome(&mut it, outcome)
             }
         };

@@ -3,6 +3,7 @@
 
 use super::request::InflightRequest;
 use crate::engine::{Loader, Priority};
+use flotilla_base::scope::watched;
 use std::sync::OnceLock;
 use tokio::sync::mpsc;
 
@@ -37,7 +38,7 @@ impl Pacer {
     fn sender(&self) -> mpsc::UnboundedSender<LoadedRead> {
         let start = || {
             let (sender, loaded) = mpsc::unbounded_channel();
-            tokio::spawn(pace(loaded));
+            tokio::spawn(watched(pace(loaded)));
             sender
         };
         self.0.get_or_init(start).clone()

@@ -4,6 +4,7 @@
 //! Here each frame has a buffer of its own, which is charged to the memory budget while it exists.
 
 use bytes::Bytes;
+use flotilla_base::scope::watched;
 use flotilla_client::{UnaryBody, pb};
 use flotilla_server::budget::{Charge, Intake, Paused, Received};
 use futures::Stream;
@@ -96,7 +97,7 @@ impl Stream for RequestFrames {
             };
             items.set(item_bytes);
             let mut decoding = JoinSet::new();
-            decoding.spawn(meter.account().budget().off_thread(|| decode(bytes)));
+            decoding.spawn(watched(meter.account().budget().off_thread(|| decode(bytes))));
             let (requests, _held) = (Vec::new().into_iter(), (items, meter.pause()));
             self.heavy =
                 Some(Box::new(HeavyFrame { decoding, requests, must_yield: false, _held }));

@@ -8,6 +8,7 @@ use crate::directory::Directory;
 use crate::kv::answer::ApplyResult;
 use crate::kv::{KvStateMachine, RegionMeta, sequences, txn};
 use bytes::Bytes;
+use flotilla_base::scope::watched_call;
 use flotilla_client::backup::restore::sequence_margin;
 use flotilla_client::pb;
 use flotilla_client::pb::error::Kind;
@@ -95,7 +96,7 @@ async fn skip_sequences(
     while let Some(start) = next {
         let (machine, region) = (Arc::clone(machine), Arc::clone(&meta));
         let search = move || sequences::page(&machine, &region, &start, margin);
-        let page = match tokio::task::spawn_blocking(search).await.ok()? {
+        let page = match tokio::task::spawn_blocking(watched_call(search)).await.ok()? {
             Ok(page) => page,
             Err(error) => {
                 // Only a region that serves detects its damage and gets repaired.

@@ -23,6 +23,7 @@ use super::answers::response_bytes;
 use super::call::{Call, Work, stopping};
 use super::read::{LargeRead, STEP_BYTES_MAX};
 use super::request::{InflightRequest, refused};
+use flotilla_base::scope::watched;
 use flotilla_client::{pb, settled_status, was_not_accepted};
 use flotilla_raftstore::wake_queue::WakeQueue;
 use flotilla_raftstore::{Completion, Outcome, Outcomes, Reply, Request, planted};
@@ -79,12 +80,12 @@ pub(super) fn serve(
 ) -> impl Stream<Item = Result<pb::ResponseFrame, Status>> + use<> {
     let (queue, mut closer) = (Arc::<EventQueue>::default(), JoinSet::new());
     let (mut closing, events) = (streams.0.subscribe(), Arc::clone(&queue));
-    closer.spawn(async move {
+    closer.spawn(watched(async move {
         if closing.wait_for(|closing| *closing).await.is_ok() {
             events.push(Event::Close);
         }
         closing
-    });
+    }));
     let charge = call.meter.account().empty();
     let stream = Box::new(ClientStream {
         inbound: Some(inbound),
@@ -260,9 +261,9 @@ impl ClientStream {
             Ok(None) => _ = self.submitted.insert(request),
             Ok(Some(forwarded)) => {
                 let queue = Arc::clone(&self.queue);
-                tokio::spawn(async move {
+                tokio::spawn(watched(async move {
                     queue.push(Event::Forwarded(Box::new((request, forwarded.await))))
-                });
+                }));
             }
             Err(error) => self.reject(&request, *error),
         }
@@ -326,7 +327,8 @@ impl ClientStream {
         while !self.waiting_reads.is_empty() && self.reading.len() < READ_TASKS_MAX {
             let count = self.waiting_reads.len().div_ceil(READ_TASKS_MAX).min(READS_PER_TASK_MAX);
             let reads = self.waiting_reads.drain(..count).collect();
-            self.reading.spawn(self.call.core.clone().read_large(reads, self.call.meter.clone()));
+            self.reading
+                .spawn(watched(self.call.core.clone().read_large(reads, self.call.meter.clone())));
         }
     }
 

@@ -1,11 +1,12 @@
-//! `/readyz?caught-up`: whether the store of this process counts for the quorums of its Raft groups.
+//! `/readyz?caught-up`: whether the store of this node counts for the quorums of its Raft groups.
 //!
 //! The store's task runs a check only after a probe has asked, and pauses after each. So callers
-//! without an identity can cause only a bounded amount of work. All ports of the process share it.
+//! without an identity can cause only a bounded amount of work. All ports of the node share it.
 
+use crate::tenant::{self, Part};
 use crate::tls;
 use std::convert::Infallible;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -19,7 +20,8 @@ const AGE_MAX: Duration = Duration::from_secs(15);
 /// The error says what the store waits for.
 type Verdict = Result<(), String>;
 
-static CHECKS: OnceLock<Checks> = OnceLock::new();
+/// Empty in a node without a store.
+type Enabled = OnceLock<Arc<Checks>>;
 
 /// The requests for a check, and the last result.
 #[derive(Default)]
@@ -28,9 +30,9 @@ pub struct Checks {
     last: watch::Sender<Option<(Instant, Verdict)>>,
 }
 
-/// Declares that this process has a store. The probe fails until a check has succeeded.
-pub fn enable() -> &'static Checks {
-    CHECKS.get_or_init(Checks::default)
+/// Declares that this node has a store. The probe fails until a check has succeeded.
+pub fn enable() -> Arc<Checks> {
+    tenant::with(Part::CaughtUp, |checks: &Enabled| Arc::clone(checks.get_or_init(Arc::default)))
 }
 
 impl Checks {
@@ -49,7 +51,8 @@ pub(crate) async fn ask() -> Verdict {
     if tls::is_required() && tls::server().is_some_and(|tls| tls.has_expired()) {
         return Err("the certificate of this server has expired: renew it".to_owned());
     }
-    let Some(checks) = CHECKS.get() else { return Ok(()) };
+    let checks = tenant::with(Part::CaughtUp, |checks: &Enabled| checks.get().cloned());
+    let Some(checks) = checks else { return Ok(()) };
     let mut results = checks.last.subscribe();
     checks.asked.notify_one();
     let _ = timeout(WAIT_MAX, results.changed()).await;

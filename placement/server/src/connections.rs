@@ -482,6 +482,7 @@ impl Connected for Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        flotilla_base::scope::report_if_unwinding();
         let ConnectionState { owner, number, .. } = &*self.handle.0;
         let mut open = owner.open.lock();
         open.connections.remove(number);

@@ -8,6 +8,7 @@
 //! entry has only the message, the numbers, and the text fields of `TEXT_FIELDS`. Quoted text is
 //! removed from all of them.
 
+use crate::tenant::{self, Part};
 use flotilla_client::escape::without_quoted;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
@@ -29,18 +30,20 @@ const TEXT_FIELDS: [&str; 9] =
 /// These modules parse stored records, so their error texts may contain parts of a value.
 const RECORD_READERS: [&str; 2] = ["flotilla_mq", "flotilla_server::users"];
 
-static SETTINGS: OnceLock<String> = OnceLock::new();
 static WARNINGS: Mutex<VecDeque<(Identifier, Value)>> = Mutex::new(VecDeque::new());
 
-/// Records the settings with which the process has started. They name the files that hold secrets,
+/// Records the settings with which the node has started. They name the files that hold secrets,
 /// and contain no secret themselves.
 pub fn set_settings(settings: &impl Debug) {
-    SETTINGS.get_or_init(|| format!("{settings:#?}\n"));
+    tenant::with(Part::Settings, |text: &OnceLock<String>| {
+        _ = text.set(format!("{settings:#?}\n"))
+    });
 }
 
 pub(crate) fn json() -> String {
     let warnings: Vec<Value> = WARNINGS.lock().iter().map(|(_, entry)| entry.clone()).collect();
-    json!({"settings": SETTINGS.get(), "warnings": warnings}).to_string()
+    let settings = tenant::with(Part::Settings, |text: &OnceLock<String>| text.get().cloned());
+    json!({"settings": settings, "warnings": warnings}).to_string()
 }
 
 /// The logging layer that stores warnings and errors.

@@ -3,6 +3,7 @@
 //! - `process` has log lines, signals and the last message, `folder` the data folder with its lock, and `describe` the
 //!   file that SIGUSR2 asks for. `units` reads a settings file, with units for sizes and times.
 //!   `sources` knows where each setting comes from.
+//! - `tenant` has what the threads of one node share, also if a process has several nodes. `runtime` starts such threads.
 //! - One port serves gRPC and HTTP/1.1. `connections` accepts as many as the process has file descriptors for. `router`
 //!   answers from the start of the process on: with health pages and refusals until the server takes requests.
 //!   `health` has the phase of a server, and reports it to probes. `gateway` is the JSON API.
@@ -37,8 +38,10 @@ pub mod reload;
 pub mod requests;
 pub mod resources;
 pub mod router;
+pub mod runtime;
 mod security_report;
 pub mod sources;
+pub mod tenant;
 pub mod tls;
 pub mod units;
 pub mod user_service;
@@ -48,6 +51,7 @@ use axum::Router;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use flotilla_base::scope::watched_call;
 use health::Health;
 
 /// Starts TLS, if it is configured. The server then serves no user until it has read the users. Call it
@@ -88,20 +92,21 @@ pub fn http_pages(
         )
         .route(
             "/metrics",
-            get(move || {
-                blocking(prometheus::TEXT_FORMAT, || {
-                    metrics()
-                        + &build_info::text()
-                        + &tls::server().map(security_report::metrics_text).unwrap_or_default()
-                })
-            }),
+            get(move || blocking(prometheus::TEXT_FORMAT, || metrics_page(metrics()))),
         )
+}
+
+/// Adds the build and the state of TLS to a server's own metrics.
+#[must_use]
+pub fn metrics_page(own: String) -> String {
+    let security = tls::server().as_deref().map(security_report::metrics_text);
+    own + &build_info::text() + &security.unwrap_or_default()
 }
 
 /// Adds the key `tls` if the server has TLS. With the query `only=tls` there is no other key.
 /// With `only=diagnostics`, the page is that of [`diagnostics`].
 fn status_with_tls(uri: &Uri, status: impl FnOnce() -> String) -> String {
-    let tls = tls::server().map(security_report::status);
+    let tls = tls::server().as_deref().map(security_report::status);
     if uri.query() == Some("only=tls") {
         return serde_json::json!({ "tls": tls }).to_string();
     }
@@ -120,7 +125,7 @@ async fn blocking(
     content_type: &'static str,
     text: impl FnOnce() -> String + Send + 'static,
 ) -> impl IntoResponse {
-    match tokio::task::spawn_blocking(text).await {
+    match tokio::task::spawn_blocking(watched_call(text)).await {
         Ok(text) => ([(header::CONTENT_TYPE, content_type)], text).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }

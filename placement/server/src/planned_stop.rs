@@ -3,6 +3,7 @@
 //! A caller announces the stop at `/planned-stop`, and `/status` then shows it to all other callers.
 //! Announcements are in memory, so they end with the process and need no quorum and no disk space.
 
+use crate::tenant::{self, Part};
 use crate::tls::TlsSettings;
 use axum::Router;
 use axum::http::{StatusCode, Uri};
@@ -10,6 +11,7 @@ use axum::routing::get;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const LIFETIME: Duration = Duration::from_secs(60);
@@ -20,7 +22,11 @@ const STATES: [&str; 2] = ["none", "reserved"];
 const ENDPOINT_FILE: &str = "endpoint";
 
 /// By caller: an index into `STATES`, and the time of the announcement.
-static ANNOUNCED: Mutex<BTreeMap<u64, (usize, Instant)>> = Mutex::new(BTreeMap::new());
+type Announced = Arc<Mutex<BTreeMap<u64, (usize, Instant)>>>;
+
+fn announced() -> Announced {
+    tenant::with(Part::PlannedStop, Announced::clone)
+}
 
 pub(crate) fn routes() -> Router {
     let show = || async { format!("{}\n", state().unwrap_or(STATES[0])) };
@@ -36,7 +42,8 @@ fn announce(uri: &Uri) -> (StatusCode, &'static str) {
         let usage = "the query must be reserved=ID or none=ID, with a number as ID\n";
         return (StatusCode::BAD_REQUEST, usage);
     };
-    let mut announced = ANNOUNCED.lock();
+    let announced = announced();
+    let mut announced = announced.lock();
     announced.retain(|other, (_, at)| *other != caller && at.elapsed() < LIFETIME);
     if announced.len() >= CALLERS_MAX {
         return (
@@ -49,7 +56,8 @@ fn announce(uri: &Uri) -> (StatusCode, &'static str) {
 }
 
 fn state() -> Option<&'static str> {
-    let announced = ANNOUNCED.lock();
+    let announced = announced();
+    let announced = announced.lock();
     let current = announced.values().filter(|(_, at)| at.elapsed() < LIFETIME);
     current.map(|(state, _)| *state).max().map(|state| STATES[state])
 }

@@ -9,6 +9,7 @@ pub mod log;
 use crate::diagnostics::RecentWarnings;
 use clap::ValueEnum;
 use flotilla_base::Fatal;
+use flotilla_base::scope::{watched, watched_call};
 use flotilla_client::escape::{printable, printable_json};
 use serde::{Deserialize, Serialize};
 use signal_hook::consts::{SIGHUP, SIGUSR1};
@@ -188,16 +189,16 @@ pub fn ignore_hangups() -> std::io::Result<()> {
     {
         let mut signals = signal(kind)?;
         let mut is_deferred = kind == SignalKind::hangup() && HAD_HANGUP.load(Ordering::SeqCst);
-        tokio::spawn(async move {
+        tokio::spawn(watched(async move {
             while std::mem::take(&mut is_deferred) || signals.recv().await.is_some() {
                 if let Some(action) = ON_HANGUP.get().filter(|_| kind == SignalKind::hangup()) {
                     // This fails only while the runtime stops.
-                    let _ = tokio::task::spawn_blocking(action).await;
+                    let _ = tokio::task::spawn_blocking(watched_call(action)).await;
                 } else if kind != SignalKind::hangup() || crate::tls::server().is_none() {
                     tracing::info!(signal = name, "this signal changes nothing");
                 }
             }
-        });
+        }));
     }
     Ok(())
 }
@@ -206,6 +207,13 @@ pub fn ignore_hangups() -> std::io::Result<()> {
 /// parent. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Stop(watch::Receiver<Option<&'static str>>);
+
+impl From<watch::Receiver<Option<&'static str>>> for Stop {
+    /// A stop that is requested by sending its reason.
+    fn from(reasons: watch::Receiver<Option<&'static str>>) -> Stop {
+        Stop(reasons)
+    }
+}
 
 impl Stop {
     /// Listens to the signals from now on; inside a Tokio runtime.
@@ -216,14 +224,14 @@ impl Stop {
         {
             let mut signals = signal(kind)?;
             let sender = sender.clone();
-            tokio::spawn(async move {
+            tokio::spawn(watched(async move {
                 if signals.recv().await.is_some() {
                     sender.send_replace(Some(name));
                 }
-            });
+            }));
         }
         if std::env::var_os(PARENT_PIPE).is_some_and(|value| value == "1") {
-            std::thread::Builder::new().name("parent-pipe".to_owned()).spawn(move || {
+            flotilla_base::scope::spawn_thread("parent-pipe", move || {
                 wait_for_end_of_input();
                 sender.send_replace(Some("the parent process ended"));
             })?;

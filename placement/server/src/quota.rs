@@ -13,7 +13,7 @@ use crate::access::Caller;
 use crate::budget::Account;
 use crate::connections::ConnectionHandle;
 use crate::resources::{Resources, Usage};
-use crate::users::{State, users};
+use crate::users::{self, State, users};
 use axum::http::{HeaderMap, Request};
 use flotilla_client::auth::Quotas;
 use flotilla_client::{RENEWALS_METADATA, pb, settled_status};
@@ -70,7 +70,7 @@ pub fn quotas(caller: &Caller) -> Quotas {
 /// The call also counts as a request, unless its service calls [`Resources::count_request`] for each of its requests.
 #[inline]
 pub(crate) fn admit<B>(request: &mut Request<B>, is_request: bool) -> Result<(), Exceeded> {
-    match users().state() {
+    match users::state() {
         State::Off => Ok(()),
         _ => admit_user(request, is_request),
     }
@@ -109,7 +109,7 @@ fn admit_user<B>(request: &mut Request<B>, is_request: bool) -> Result<(), Excee
 #[must_use]
 #[inline]
 pub fn promises_renewals(headers: &HeaderMap) -> bool {
-    users().state() != State::Off && headers.contains_key(RENEWALS_METADATA)
+    users::state() != State::Off && headers.contains_key(RENEWALS_METADATA)
 }
 
 impl Resources {
@@ -141,7 +141,7 @@ impl Resources {
 
     /// Gives the accounts their current quotas, so that a change also reaches open streams.
     fn update_accounts(&self) {
-        let generation = users().generation();
+        let generation = users::generation();
         if self.generation.load(Ordering::Relaxed) == generation {
             return;
         }
@@ -149,7 +149,7 @@ impl Resources {
         self.generation.store(generation, Ordering::Relaxed);
         let Some(records) = users().accounts() else { return };
         for (name, usage) in usages.iter() {
-            let user = records.by_name(name).filter(|_| users().state() != State::Off);
+            let user = records.by_name(name).filter(|_| users::state() != State::Off);
             usage.memory.set_quota(user.map_or(0, |user| user.quotas.bytes as usize));
         }
     }

@@ -18,6 +18,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response as HttpResponse};
 use bytes::Bytes;
 use flotilla_base::http2;
+use flotilla_base::scope::{watched, watched_call};
 use flotilla_client::settled_status;
 use futures::{FutureExt, Stream};
 use http_body::{Frame, SizeHint};
@@ -107,7 +108,7 @@ impl ServerRouter {
                 // An error means that the sender is gone: close as well.
                 let _ = closing.wait_for(|closing| *closing).await;
             });
-        (close, tokio::spawn(server))
+        (close, tokio::spawn(watched(server)))
     }
 
     /// From now on `routes` serve all requests.
@@ -282,7 +283,7 @@ impl Service<Request<Body>> for ServerRouter {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let response = self.respond(request);
+        let response = watched_call(|| self.respond(request))();
         match self.0.amend.get() {
             None => response,
             Some(&amend) => Box::pin(response.map(move |response| response.map(amend))),
@@ -316,7 +317,7 @@ impl ServerRouter {
         };
         let limit = grpc_timeout(request.headers());
         let response = self.route(request);
-        Box::pin(async move {
+        Box::pin(watched(async move {
             let response = match limit {
                 None => response.await,
                 Some(limit) => match timeout(limit, response).await {
@@ -328,7 +329,7 @@ impl ServerRouter {
                 audited.answered(&response);
             }
             Ok(response.map(|body| Body::new(CountedBody { body, _call: call })))
-        })
+        }))
     }
 }
 
@@ -380,7 +381,7 @@ impl http_body::Body for CountedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Pin::new(&mut self.body).poll_frame(context)
+        watched_call(|| Pin::new(&mut self.body).poll_frame(context))()
     }
 
     fn is_end_stream(&self) -> bool {

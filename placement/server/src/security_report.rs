@@ -2,7 +2,7 @@
 
 use crate::exposition::Exposition;
 use crate::tls::{self, ServerTls};
-use crate::users::{State, users};
+use crate::users::{self, State, users};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub(crate) fn metrics_text(server: &ServerTls) -> String {
 
 pub(crate) fn status(server: &ServerTls) -> Value {
     let (mut status, expiring) = (server.status(), expiring_users(server));
-    status["roles"] = match users().state() {
+    status["roles"] = match users::state() {
         State::Off => "off",
         State::Unknown => "unknown",
         State::Report => "report",
@@ -33,7 +33,7 @@ pub(crate) fn status(server: &ServerTls) -> Value {
 }
 
 fn rejects_users() -> bool {
-    users().state() == State::Unknown && (tls::is_required() || users().were_on())
+    users::state() == State::Unknown && (tls::is_required() || users().were_on())
 }
 
 fn expiring_users(server: &ServerTls) -> BTreeSet<Arc<str>> {

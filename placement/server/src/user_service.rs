@@ -1,7 +1,7 @@
 //! The gRPC service `Users`. The router has checked the caller's role already.
 
 use crate::access::Caller;
-use crate::users::{State, manage, users};
+use crate::users::{self, State, manage, users};
 use flotilla_client::auth::{AuthMode, Grant, ROOT};
 use flotilla_client::pb::users_server::{Users, UsersServer};
 use flotilla_client::{Client, Error, Refusal, pb, settled_status};
@@ -33,7 +33,7 @@ impl Users for UserService {
             return Err(Status::failed_precondition(why));
         }
         let user = request.user.clone();
-        let changed = manage::change(kv, caller.name(), request).await;
+        let changed = manage::change(&kv, caller.name(), request).await;
         caller.set_target(|| changed.as_ref().map_or(user, |(_, text)| text.clone()));
         answer(changed.map(|(response, _)| response))
     }
@@ -42,26 +42,26 @@ impl Users for UserService {
         &self,
         request: Request<pb::ListUsersRequest>,
     ) -> Answer<pb::ListUsersResponse> {
-        answer(manage::list(client()?, request.into_inner()).await)
+        answer(manage::list(&client()?, request.into_inner()).await)
     }
 
     async fn list_servers(
         &self,
         _: Request<pb::ListServersRequest>,
     ) -> Answer<pb::ListServersResponse> {
-        answer(manage::servers(client()?).await)
+        answer(manage::servers(&client()?).await)
     }
 
     async fn get_history(
         &self,
         request: Request<pb::UserHistoryRequest>,
     ) -> Answer<pb::UserHistoryResponse> {
-        answer(manage::history(client()?, request.get_ref().limit).await)
+        answer(manage::history(&client()?, request.get_ref().limit).await)
     }
 
     async fn who_am_i(&self, request: Request<pb::WhoAmIRequest>) -> Answer<pb::WhoAmIResponse> {
         let caller = Caller::of(request.extensions());
-        let mode = match users().state() {
+        let mode = match users::state() {
             State::Off => AuthMode::Off,
             State::Report => AuthMode::Report,
             State::On => AuthMode::On,
@@ -84,7 +84,7 @@ fn grants(caller: &Caller) -> Vec<Grant> {
     }
 }
 
-fn client() -> Result<&'static Client, Status> {
+fn client() -> Result<Client, Status> {
     users().client().map_err(status)
 }
 

@@ -10,6 +10,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
+use flotilla_base::scope::watched_call;
 use flotilla_client::background;
 use flotilla_client::mq::{ErrorKind, MqError, MqResult};
 use flotilla_server::access::{Caller, Role};
@@ -68,10 +69,10 @@ impl Api {
     ) -> MqResult<Value> {
         let (permit, console) =
             (Arc::clone(&self.computing).acquire_owned().await, Arc::clone(&self.console));
-        let task = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(watched_call(move || {
             let _permit = permit;
             report(&console)
-        });
+        }));
         task.await.map_err(|_| MqError::unavailable("the member shuts down"))?
     }
 

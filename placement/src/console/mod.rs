@@ -26,6 +26,7 @@ mod report;
 
 use crate::service::MemberState;
 use crate::service::kv::check_cluster;
+use flotilla_base::scope::{watched, watched_call};
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::order_request::Order;
 use flotilla_client::pb::scheduling_server::{Scheduling, SchedulingServer};
@@ -49,9 +50,9 @@ struct Console {
 pub(crate) fn routes(pages: axum::Router, shared: &Arc<MemberState>, address: String) -> Routes {
     let queues = Arc::new(mq::Queues::new(address));
     let console = Arc::new(Console { shared: Arc::clone(shared), heat: Mutex::default(), queues });
-    tokio::spawn(sample_queues(Arc::downgrade(&console)));
+    tokio::spawn(watched(sample_queues(Arc::downgrade(&console))));
     let pages = api::routes(pages, Arc::clone(&console));
-    tokio::spawn(take_samples(Arc::downgrade(&console)));
+    tokio::spawn(watched(take_samples(Arc::downgrade(&console))));
     let service = SchedulingServer::from_arc(Arc::clone(&console));
     Routes::from(page::routes(pages, move || console.overview())).add_service(service)
 }
@@ -59,7 +60,7 @@ pub(crate) fn routes(pages: axum::Router, shared: &Arc<MemberState>, address: St
 async fn take_samples(console: Weak<Console>) {
     while let Some(console) = console.upgrade() {
         // Fails only while the runtime is being torn down.
-        let _ = tokio::task::spawn_blocking(move || console.sample()).await;
+        let _ = tokio::task::spawn_blocking(watched_call(move || console.sample())).await;
         tokio::time::sleep(heat::SAMPLE_INTERVAL).await;
     }
 }

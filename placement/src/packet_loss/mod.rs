@@ -7,6 +7,7 @@
 
 mod sockets;
 
+use flotilla_base::scope::watched_call;
 use flotilla_raftstore::transport::grpc::GrpcTransport;
 use rustc_hash::FxHashMap;
 use sockets::Socket;
@@ -42,7 +43,7 @@ pub async fn watch(transport: &GrpcTransport, report_more: impl Fn()) -> Infalli
         if hosts.iter().all(IpAddr::is_loopback) {
             continue;
         }
-        let found = tokio::task::spawn_blocking(sockets::read).await;
+        let found = tokio::task::spawn_blocking(watched_call(sockets::read)).await;
         let mut found = found.unwrap_or_else(|error| Err(error.into())).unwrap_or_else(|error| {
             if !std::mem::replace(&mut has_warned, true) {
                 tracing::warn!(%error, "lost packets are not detected: allow netlink sockets and /proc");

@@ -4,6 +4,7 @@ use super::MemberState;
 use crate::driver::{Driver, Refusal, Request};
 use crate::observe::Observed;
 use crate::state::{ClusterMap, Command, CommandResult};
+use flotilla_base::scope::watched_call;
 use flotilla_raftstore::Nanos;
 use futures::StreamExt;
 use parking_lot::{MappedMutexGuard, MutexGuard};
@@ -94,7 +95,8 @@ impl MemberState {
             }
             self.follow_term();
             let (own, begun) = (Arc::clone(&self), Instant::now());
-            let pass = tokio::task::spawn_blocking(move || own.with_driver(Driver::tick));
+            let pass =
+                tokio::task::spawn_blocking(watched_call(move || own.with_driver(Driver::tick)));
             let Ok(commands) = pass.await else { return };
             took = begun.elapsed().min(Duration::from_secs(1));
             self.metrics.pass_seconds.set(begun.elapsed().as_secs_f64());

@@ -18,6 +18,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use bytes::Bytes;
+use flotilla_base::scope::watched;
 use flotilla_client::{Channel, FORWARD_METADATA, settled_status};
 use flotilla_server::access::{Caller, table};
 use flotilla_server::budget::Charge;
@@ -151,12 +152,12 @@ impl Relay {
         let channel = channel_to(endpoint.initial_connection_window_size(CONNECTION_WINDOW_BYTES));
         channels.insert(key.clone(), channel.clone());
         let (client, channels) = (client.downgrade(), Arc::clone(&self.channels));
-        tokio::spawn(async move {
+        tokio::spawn(watched(async move {
             while client.strong_count() > 0 {
                 tokio::time::sleep(SWEEP_INTERVAL).await;
             }
             channels.lock().remove(&key);
-        });
+        }));
         Ok(channel)
     }
 

@@ -9,6 +9,7 @@ use crate::pb::witness_client::WitnessClient;
 use crate::pb::witness_server::{self, WitnessServer};
 use crate::progress::{LEVEL, Members, Progress, Restore, Verdict};
 use file::Record;
+use flotilla_base::scope::watched_call;
 use flotilla_client::Channel;
 use flotilla_server::folder::{DataFolder, FolderError};
 use flotilla_server::health::{Health, Phase};
@@ -337,7 +338,8 @@ impl Witness {
 
     async fn store(&self) -> Result<(), FolderError> {
         let shared = Arc::clone(&self.0);
-        let stored = tokio::task::spawn_blocking(move || shared.store_changes()).await;
+        let stored =
+            tokio::task::spawn_blocking(watched_call(move || shared.store_changes())).await;
         stored.map_err(|error| FolderError(format!("storing the progress: {error}")))?
     }
 }

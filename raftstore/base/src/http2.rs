@@ -1,7 +1,9 @@
 //! The HTTP/2 options that every server's port and the transport between stores share.
 
+use crate::scope;
+use futures::future::BoxFuture;
 use std::time::Duration;
-use tonic::transport::Server;
+use tonic::transport::{Endpoint, Server};
 
 /// How often a silent connection is probed.
 pub const KEEPALIVE_INTERVAL_MS: u64 = 2_000;
@@ -30,4 +32,18 @@ pub fn tune(server: Server) -> Server {
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
         .http2_keepalive_interval(Some(Duration::from_millis(KEEPALIVE_INTERVAL_MS)))
         .http2_keepalive_timeout(Some(Duration::from_millis(KEEPALIVE_TIMEOUT_MS)))
+}
+
+/// Makes the tasks of the endpoint's connections [`watched`](scope::watched) ones.
+#[must_use]
+pub fn watch_tasks(endpoint: Endpoint) -> Endpoint {
+    endpoint.executor(WatchingExecutor)
+}
+
+struct WatchingExecutor;
+
+impl hyper::rt::Executor<BoxFuture<'static, ()>> for WatchingExecutor {
+    fn execute(&self, task: BoxFuture<'static, ()>) {
+        tokio::spawn(scope::watched(task));
+    }
 }

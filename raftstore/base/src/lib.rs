@@ -15,6 +15,7 @@ pub mod mutant;
 #[doc(hidden)]
 pub mod ports;
 pub mod private;
+pub mod scope;
 pub mod varint;
 pub mod version;
 pub mod wake_queue;

@@ -22,6 +22,7 @@ use crate::snapshot::{RateLimiter, SnapshotRegistry, SnapshotStore, SnapshotWork
 use crate::transport::Transport;
 use crate::types::StoreId;
 use crossbeam::channel::{Receiver, Sender, bounded, unbounded};
+use flotilla_base::scope::{self, spawn_thread};
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -63,7 +64,7 @@ impl StoreBuilder {
     /// one for each shard. Blocks during the recovery.
     pub fn start(self) -> Result<Store, StartError> {
         self.start_with(&|shard| {
-            thread("shard", move || futures::executor::block_on(shard)).map(drop)
+            spawn_thread("shard", move || futures::executor::block_on(shard)).map(drop)
         })
     }
 
@@ -107,7 +108,10 @@ impl StoreBuilder {
         }
         let threads = self.spawn(shards, ends, &unsynced, registry, &shell, spawn)?;
         let threads = Arc::new(Mutex::new(Some(threads)));
-        Ok(Store { router, unsynced, snapshots: self.snapshots, threads })
+        let store = Store { router, unsynced, snapshots: self.snapshots, threads };
+        let own = store.clone();
+        scope::defer(move || own.shutdown());
+        Ok(store)
     }
 
     fn snapshot_worker(&self) -> SnapshotWorker {
@@ -141,7 +145,7 @@ impl StoreBuilder {
                     lower_thread_priority();
                     own.run(&queue);
                 };
-                threads.snapshots.push(thread(name, run)?);
+                threads.snapshots.push(spawn_thread(name, run)?);
             }
             Ok(sender)
         };
@@ -208,11 +212,11 @@ impl StoreBuilder {
         let mut threads = Threads { stop, ..Threads::default() };
 
         let own = shell.clone();
-        threads.workers.push(thread("log", move || log_end.run(&own))?);
+        threads.workers.push(spawn_thread("log", move || log_end.run(&own))?);
         let applies_open = Arc::new(CloseOnDrop(Arc::clone(&applies)));
         for _ in 0..apply_workers {
             let (own, worker) = (shell.clone(), apply.clone());
-            threads.workers.push(thread("apply", move || worker.run_worker(&own))?);
+            threads.workers.push(spawn_thread("apply", move || worker.run_worker(&own))?);
         }
         let (own, own_unsynced) = (shell.clone(), Arc::clone(unsynced));
         let state_machine = Arc::clone(&self.state_machine);
@@ -223,10 +227,10 @@ impl StoreBuilder {
             lower_thread_priority();
             run_destroyer(&*state_machine, &destroy_queue, &own_stopped, &own_unsynced, &own);
         };
-        threads.workers.push(thread("destroy", run)?);
+        threads.workers.push(spawn_thread("destroy", run)?);
         let (own, own_log) = (shell.clone(), Arc::clone(&self.log));
         let run = move || run_reader(&*own_log, &fetch_queue, &own);
-        threads.workers.push(thread("reader", run)?);
+        threads.workers.push(spawn_thread("reader", run)?);
 
         let snapshots = self.spawn_snapshots(registry, shell, &background_stopped, &mut threads)?;
         let queues = Queues { log, apply, fetch, snapshots };
@@ -246,12 +250,12 @@ impl StoreBuilder {
         let (own, own_stopped) = (shell.clone(), stopped.clone());
         let machine = Arc::clone(&self.state_machine);
         let run = move || run_ticker(&*machine, &applies, interval, &own_stopped, &own);
-        threads.timers.push(thread("ticker", run)?);
+        threads.timers.push(spawn_thread("ticker", run)?);
         let interval = Duration::from_millis(self.config.sync_interval_ms);
         let (own, unsynced) = (shell.clone(), Arc::clone(unsynced));
         let state_machine = Arc::clone(&self.state_machine);
         let run = move || run_sync(&*state_machine, interval, &stopped, reshapes, &unsynced, &own);
-        threads.sync.push(thread("sync", run)?);
+        threads.sync.push(spawn_thread("sync", run)?);
         Ok(threads)
     }
 }
@@ -269,13 +273,6 @@ fn unsynced(groups: &[RecoveredGroup]) -> Arc<Mutex<Unsynced>> {
     let applied = groups.iter().filter(|g| g.damage.is_none() && g.applied > 0);
     let applied = applied.map(|g| (g.log.group, (g.log.record.replica, g.applied)));
     Arc::new(Mutex::new(Unsynced::new(applied.collect())))
-}
-
-fn thread(
-    name: &str,
-    run: impl FnOnce() + Send + 'static,
-) -> Result<JoinHandle<()>, std::io::Error> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(run)
 }
 
 /// Lowers the priority of the calling thread, whose work is not urgent and needs much CPU: with few

@@ -98,6 +98,9 @@ pub(crate) fn run_sync(
             }
             default(CHECK_INTERVAL_MAX.min(interval / CHECKS_PER_INTERVAL)) => {}
         }
+        if flotilla_base::scope::is_halted() {
+            return;
+        }
         let since = Duration::from_nanos(shell.clock.now().0 - end.0);
         let applied = {
             let mut unsynced = unsynced.lock();

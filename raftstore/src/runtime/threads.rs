@@ -22,6 +22,7 @@ use crate::shard::Shard;
 use crate::transport::Transport;
 use crate::types::Nanos;
 use crossbeam::channel::{Receiver, Sender, TryRecvError};
+use flotilla_base::scope;
 use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -67,6 +68,9 @@ pub(crate) async fn run_shard(
     while !shard.stopped() {
         let wait_start = shell.clock.now();
         let messages = inbox.take().await;
+        if scope::is_halted() {
+            return;
+        }
         inbox.take_refusals().into_iter().for_each(|store| shard.connection_refused(store));
         shard.raise_feature_level(shell.transport.feature_level());
         let metrics = &shell.router.metrics;
@@ -149,6 +153,9 @@ impl TaskRunner for LogWriter {
     }
 
     fn run_tasks(&mut self, tasks: Vec<LogTask>, shell: &Shell) -> Result<(), Fatal> {
+        if scope::is_halted() {
+            return Ok(());
+        }
         let metrics = &shell.router.metrics;
         metrics.log_write_tasks.observe(tasks.len() as f64);
         let bytes: usize = tasks.iter().map(Self::bytes).sum();

@@ -63,9 +63,9 @@ impl SnapshotDir {
             durable::sync(parent)?;
         }
         let (freeing, unnamed) = unbounded::<File>();
-        std::thread::Builder::new()
-            .name("snapshot-free".to_owned())
-            .spawn(move || unnamed.iter().for_each(|blocks| free(&blocks)))?;
+        flotilla_base::scope::spawn_thread("snapshot-free", move || {
+            unnamed.iter().for_each(|blocks| free(&blocks))
+        })?;
         let failures =
             IntCounter::new(FAILURES, "Failed writes of snapshots").expect("a valid name");
         let failure = Mutex::default();

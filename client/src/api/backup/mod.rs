@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::client::Client;
+use crate::hosted::watched;
 use crate::observer::{note_retry, observed};
 use crate::{Error, KeyRange, KeyValue, Refusal, Result, pb};
 use link::{Failure, Link};
@@ -186,13 +187,13 @@ fn latest(answers: Vec<std::result::Result<pb::LastBackup, Failure>>) -> Result<
 impl Moment {
     fn new(client: &Client, description: pb::BackupMoment, links: Vec<Link>) -> Moment {
         let (renewed, id) = (links.clone(), description.id);
-        let renewals = tokio::spawn(async move {
+        let renewals = tokio::spawn(watched(async move {
             loop {
                 sleep(RENEW_INTERVAL).await;
                 // The next read of a lost view reports it.
                 join_all(renewed.iter().map(|link| link.renew(id))).await;
             }
-        });
+        }));
         let links = links.into_iter().map(|link| (link.store, link)).collect();
         Moment { description, links, client: client.clone(), renewals }
     }

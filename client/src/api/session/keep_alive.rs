@@ -19,6 +19,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::Shared;
 use crate::api::Client;
+use crate::hosted::watched;
 use crate::observer::unreported;
 use crate::simulation::planted;
 use crate::{KeyRange, Result, pb, simulation};
@@ -57,7 +58,7 @@ impl KeepAlive {
         let (work, incoming) = mpsc::unbounded();
         // A panic ends only the work that it happens in.
         let run = |work: BoxFuture<'static, ()>| AssertUnwindSafe(work).catch_unwind().map(drop);
-        tokio::spawn(unreported(incoming.for_each_concurrent(None, run)));
+        tokio::spawn(watched(unreported(incoming.for_each_concurrent(None, run))));
         KeepAlive { cohorts: Arc::default(), work, ending: Semaphore::new(ENDING_MAX) }
     }
 

@@ -15,6 +15,7 @@ use super::snapshot::Snapshot;
 use super::token::Token;
 use crate::api::client::Client;
 use crate::connection::watch::{Inbox, Subscription, Update};
+use crate::hosted::watched;
 use crate::routing::{Target, is_before};
 use crate::{Error, pb};
 
@@ -289,9 +290,9 @@ impl Watcher {
         if refresh && self.refresh.is_empty() {
             let (client, key) = (self.client.clone(), key.clone());
             // If it fails, the cached route may still be right; the next attempt will show.
-            self.refresh.spawn(async move {
+            self.refresh.spawn(watched(async move {
                 drop(client.router().refresh(&key, due + client.timeout()).await)
-            });
+            }));
         }
         retry.map(drop)
     }

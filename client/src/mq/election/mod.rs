@@ -36,6 +36,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{ErrorKind, Method, MqClient, MqError, MqResult, pb};
+use crate::hosted::watched;
 use crate::observer::unreported;
 pub use role::Role;
 #[doc(hidden)]
@@ -150,9 +151,9 @@ impl Member {
             let server = server.with_timeout(shared.options.timeout);
             let heartbeats =
                 Arc::clone(&shared).heartbeats(server, timeout_ms, Arc::clone(&broker));
-            tasks.spawn(unreported(heartbeats));
+            tasks.spawn(watched(unreported(heartbeats)));
         }
-        tasks.spawn(Arc::clone(&shared).pass_roles(broker));
+        tasks.spawn(watched(Arc::clone(&shared).pass_roles(broker)));
         Ok(Member { shared, servers, _tasks: tasks })
     }
 

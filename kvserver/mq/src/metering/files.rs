@@ -5,6 +5,7 @@
 use super::window;
 use crate::log::{Cursor, Log};
 use flotilla_base::private;
+use flotilla_base::scope::watched_call;
 use flotilla_client::mq::{MqError, MqResult, pb};
 use prometheus::IntCounter;
 use serde_json::json;
@@ -50,7 +51,9 @@ impl Files {
                 let windows: Vec<_> =
                     entries.iter().map(window::decode).collect::<MqResult<_>>()?;
                 let (files, begin) = (self.clone(), current.start);
-                let updated = tokio::task::spawn_blocking(move || files.update(&windows, begin));
+                let updated = tokio::task::spawn_blocking(watched_call(move || {
+                    files.update(&windows, begin)
+                }));
                 let updated = updated.await.unwrap_or_else(|error| Err(error.into()));
                 updated.map_err(|error| self.failed(&error))?;
                 self.current = current;

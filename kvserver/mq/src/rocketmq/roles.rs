@@ -9,7 +9,7 @@ use flotilla_client::auth::ANY_CLUSTER;
 use flotilla_client::mq::MqResult;
 use flotilla_server::access::{Caller, Denial, Grants, Role};
 use flotilla_server::peer::Peer;
-use flotilla_server::users::{State, users};
+use flotilla_server::users::{self, State};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ impl Guard for Roles {
         request: &'a Command,
     ) -> Option<BoxFuture<'a, MqResult<()>>> {
         let role = role_of(request.code).filter(|role| *role != Role::Anybody)?;
-        (users().state() != State::Off).then(|| Box::pin(self.check_role(peer, request, role)) as _)
+        (users::state() != State::Off).then(|| Box::pin(self.check_role(peer, request, role)) as _)
     }
 }
 

@@ -63,6 +63,7 @@ use super::{
 };
 use bytes::Bytes;
 use cache::RecordCache;
+use flotilla_base::scope;
 use flotilla_raftstore::{Fatal, GroupId, planted};
 use group::Columns;
 use metrics::Metrics;
@@ -192,9 +193,7 @@ impl MemtableEngine {
         // At most one wake-up is queued: a checkpoint covers everything.
         let (wake, woken) = sync_channel(1);
         let memtable = Arc::clone(&self.memtable);
-        let thread = std::thread::Builder::new()
-            .name("checkpoint".to_owned())
-            .spawn(move || flush(&memtable, &woken))?;
+        let thread = scope::spawn_thread("checkpoint", move || flush(&memtable, &woken))?;
         self.flusher = Some(Flusher { wake: Some(wake), thread: Some(thread) });
         Ok(self)
     }
@@ -623,6 +622,13 @@ impl Memtable {
         after_seal();
         if sealed.is_empty() {
             return Ok(());
+        }
+        if scope::is_halted() {
+            // A panic may have interrupted a write. The Raft log still has all of them.
+            return Err(state
+                .failed
+                .insert(Fatal::new("checkpoint", "the node has stopped"))
+                .clone());
         }
         let start = Instant::now();
         let groups: Vec<_> = sealed

@@ -12,6 +12,7 @@ mod window;
 
 use super::pause::{WritePause, write_bytes};
 use bytes::Bytes;
+use flotilla_base::scope::watched;
 use flotilla_client::simulation;
 use flotilla_raftstore::{Completion, Error, GroupId, Outcome, Outcomes, Reply, Request, Store};
 use parking_lot::Mutex;
@@ -116,7 +117,7 @@ impl Admission {
         }
         drop(queue);
         if self.submit_admitted(passed) && !self.has_task.swap(true, Ordering::Release) {
-            tokio::spawn(Arc::clone(self).serve_waiting());
+            tokio::spawn(watched(Arc::clone(self).serve_waiting()));
         }
     }
 

@@ -8,6 +8,7 @@ use super::leaders;
 use crate::kv::backup::{LedRegion, PinnedRegion};
 use crate::service::core::Core;
 use crate::service::pause::End;
+use flotilla_base::scope::watched;
 use flotilla_client::{pb, simulation};
 use flotilla_raftstore::StateMachine;
 use std::collections::HashMap;
@@ -115,7 +116,7 @@ impl Attempt {
             });
             return Ok(());
         }
-        let thread = std::thread::Builder::new().name("backup".to_owned()).spawn(|| {
+        let thread = flotilla_base::scope::spawn_thread("backup", || {
             // The store's runtime can end before this thread, and its timers end with it.
             let timers = Builder::new_current_thread().enable_time().build();
             self.run(&timers.expect("a runtime without I/O needs no system resource"));
@@ -242,10 +243,10 @@ impl Attempt {
         let (core, id) = (Arc::clone(&self.core), self.id);
         core.pause.begin(id);
         // This thread may be blocked in the engine at the deadline.
-        self.runtime.spawn(async move {
+        self.runtime.spawn(watched(async move {
             sleep_until(deadline).await;
             core.pause.end(id, End::Expired);
-        });
+        }));
         let left = || deadline.saturating_duration_since(Instant::now());
         let catch_up = async {
             self.answer(pb::MomentRegions::default())?;

@@ -14,6 +14,7 @@ use crate::kv::KvStateMachine;
 use crate::kv::local::first_record;
 use crate::service::access::audited;
 use crate::service::core::Core;
+use flotilla_base::scope::watched_call;
 use flotilla_client::backup::restore::{
     JOBS_PAUSED, JOBS_UNCHECKED, UNFINISHED, notify_stores, states,
 };
@@ -96,7 +97,8 @@ impl BackupControlService {
         loop {
             let machine = Arc::clone(&self.core.machine);
             let read = move |key| Some(first_record(&machine, KeyRange::key(key))?.1);
-            let found = spawn_blocking(move || [UNFINISHED, JOBS_PAUSED].map(read)).await;
+            let found =
+                spawn_blocking(watched_call(move || [UNFINISHED, JOBS_PAUSED].map(read))).await;
             let [unfinished, pause] = found.unwrap_or_default();
             let seems_unfinished = unfinished.is_some();
             self.jobs_paused.set(pause.is_some().into());
@@ -166,7 +168,7 @@ impl BackupControlService {
             false => std::fs::remove_file(files.path().join(FILE))
                 .map_err(files.failed("removing", FILE)),
         };
-        if let Ok(Err(error)) = spawn_blocking(save).await {
+        if let Ok(Err(error)) = spawn_blocking(watched_call(save)).await {
             tracing::warn!(%error, "the state of the restore is not saved");
         }
         Ok(())

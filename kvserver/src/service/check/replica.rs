@@ -5,6 +5,7 @@ use super::Shared;
 use super::evidence::Report;
 use super::verdict::{self, DIFFERENT, DIFFERS, EQUAL, UNDECIDED};
 use crate::kv::check::{Digest, FrozenRegion, HASH_FORMAT, HeldRegion};
+use flotilla_base::scope::watched;
 use flotilla_client::pb;
 use flotilla_client::pb::check_step::Step;
 use flotilla_client::simulation;
@@ -45,10 +46,10 @@ struct Hashed {
 pub(super) fn start(shared: Arc<Shared>, steps: Steps) -> Replies {
     // Three replies and an error fit, so no send fails while the leader listens.
     let (replies, receiver) = mpsc::channel(4);
-    tokio::spawn(async move {
+    tokio::spawn(watched(async move {
         let last = take_part(&shared, steps, &replies).await;
         let _ = replies.try_send(last.map_err(Status::aborted));
-    });
+    }));
     ReceiverStream::new(receiver).boxed()
 }
 
@@ -157,7 +158,7 @@ fn spawn_reader(
         });
         region
     });
-    tokio::spawn(async move {
+    tokio::spawn(watched(async move {
         let Ok(mut region) = hashing.await else { return };
         let request = save_requested.await;
         simulation::spawn_blocking(move || {
@@ -169,7 +170,7 @@ fn spawn_reader(
             });
             drop((region, permit));
         });
-    });
+    }));
     (digest, save)
 }
 

@@ -5,6 +5,7 @@ use crate::kv::Epoch;
 use crate::kv::reader::{Reader, ScanPage, ScanRange};
 use crate::service::core::Core;
 use crate::service::request::error;
+use flotilla_base::scope::{watched, watched_call};
 use flotilla_client::limits::check_range;
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::{self, RangeSnapshotPage};
@@ -85,13 +86,13 @@ pub(super) fn serve(
         range,
         pages: pages.clone(),
     };
-    tokio::spawn(async move {
+    tokio::spawn(watched(async move {
         if let Err(error) = snapshot.run().await {
             // Fails only when the client has gone.
             let page = RangeSnapshotPage { error: Some(*error), ..Default::default() };
             let _ = pages.send((page, account.empty())).await;
         }
-    });
+    }));
     ReceiverStream::new(receiver).map(|(page, _memory)| page)
 }
 
@@ -114,7 +115,7 @@ impl Snapshot {
             Ok(slot) = self.slots.first_pages.clone().acquire_owned() => slot,
             () = self.pages.closed() => return Ok(()),
         };
-        let read = tokio::task::spawn_blocking(|| self.read(slot)).await;
+        let read = tokio::task::spawn_blocking(watched_call(|| self.read(slot))).await;
         read.map_err(|e| error(Kind::Closed, format!("the snapshot ended early: {e}")))?
     }
 
@@ -154,8 +155,9 @@ impl Snapshot {
             false => memory.grow(bytes).map_err(|busy| error(Kind::Busy, busy.to_string()))?,
         }
         // As a task, which a stop cancels: a timer that is polled from here would panic then.
-        let sent = Handle::current()
-            .spawn(async move { pages.send_timeout((page, memory), STALL_TIMEOUT).await.is_ok() });
+        let sent = Handle::current().spawn(watched(async move {
+            pages.send_timeout((page, memory), STALL_TIMEOUT).await.is_ok()
+        }));
         if futures::executor::block_on(sent).unwrap_or(false) {
             return Ok(());
         }

@@ -6,7 +6,7 @@ use super::table::Role;
 use crate::audit::Action;
 use crate::peer::{Certified, Peer};
 use crate::tls;
-use crate::users::{Account, Accounts, State, users};
+use crate::users::{self, Account, Accounts, State, users};
 use axum::http::{Extensions, HeaderMap, HeaderValue, header};
 use flotilla_client::auth::{Grant, ROOT};
 use flotilla_client::{INTERNAL_METADATA, USER_METADATA};
@@ -76,7 +76,7 @@ impl Caller {
     #[must_use]
     pub fn identify(peer: &Peer, headers: &HeaderMap, method: String, role: Role) -> Caller {
         let credential = Credential::of(peer, headers);
-        let generation = users().generation();
+        let generation = users::generation();
         let rights = credential.rights(role);
         let user = match (&credential, &rights) {
             (Credential::User(name), _) => Some(Arc::clone(name)),
@@ -169,7 +169,7 @@ impl Caller {
 
     /// Denies a request that nobody may make while roles are on, not even a node.
     pub fn forbid(&self, reason: &str) -> Result<(), Denial> {
-        match users().state() {
+        match users::state() {
             _ if users().were_on() => self.deny(Denial::Forbidden(reason.to_owned()), true),
             State::Unknown if tls::is_required() => Err(USERS_UNKNOWN),
             _ => Ok(()),
@@ -286,7 +286,7 @@ impl Caller {
     #[inline]
     fn rights(&self) -> Rights {
         match &self.0 {
-            None if users().state() == State::Off => Rights::All,
+            None if users::state() == State::Off => Rights::All,
             None => Credential::None.rights(Role::User),
             Some(identity) => identity.rights(),
         }
@@ -297,7 +297,7 @@ impl Identity {
     /// Every check gets its rights here, so `has_shrunk` misses no right that was ever used.
     fn rights(&self) -> Rights {
         let mut cached = self.cached.lock();
-        let generation = users().generation();
+        let generation = users::generation();
         // The copy can miss its lease for a moment without a new generation.
         let is_undecided =
             matches!(cached.rights, Rights::Of { account: Err(Denial::Undecided(_)), .. });
@@ -329,7 +329,7 @@ impl Credential {
     }
 
     fn rights(&self, role: Role) -> Rights {
-        match (self, users().state()) {
+        match (self, users::state()) {
             (Credential::Node, _) | (_, State::Off) => Rights::All,
             (Credential::User(name), _) if **name == *ROOT => Rights::All,
             // Roles can be on only where TLS is required. During the move to TLS the servers

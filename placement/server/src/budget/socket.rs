@@ -6,6 +6,7 @@
 
 use super::account::GUARANTEED_BYTES;
 use super::link::{Link, Progress};
+use flotilla_base::scope;
 use futures::{Stream, TryStreamExt};
 use parking_lot::Mutex;
 use std::io::{self, ErrorKind, IoSlice};
@@ -37,13 +38,13 @@ pub(crate) fn guard<S>(
 ) -> impl Stream<Item = io::Result<Guarded<S>>> {
     let watched = Arc::new(Mutex::new(Vec::<Watched>::new()));
     let shared = Arc::downgrade(&watched);
-    tokio::spawn(async move {
+    tokio::spawn(scope::watched(async move {
         while let Some(watched) = shared.upgrade() {
             watched.lock().retain_mut(Watched::check);
             drop(watched);
             sleep(CHECK_INTERVAL).await;
         }
-    });
+    }));
     incoming.map_ok(move |socket| {
         let link = link_of(&socket);
         watched.lock().push(Watched { link: Arc::downgrade(&link), progress: None });

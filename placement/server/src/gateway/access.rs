@@ -6,7 +6,7 @@
 
 use super::request::{Held, Operation};
 use crate::access::{Access, Allowed, Caller, Grants, wide};
-use crate::users::{State, users};
+use crate::users::{self, State};
 use flotilla_client::json::{Call, FeedStart};
 use flotilla_client::watch::Keys;
 use flotilla_client::{Client, KeyRange};
@@ -42,7 +42,7 @@ impl Clients {
 
 /// The user that the client names. While roles are off, all callers share one client.
 pub(super) fn named_user(caller: &Caller) -> Option<&str> {
-    caller.name_for_next_server().filter(|_| users().state() != State::Off)
+    caller.name_for_next_server().filter(|_| users::state() != State::Off)
 }
 
 pub(super) fn needs(grants: Grants<'_>, operation: &Operation) -> Allowed {

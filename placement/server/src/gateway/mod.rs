@@ -26,6 +26,7 @@ use axum::extract::{Extension, Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
+use flotilla_base::scope::watched;
 use flotilla_client::{Address, Client};
 use futures::StreamExt;
 use parking_lot::Mutex;
@@ -34,7 +35,7 @@ pub(super) use response::Answer;
 use slots::{Slot, Slots};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -58,7 +59,7 @@ struct Gateway {
     health: Health,
     cluster: String,
     addresses: Vec<String>,
-    runtime: OnceCell<Runtime>,
+    runtime: OnceCell<Handle>,
     clients: access::Clients,
     calls: Arc<Slots>,
     overdue: Arc<Slots>,
@@ -113,17 +114,14 @@ async fn respond(
             let message = format!("the body was not complete within {BODY_TIMEOUT:?}");
             Answer::error("invalid", &message).with_status(StatusCode::REQUEST_TIMEOUT)
         })??;
-    let start = async || {
-        Builder::new_multi_thread().worker_threads(1).thread_name("http").enable_all().build()
-    };
-    let runtime = gateway.runtime.get_or_try_init(start).await;
+    let runtime = gateway.runtime.get_or_try_init(async || crate::runtime::start("http")).await;
     let runtime = runtime.map_err(|error| Answer::error("unavailable", &error.to_string()))?;
     // Ends the task when the caller has gone away.
     let mut task = JoinSet::new();
     trace.bytes = body.len();
     let trace = SharedTrace { copy: Arc::new(Mutex::new(*trace)), original: trace };
     let serve = Arc::clone(&gateway).serve(caller, reader, body, charge, Arc::clone(&trace.copy));
-    task.spawn_on(serve, runtime.handle());
+    task.spawn_on(watched(serve), runtime);
     let Some(Ok(served)) = task.join_next().await else {
         return Err(Answer::error("unknown", "the server has given the request up"));
     };
@@ -247,15 +245,6 @@ impl Gateway {
         match timeout(limit, connect).await {
             Ok(client) => Ok(client?.with_timeout(limit)),
             Err(_) => Err(Answer::error("unavailable", "this server knows no routes yet")),
-        }
-    }
-}
-
-impl Drop for Gateway {
-    /// Dropping a runtime would block a network thread.
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
         }
     }
 }

@@ -9,6 +9,7 @@ use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use flotilla_base::scope::watched;
 use flotilla_client::Client;
 use flotilla_client::json::{Feed, FeedItem, FeedStart};
 use futures::{StreamExt, stream};
@@ -37,7 +38,7 @@ pub(super) async fn stream(
     // Until here an error has a status of its own.
     let first = feed.next().await?;
     let (lines, mut receiver) = mpsc::channel(1);
-    tokio::spawn(async move {
+    tokio::spawn(watched(async move {
         let error = tokio::select! {
             biased;
             denial = denied => denial.into(),
@@ -48,7 +49,7 @@ pub(super) async fn stream(
         // Fails if the caller has gone.
         let _ = lines.send(error.line).await;
         drop(slot);
-    });
+    }));
     let lines = stream::poll_fn(move |context| receiver.poll_recv(context));
     let body = Body::from_stream(lines.map(Ok::<_, Infallible>));
     Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response())

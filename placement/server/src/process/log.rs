@@ -41,7 +41,7 @@ pub(super) fn start() -> io::Result<()> {
         return Ok(());
     }
     let write = || QUEUE.write_to(&mut io::stderr());
-    std::thread::Builder::new().name("log-lines".to_owned()).spawn(write).map(drop)
+    flotilla_base::scope::spawn_thread("log-lines", write).map(drop)
 }
 
 /// Waits until all queued lines are written, for at most `limit`.

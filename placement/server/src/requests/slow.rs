@@ -2,6 +2,7 @@
 
 use super::series::{Reason, SLOW, Series};
 use crate::audit::Limiter;
+use crate::tenant::{self, Part};
 use flotilla_client::escape::escape;
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicU64;
@@ -11,17 +12,27 @@ use std::time::Instant;
 /// The default of the setting `slow_request_ms`.
 pub const SLOW_MS_DEFAULT: u64 = 500;
 
-static THRESHOLD_MICROS: AtomicU64 = AtomicU64::new(SLOW_MS_DEFAULT * 1_000);
 static LINES: Mutex<Limiter> = Mutex::new(Limiter::NEW);
+
+struct ThresholdMicros(AtomicU64);
+
+impl Default for ThresholdMicros {
+    fn default() -> Self {
+        ThresholdMicros(AtomicU64::new(SLOW_MS_DEFAULT * 1_000))
+    }
+}
 
 /// Applies the setting `slow_request_ms`. With 0, no request is slow.
 pub fn set_threshold_ms(ms: u64) {
-    THRESHOLD_MICROS.store(if ms == 0 { u64::MAX } else { ms.saturating_mul(1_000) }, Relaxed);
+    let micros = if ms == 0 { u64::MAX } else { ms.saturating_mul(1_000) };
+    tenant::with(Part::SlowRequests, |it: &ThresholdMicros| it.0.store(micros, Relaxed));
 }
 
 #[inline]
 pub(super) fn is_slow(micros: u64) -> bool {
-    micros >= THRESHOLD_MICROS.load(Relaxed)
+    // No threshold is below a millisecond, so most requests need not look it up.
+    micros >= 1_000
+        && micros >= tenant::with(Part::SlowRequests, |it: &ThresholdMicros| it.0.load(Relaxed))
 }
 
 /// The fields of a line.

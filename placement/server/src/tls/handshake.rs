@@ -31,11 +31,12 @@ impl ServerTls {
     /// Runs the handshake on the TLS thread. The client's certificate is optional, but if it shows
     /// one, that must be valid. Failures are counted and logged.
     pub async fn handshake(
-        &'static self,
+        self: &Arc<Self>,
         stream: TcpStream,
         address: SocketAddr,
     ) -> io::Result<(TlsStream, Peer)> {
-        let task = self.spawn(self.accept(stream, address));
+        let own = Arc::clone(self);
+        let task = self.spawn(async move { own.accept(stream, address).await });
         {
             let mut running = self.handshakes.lock();
             running.retain(|handshake| !handshake.is_finished());
@@ -88,15 +89,16 @@ impl ServerTls {
     /// Resolves when the client's certificate has expired or is revoked, or its CA has left the bundle.
     /// The caller then closes the connection. Without a certificate it never resolves.
     pub fn until_untrusted(
-        &'static self,
+        self: &Arc<Self>,
         stream: &TlsStream,
     ) -> impl Future<Output = ()> + Send + use<> {
         self.watch_certificate(stream).map(drop)
     }
 
-    pub(super) fn watch_certificate(&'static self, stream: &TlsStream) -> Task<()> {
+    pub(super) fn watch_certificate(self: &Arc<Self>, stream: &TlsStream) -> Task<()> {
         let chain = chain(stream).to_vec();
         let address = stream.get_ref().0.peer_addr().ok();
+        let own = Arc::clone(self);
         self.spawn(async move {
             let Some((leaf, intermediates)) = chain.split_first() else {
                 return std::future::pending().await;
@@ -104,9 +106,9 @@ impl ServerTls {
             let parsed: Vec<_> = chain.iter().flat_map(Certificate::parse).collect();
             let first_expiring = parsed.iter().min_by_key(|certificate| certificate.not_after);
             let expiry = first_expiring.map(|certificate| certificate.not_after);
-            let identity = parsed.first().and_then(|leaf| leaf.identity(self.settings.node_name()));
-            let _entry = parsed.first().map(|leaf| self.report.issuers.add(leaf.issuer.clone()));
-            let mut states = self.state.subscribe();
+            let identity = parsed.first().and_then(|leaf| leaf.identity(own.settings.node_name()));
+            let _entry = parsed.first().map(|leaf| own.report.issuers.add(leaf.issuer.clone()));
+            let mut states = own.state.subscribe();
             loop {
                 let verifier = Arc::clone(&states.borrow_and_update().files.verifier);
                 if let Err(error) =
@@ -119,7 +121,7 @@ impl ServerTls {
                 if let (Some(Certified::User(user)), Some(certificate)) =
                     (&identity, first_expiring)
                 {
-                    self.user_certificates.record(user, certificate);
+                    own.user_certificates.record(user, certificate);
                 }
                 // An expired certificate that the verified path does not use gives no deadline.
                 let left = expiry.and_then(|expiry| {

@@ -1,8 +1,8 @@
-//! TLS of a server process. All of its ports and outgoing connections share one set of files.
+//! TLS of one node. All of its ports and outgoing connections share one set of files.
 //!
 //! - `settings` has the flags and the [`Mode`]. `files` reads and checks a TLS directory, and
 //!   `certificate` reads the names and dates of a certificate.
-//! - `server` has the files in use, and reloads them. It also sets the process's default
+//! - `server` has the files in use, and reloads them. It also sets the node's default
 //!   credentials, with which all outgoing connections dial.
 //! - `handshake` accepts TLS connections, and watches their certificates.
 //! - `socket` tells TLS from plaintext by the first byte.

@@ -8,6 +8,7 @@ use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registr
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 /// Failed handshakes get one log line for each reason in this time.
@@ -32,16 +33,16 @@ const REASONS: [&str; 7] =
     ["expired", "not_yet_valid", "other_ca", "refused_by_client", "timeout", "overload", "other"];
 
 /// Counts the open connections by a name.
-#[derive(Default)]
-pub(super) struct Tally(Mutex<BTreeMap<String, usize>>);
+#[derive(Clone, Default)]
+pub(super) struct Tally(Arc<Mutex<BTreeMap<String, usize>>>);
 
 /// A connection that is counted until this is dropped.
-pub(crate) struct Entry(&'static Tally, String);
+pub(crate) struct Entry(Tally, String);
 
 impl Tally {
-    pub(super) fn add(&'static self, name: String) -> Entry {
+    pub(super) fn add(&self, name: String) -> Entry {
         *self.0.lock().entry(name.clone()).or_default() += 1;
-        Entry(self, name)
+        Entry(self.clone(), name)
     }
 
     fn total(&self) -> usize {
@@ -134,7 +135,7 @@ impl Report {
         }
     }
 
-    pub(super) fn record_plaintext(&'static self, address: SocketAddr) -> Entry {
+    pub(super) fn record_plaintext(&self, address: SocketAddr) -> Entry {
         self.plaintext_total.inc();
         *self.last_plaintext.lock() = Some((address, Instant::now()));
         self.plaintext.add(address.to_string())

@@ -1,9 +1,11 @@
-//! The TLS files and the mode that this process uses, and their reloading.
+//! The TLS files and the mode that this node uses, and their reloading.
 
 use super::files::Files;
 use super::report::{Entry, Report};
 use super::settings::{Mode, TlsSettings};
 use super::user_certificates::UserCertificates;
+use crate::tenant::{self, Part};
+use flotilla_base::scope::{watched, watched_call};
 use flotilla_client::Credentials;
 use flotilla_client::security::RELOAD_INTERVAL;
 use parking_lot::Mutex;
@@ -15,7 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
@@ -23,14 +25,18 @@ use tokio::task::{AbortHandle, JoinHandle};
 /// The time between two log lines about a certificate that expires soon.
 const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 
-static SERVER: OnceLock<ServerTls> = OnceLock::new();
-/// The index of the mode in [`Mode::ALL`], for a check in every request.
-static MODE: AtomicUsize = AtomicUsize::new(Mode::Off as usize);
+/// The TLS of a tenant.
+#[derive(Default)]
+struct Current {
+    server: OnceLock<Arc<ServerTls>>,
+    /// The index of the mode in [`Mode::ALL`], for a check in every request.
+    mode: AtomicUsize,
+}
 
-/// The present mode of this process.
+/// The present mode of this node.
 #[must_use]
 pub fn mode() -> Mode {
-    Mode::ALL[MODE.load(Ordering::Relaxed)]
+    Mode::ALL[tenant::with(Part::Tls, |current: &Current| current.mode.load(Ordering::Relaxed))]
 }
 
 #[must_use]
@@ -38,52 +44,53 @@ pub fn is_required() -> bool {
     mode() == Mode::Require
 }
 
-/// `None` if this process has no TLS directory.
+/// `None` if this node has no TLS directory.
 #[must_use]
-pub fn server() -> Option<&'static ServerTls> {
-    SERVER.get()
+pub fn server() -> Option<Arc<ServerTls>> {
+    tenant::with(Part::Tls, |current: &Current| current.server.get().cloned())
 }
 
 /// Loads the TLS directory, if there is one, and reloads it from now on. Call it once, before the
-/// process serves a port or dials a server.
+/// node serves a port or dials a server.
 pub fn start(settings: &TlsSettings) -> Result<(), String> {
     let Some(dir) = settings.tls_dir.clone() else { return Ok(()) };
     let (mode, files) = settings.read(&dir, None)?;
-    let credentials = Credentials::replaceable();
-    if !credentials.clone().set_default() {
+    let owns_process = tenant::owns_process();
+    if owns_process && !Credentials::replaceable().set_default() {
         return Err("this process already has default credentials".to_owned());
     }
-    let runtime =
-        Builder::new_multi_thread().worker_threads(1).thread_name("tls").enable_all().build();
-    let runtime = runtime.map_err(|error| format!("cannot start the TLS thread: {error}"))?;
+    let runtime = crate::runtime::start("tls")
+        .map_err(|error| format!("cannot start the TLS thread: {error}"))?;
     let hangups = {
         let _on_it = runtime.enter();
-        signal(SignalKind::hangup()).map_err(|error| format!("cannot listen to SIGHUP: {error}"))?
+        let hangups = owns_process.then(|| signal(SignalKind::hangup())).transpose();
+        hangups.map_err(|error| format!("cannot listen to SIGHUP: {error}"))?
     };
     let state = State { mode, files };
-    let tls = SERVER.get_or_init(|| ServerTls {
+    let tls = Arc::new(ServerTls {
         settings: settings.clone(),
         dir,
         state: watch::Sender::new(state.clone()),
-        credentials,
-        runtime,
+        credentials: Credentials::process_default(),
+        runtime: runtime.clone(),
         handshakes: Mutex::default(),
         report: Report::new(),
         user_certificates: UserCertificates::default(),
     });
+    tenant::with(Part::Tls, |current: &Current| _ = current.server.set(Arc::clone(&tls)));
     tls.apply(state, true)?;
-    tls.runtime.spawn(tls.keep_reloading(hangups));
+    runtime.spawn(watched(tls.keep_reloading(hangups)));
     Ok(())
 }
 
-/// The TLS of this process.
+/// The TLS of one node.
 pub struct ServerTls {
     pub(super) settings: TlsSettings,
     dir: PathBuf,
     pub(super) state: watch::Sender<State>,
-    /// The default credentials of the process.
+    /// The default credentials of its threads.
     credentials: Credentials,
-    runtime: Runtime,
+    runtime: Handle,
     /// The handshakes that may still be running, the oldest first.
     pub(super) handshakes: Mutex<VecDeque<AbortHandle>>,
     pub(super) report: Report,
@@ -116,7 +123,7 @@ impl ServerTls {
     }
 
     /// Counts a plaintext connection until the entry is dropped.
-    pub(crate) fn record_plaintext(&'static self, address: SocketAddr) -> Entry {
+    pub(crate) fn record_plaintext(&self, address: SocketAddr) -> Entry {
         self.report.record_plaintext(address)
     }
 
@@ -125,7 +132,7 @@ impl ServerTls {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Task<T> {
-        Task(self.runtime.spawn(work))
+        Task(self.runtime.spawn(watched(work)))
     }
 
     /// Resolves when the mode changes from another one to `require`.
@@ -141,15 +148,22 @@ impl ServerTls {
         })
     }
 
-    async fn keep_reloading(&'static self, mut hangups: Signal) {
+    async fn keep_reloading(self: Arc<Self>, mut hangups: Option<Signal>) {
         let mut warned_at: Option<Instant> = None;
         loop {
             if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) && self.warn_of_expiry()
             {
                 warned_at = Some(Instant::now());
             }
-            let is_hangup = tokio::time::timeout(RELOAD_INTERVAL, hangups.recv()).await.is_ok();
-            let reloaded = tokio::task::spawn_blocking(|| self.reload()).await;
+            let hangup = async {
+                match &mut hangups {
+                    Some(hangups) => hangups.recv().await,
+                    None => std::future::pending().await,
+                }
+            };
+            let is_hangup = tokio::time::timeout(RELOAD_INTERVAL, hangup).await.is_ok();
+            let own = Arc::clone(&self);
+            let reloaded = tokio::task::spawn_blocking(watched_call(move || own.reload())).await;
             let reloaded = reloaded.unwrap_or_else(|error| Err(error.to_string()));
             if is_hangup && reloaded == Ok(false) {
                 tracing::info!("the TLS files are unchanged");
@@ -178,7 +192,7 @@ impl ServerTls {
     fn apply(&self, state: State, redial: bool) -> Result<(), String> {
         let State { mode, files } = state.clone();
         // The listener comes first, because a server also dials itself.
-        MODE.store(mode as usize, Ordering::Relaxed);
+        tenant::with(Part::Tls, |it: &Current| it.mode.store(mode as usize, Ordering::Relaxed));
         self.state.send_replace(state);
         if redial {
             let pem = (mode >= Mode::Dial).then_some(&files.pem);

@@ -13,6 +13,7 @@ use super::{Accounts, Users, now};
 use flotilla_client::auth::{LEASE, REVOCATION_BOUND};
 use flotilla_client::{Client, Condition, KvError, Op, Result, Txn, pb};
 use prost::Message;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -33,7 +34,8 @@ pub struct Server {
     pub seeds: Vec<String>,
 }
 
-pub(super) async fn run(users: &'static Users, Server { address, cluster, seeds }: Server) {
+pub(super) async fn run(users: Arc<Users>, Server { address, cluster, seeds }: Server) {
+    let users = &*users;
     let builder =
         cluster.iter().fold(Client::builder().internal(), |builder, id| builder.cluster(id));
     let kv = loop {
@@ -78,8 +80,8 @@ pub(super) async fn run(users: &'static Users, Server { address, cluster, seeds 
     tokio::join!(follow, expire);
 }
 
-struct Follower {
-    users: &'static Users,
+struct Follower<'a> {
+    users: &'a Users,
     kv: Client,
     /// The key of this process's record.
     key: String,
@@ -92,7 +94,7 @@ struct Follower {
     writer: Option<Writer>,
 }
 
-impl Follower {
+impl Follower<'_> {
     async fn step(&mut self, address: &str, tls_required: bool) -> Result<()> {
         let (stored, version) = Head::read(&self.kv).await?;
         let head = self.users.corrected(stored);

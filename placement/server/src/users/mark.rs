@@ -5,6 +5,7 @@
 
 use super::records::Head;
 use flotilla_base::durable;
+use flotilla_base::scope::watched_call;
 use flotilla_client::auth::{AuthMode, Grant};
 use flotilla_client::pb;
 use prost::Message;
@@ -68,9 +69,9 @@ impl Writer {
         }
         let writing = self.writing.get_or_insert_with(|| {
             let (file, mark) = (self.file.clone(), mark.clone());
-            spawn_blocking(move || {
+            spawn_blocking(watched_call(move || {
                 durable::replace(&file, "new", &mark.encode_to_vec()).map(|()| mark)
-            })
+            }))
         });
         let Ok(ended) = timeout(WRITE_TIMEOUT, writing).await else { return };
         let written = ended.unwrap_or_else(|error| Err(error.into()));

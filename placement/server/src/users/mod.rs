@@ -1,4 +1,4 @@
-//! The users of the cluster: this process's copy, and changes.
+//! The users of the cluster: this node's copy, and changes.
 //!
 //! `records` has the stored format and `accounts` the form for look-ups. `follow` keeps the copy current
 //! under a lease. `change` decides what a change does, and `manage` commits it.
@@ -14,7 +14,9 @@ pub mod manage;
 mod mark;
 mod records;
 
+use crate::tenant::{self, Part};
 pub use accounts::{Account, Accounts};
+use flotilla_base::scope::watched;
 use flotilla_base::{Clock, SystemClock};
 use flotilla_client::auth::AuthMode;
 use flotilla_client::{Client, Error, Result};
@@ -24,7 +26,7 @@ use parking_lot::Mutex;
 use records::Head;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -39,11 +41,24 @@ pub enum State {
     On,
 }
 
-/// The copy of this process.
+/// The copy of this node.
 #[must_use]
-pub fn users() -> &'static Users {
-    static USERS: LazyLock<Users> = LazyLock::new(Users::default);
-    &USERS
+pub fn users() -> Arc<Users> {
+    tenant::with(Part::Users, Arc::clone)
+}
+
+/// [`Users::state`] of this node's copy, for every request.
+#[inline]
+#[must_use]
+pub fn state() -> State {
+    tenant::with(Part::Users, |users: &Arc<Users>| users.state())
+}
+
+/// [`Users::generation`] of this node's copy, for every request.
+#[inline]
+#[must_use]
+pub fn generation() -> u64 {
+    tenant::with(Part::Users, |users: &Arc<Users>| users.generation())
 }
 
 #[derive(Default)]
@@ -145,9 +160,9 @@ impl Users {
     }
 
     /// If the copy is enabled, keeps it current from now on, in a task of the current runtime.
-    pub fn start(&'static self, server: Server) {
+    pub fn start(self: Arc<Self>, server: Server) {
         if self.client.get().is_some() {
-            tokio::spawn(follow::run(self, server));
+            tokio::spawn(watched(follow::run(self, server)));
         }
     }
 
@@ -193,13 +208,13 @@ impl Users {
     ///
     /// # Errors
     /// The server has no TLS, or has not found its cluster yet.
-    pub fn client(&self) -> Result<&Client> {
+    pub fn client(&self) -> Result<Client> {
         let started = self.client.get().ok_or_else(|| {
             let why = "users need TLS, and this server has none: start the servers with --tls-dir";
             records::refused(why.to_owned())
         })?;
         let message = "this server has not found its cluster yet".to_owned();
-        started.get().ok_or(Error::Unavailable { message })
+        started.get().cloned().ok_or(Error::Unavailable { message })
     }
 
     /// Replaces the content of the copy. The lease stays: newer content is as good as older.

@@ -43,7 +43,7 @@ impl Purger {
         let (own, done) = (Arc::clone(&purging), Arc::clone(&works));
         let bytes_max = Arc::<AtomicU64>::default();
         let target = Arc::clone(&bytes_max);
-        let thread = std::thread::Builder::new().name("log-purge".to_owned()).spawn(move || {
+        let thread = flotilla_base::scope::spawn_thread("log-purge", move || {
             let expired = after(LIFETIME);
             loop {
                 select! {

@@ -275,7 +275,10 @@ impl GrpcTransport {
             started_at: Instant::now(),
             closed: watch::Sender::new(false),
         };
-        Ok(Arc::new(GrpcTransport { shared: Arc::new(shared), runtime }))
+        let transport = Arc::new(GrpcTransport { shared: Arc::new(shared), runtime });
+        let own = Arc::clone(&transport);
+        flotilla_base::scope::defer(move || own.shutdown());
+        Ok(transport)
     }
 
     /// Sets the address of `store`, as HOST:PORT. A changed address moves the stream at once; the

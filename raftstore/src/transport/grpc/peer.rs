@@ -338,7 +338,7 @@ async fn resolve(address: &str, last: Option<SocketAddr>) -> Result<Vec<SocketAd
 pub fn endpoint(config: &GrpcConfig, address: &str) -> Result<Endpoint, StreamError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| StreamError::Connect(with_causes(&error)))?;
-    Ok(endpoint
+    Ok(flotilla_base::http2::watch_tasks(endpoint)
         .connect_timeout(config.handshake_timeout())
         .tcp_nodelay(true)
         .initial_stream_window_size(flotilla_base::http2::STREAM_WINDOW_BYTES)

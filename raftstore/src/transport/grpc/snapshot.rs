@@ -15,6 +15,7 @@ use crate::snapshot::SnapshotId;
 use crate::transport::{Blocks, Inbound};
 use crate::types::{Nanos, StoreId};
 use bytes::Bytes;
+use flotilla_base::scope::{watched, watched_call};
 use futures::Stream;
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
@@ -55,7 +56,7 @@ pub fn fetch(
 ) -> Blocks {
     let (sender, mut receiver) = mpsc::channel(BUFFERED_BLOCKS);
     let waiter = runtime.clone();
-    runtime.spawn(async move {
+    runtime.spawn(watched(async move {
         let mut closed = shared.closed();
         let ended = tokio::select! {
             ended = receive(&shared, &address, &target, &sender) => ended,
@@ -65,7 +66,7 @@ pub fn fetch(
             // The receiver may be gone.
             let _ = sender.send(Err(error)).await;
         }
-    });
+    }));
     Box::new(std::iter::from_fn(move || {
         let next = waiter.block_on(async { timeout(RECV_TIMEOUT, receiver.recv()).await });
         next.unwrap_or_else(|_| Some(Err(io::Error::from(ErrorKind::WouldBlock))))
@@ -122,7 +123,7 @@ pub fn serve(
     let (id, first) = (SnapshotId(request.snapshot), request.first);
     let (sender, receiver) = mpsc::channel(BUFFERED_BLOCKS);
     let shared = Arc::clone(shared);
-    tokio::spawn(async move {
+    tokio::spawn(watched(async move {
         let _permit = permit;
         for number in first.. {
             let block = read(&inbound, id, number).await;
@@ -144,12 +145,12 @@ pub fn serve(
                 break;
             }
         }
-    });
+    }));
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
 async fn read(inbound: &Arc<dyn Inbound>, id: SnapshotId, number: u64) -> io::Result<Bytes> {
     let inbound = Arc::clone(inbound);
-    let read = spawn_blocking(move || inbound.snapshot_block(id, number));
+    let read = spawn_blocking(watched_call(move || inbound.snapshot_block(id, number)));
     read.await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }

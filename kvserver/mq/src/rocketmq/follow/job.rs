@@ -5,6 +5,7 @@ use super::tables::{self, Indexes};
 use super::{Follow, Master, Metrics, SetName};
 use crate::catalog::live::{Mode, SETTING, Setting};
 use crate::jobs::Jobs;
+use flotilla_base::scope::watched;
 use flotilla_client::mq::{MqError, MqResult};
 use parking_lot::Mutex;
 use prost::Message;
@@ -103,7 +104,7 @@ impl Follow {
                 let health = Health { copied: Instant::now(), is_held: false, is_failing: false };
                 let (health, mut task) = (Arc::new(Mutex::new(health)), JoinSet::new());
                 let follower = start(this.clone(), name.clone(), scan.clone(), health.clone());
-                task.spawn(async move { follower.await.run(receiver).await });
+                task.spawn(watched(async move { follower.await.run(receiver).await }));
                 running.insert(name, Running { news, health, _task: task });
             }
         }

@@ -16,6 +16,7 @@ use crate::registry::Registry;
 use crate::rocketmq::broker_sets;
 use crate::rpc::Methods;
 use crate::{jobs, keys};
+use flotilla_base::scope::watched_call;
 use flotilla_client::mq::{MqError, MqResult, MqStream, pb};
 use flotilla_client::rocketmq::{self, Folder, Import, Kind, Stored};
 use futures::StreamExt;
@@ -204,7 +205,7 @@ async fn masters(
 async fn aside<T: Send + 'static>(
     work: impl FnOnce() -> MqResult<T> + Send + 'static,
 ) -> MqResult<T> {
-    tokio::task::spawn_blocking(work)
+    tokio::task::spawn_blocking(watched_call(work))
         .await
         .map_err(|error| MqError::unavailable(error.to_string()))?
 }

@@ -5,6 +5,7 @@ use super::dispatch::{Dispatcher, Guard, Handler, Peer, Response};
 use super::incoming::{FRAME_TIMEOUT, Incoming, LINGER_TIMEOUT};
 use super::transport::{Admission, Opened, Transport, Writer};
 use crate::context::Context;
+use flotilla_base::scope::watched;
 use flotilla_client::mq::{MqError, MqResult};
 use flotilla_server::peer::Certified;
 use flotilla_server::process::descriptors;
@@ -82,13 +83,13 @@ async fn accept(
         };
         match accepted.map(|(socket, address)| (socket, Peer { id, address })) {
             Ok((socket, peer)) if connections.len() < limit => {
-                connections.spawn(converse(
+                connections.spawn(watched(converse(
                     Arc::clone(&transport),
                     Arc::clone(&dispatcher),
                     peer,
                     socket,
                     dispatcher.clock.link(),
-                ));
+                )));
             }
             Ok((socket, peer)) => {
                 let busy =
@@ -177,7 +178,7 @@ async fn exchange(
                     let (account, arrival) = (account.clone(), dispatcher.clock.arrival(link));
                     let mut answer = Arc::clone(dispatcher).answer(peer, identity, account, request, arrival).boxed();
                     (&mut answer).now_or_never().unwrap_or_else(|| {
-                        running.spawn(answer);
+                        running.spawn(watched(answer));
                         None
                     })
                 }

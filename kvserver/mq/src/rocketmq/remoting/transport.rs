@@ -11,6 +11,7 @@ use flotilla_server::tls::{self, ServerTls};
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending, ready};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -23,7 +24,7 @@ pub type Writer = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 
 /// How a port opens its connections.
 pub struct Transport {
-    tls: Option<&'static ServerTls>,
+    tls: Option<Arc<ServerTls>>,
     requires_tls: bool,
     proxies: Option<Networks>,
 }
@@ -71,7 +72,7 @@ impl Transport {
             }
             first = first_byte(&socket).await?;
         }
-        let Some(tls) = self.tls.filter(|_| first == TLS_HANDSHAKE) else {
+        let Some(tls) = self.tls.as_ref().filter(|_| first == TLS_HANDSHAKE) else {
             let refusal = || MqError::refused("this port requires TLS: set tls.enable=true");
             return Some(plaintext(socket, address, self.requires_tls.then(refusal)));
         };

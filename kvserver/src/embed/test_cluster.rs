@@ -1,0 +1,146 @@
+//! A cluster of embedded nodes for the tests of other programs.
+
+use super::builder::NodeBuilder;
+use super::error::Error;
+use super::node::Node;
+use crate::process::descriptors;
+use flotilla_base::ports::Block;
+use flotilla_client::hosted::Partition;
+use flotilla_client::{Client, member_address};
+use flotilla_placement::config::MEMBERS_MAX;
+use futures::future::try_join_all;
+use std::fmt;
+use std::sync::Arc;
+use tempfile::TempDir;
+
+/// Real nodes inside the test's process, on free ports of 127.0.0.1 and in a temporary directory.
+/// Dropping it ends them, and removes their data.
+///
+/// Nodes are numbered from 0. A method panics if its number is too large.
+pub struct TestCluster {
+    // In the order in which they end.
+    client: Client,
+    slots: Vec<Slot>,
+    _dir: TempDir,
+    _ports: Block,
+}
+
+#[derive(Debug)]
+struct Slot {
+    node: Option<Node>,
+    builder: NodeBuilder,
+    address: String,
+    partition: Arc<Partition>,
+}
+
+impl TestCluster {
+    /// Starts `count` peers, and waits until they serve. It raises the process's limit of open files.
+    pub async fn start(count: usize) -> Result<TestCluster, Error> {
+        TestCluster::start_with(count, |_, builder| builder).await
+    }
+
+    /// As [`start`](Self::start). `configure` gets the number of each node, and may add settings.
+    pub async fn start_with(
+        count: usize,
+        mut configure: impl FnMut(usize, NodeBuilder) -> NodeBuilder,
+    ) -> Result<TestCluster, Error> {
+        if !(1..=MEMBERS_MAX).contains(&count) {
+            return Err(Error::Invalid(format!("{count} nodes: give 1 to {MEMBERS_MAX}")));
+        }
+        descriptors::raise();
+        let no_ports = |error| Error::io("finding free ports", error);
+        let mut ports = Block::reserve().map_err(no_ports)?;
+        let addresses = (0..count).map(|_| ports.take(2).map(|port| format!("127.0.0.1:{port}")));
+        let addresses: Vec<String> = addresses.collect::<Result<_, _>>().map_err(no_ports)?;
+        let dir = TempDir::with_prefix("flotilla-")
+            .map_err(|error| Error::io("creating a temporary directory", error))?;
+        let slot = |(number, address): (usize, &String)| {
+            let builder = Node::builder(dir.path().join(number.to_string()));
+            let mut builder = configure(number, builder.addr(address).peers(&addresses));
+            let partition = Arc::clone(builder.partition.insert(Arc::default()));
+            Slot { node: None, builder, address: address.clone(), partition }
+        };
+        let mut slots: Vec<Slot> = addresses.iter().enumerate().map(slot).collect();
+        try_join_all(slots.iter_mut().map(Slot::start)).await?;
+        let client = slots[0].node.as_ref().expect("it has started").client().clone();
+        Ok(TestCluster { client, slots, _dir: dir, _ports: ports })
+    }
+
+    /// A client of the cluster. It stays usable through stops, and no partition cuts it off.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// The addresses of all nodes. They stay the same through restarts.
+    #[must_use]
+    pub fn addresses(&self) -> Vec<String> {
+        self.slots.iter().map(|slot| slot.address.clone()).collect()
+    }
+
+    /// `None` while the node is stopped.
+    #[must_use]
+    pub fn node(&self, number: usize) -> Option<&Node> {
+        self.slots[number].node.as_ref()
+    }
+
+    /// Stops a node, which first hands its leaderships over. A stopped node stays as it is.
+    pub async fn stop(&mut self, number: usize) -> Result<(), Error> {
+        let Some(node) = self.slots[number].node.take() else { return Ok(()) };
+        node.stop().await
+    }
+
+    /// Ends a node at once, as `kill -9` would. Its next start replays its log.
+    pub async fn crash(&mut self, number: usize) -> Result<(), Error> {
+        let Some(node) = self.slots[number].node.take() else { return Ok(()) };
+        node.crash().await
+    }
+
+    /// Stops a node if it runs, and starts it again with its data. It serves only with a majority.
+    pub async fn restart(&mut self, number: usize) -> Result<(), Error> {
+        let down = |(other, slot): &(usize, &Slot)| *other != number && slot.node.is_none();
+        if 2 * self.slots.iter().enumerate().filter(down).count() >= self.slots.len() {
+            let why = format!("node {number} would wait for a majority: call start_stopped");
+            return Err(Error::Invalid(why));
+        }
+        self.stop(number).await?;
+        self.slots[number].start().await
+    }
+
+    /// Starts all stopped nodes together, with their data.
+    pub async fn start_stopped(&mut self) -> Result<(), Error> {
+        let stopped = self.slots.iter_mut().filter(|slot| slot.node.is_none());
+        try_join_all(stopped.map(Slot::start)).await.map(drop)
+    }
+
+    /// Cuts the nodes of `side` off from the others, as if all packets between them were lost. This
+    /// replaces an earlier partition.
+    pub fn partition(&self, side: &[usize]) {
+        let count = self.slots.len();
+        assert!(side.iter().all(|number| *number < count), "{side:?}: there are {count} nodes");
+        for (number, slot) in self.slots.iter().enumerate() {
+            let beyond = (0..count).filter(|other| side.contains(other) != side.contains(&number));
+            let stores = beyond.map(|other| &self.slots[other].address);
+            let ports = stores.flat_map(|store| [Some(store.clone()), member_address(store)]);
+            slot.partition.cut(ports.flatten());
+        }
+    }
+
+    /// Ends the partition.
+    pub fn heal(&self) {
+        self.partition(&[]);
+    }
+}
+
+impl fmt::Debug for TestCluster {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("TestCluster").field("nodes", &self.slots).finish_non_exhaustive()
+    }
+}
+
+impl Slot {
+    async fn start(&mut self) -> Result<(), Error> {
+        self.node = Some(self.builder.clone().start().await?);
+        Ok(())
+    }
+}

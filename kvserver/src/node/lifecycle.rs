@@ -1,0 +1,137 @@
+//! The steps of a store's life, in their order. `kvserver run` and an embedded node both call [`run`].
+
+use super::confirm::confirm;
+use super::member::{self, PlacementMember};
+use super::open::OpenedStore;
+use super::owner::{Abort, Owner, Reloads};
+use super::running::RunningStore;
+use super::serve::Requests;
+use super::server::StoreServer;
+use super::{Embedded, FINISH_TIMEOUT, NodeError};
+use crate::config::{Address, Settings};
+use crate::folder::Folder;
+use crate::placement_agent::AgentError;
+use crate::process::Stop;
+use flotilla_base::scope::{self, watched, watched_call};
+use flotilla_placement::client::PlacementClient;
+use flotilla_placement::witness::Witness;
+use flotilla_server::health::Phase;
+use flotilla_server::resources::Resources;
+use flotilla_server::{describe, runtime};
+use std::net::TcpListener;
+use std::sync::Arc;
+
+/// A store whose port and data directory are taken.
+struct Claimed {
+    settings: Settings,
+    listener: TcpListener,
+    folder: Folder,
+    resources: Arc<Resources>,
+    reloads: Reloads,
+}
+
+/// Runs a store on the calling thread, whose TLS has started, until `owner` stops or aborts it.
+pub(crate) fn run(
+    settings: Settings,
+    owner: Arc<dyn Owner>,
+    embedder: impl FnOnce(Embedded),
+) -> Result<(), NodeError> {
+    flotilla_server::caught_up::enable();
+    let listener = bind(&settings.addr)?;
+    let member_port = settings.placement_member.as_ref().map(member::bind).transpose()?;
+    let folder = Folder::open(&settings.dir, settings.storage, settings.log.engine)?;
+    owner.on_locked(folder.lock());
+    let resources = Arc::<Resources>::default();
+    resources.configure(settings.memory_budget_mib);
+    let reloads = owner.reloads(&resources);
+    let runtime = runtime::build("net", settings.server.worker_threads)
+        .map_err(|source| NodeError::Io { what: "starting the runtime", source })?;
+    let member = settings.placement_member.clone().zip(member_port);
+    let start = |(settings, port)| PlacementMember::start(settings, port, &resources, &owner);
+    let member = member.map(start).transpose()?;
+    let claimed = Claimed { settings, listener, folder, resources, reloads };
+    let mut store = Box::pin(watched(run_store(claimed, &owner, embedder)));
+    let result = runtime.block_on(async {
+        tokio::select! {
+            result = &mut store => result,
+            () = owner.aborted() => Ok(()),
+        }
+    });
+    let handle = runtime.handle().clone();
+    // Blocking calls may still run; nothing is lost if they are cut off.
+    runtime.shutdown_timeout(FINISH_TIMEOUT);
+    if let Some(member) = member {
+        member.stop(&*owner);
+    }
+    // The parts of an aborted store wait for their threads when they are dropped. So the long work of
+    // those threads is cancelled first.
+    scope::close();
+    let _context = handle.enter();
+    drop(store);
+    result
+}
+
+fn bind(address: &Address) -> Result<TcpListener, NodeError> {
+    let failed = |e: std::io::Error| {
+        let reason = match e.kind() {
+            std::io::ErrorKind::AddrInUse => {
+                "the port is in use by another process; stop it or choose another --addr".to_owned()
+            }
+            _ => format!("{e}; --addr must be an address of this machine"),
+        };
+        NodeError::Bind { address: address.clone(), reason }
+    };
+    let listener = TcpListener::bind(address.as_str()).map_err(failed)?;
+    listener.set_nonblocking(true).map_err(failed)?;
+    Ok(listener)
+}
+
+async fn run_store(
+    Claimed { settings, listener, folder, resources, reloads }: Claimed,
+    owner: &Arc<dyn Owner>,
+    embedder: impl FnOnce(Embedded),
+) -> Result<(), NodeError> {
+    let stop = owner.listen().map_err(|source| NodeError::Io { what: "signals", source })?;
+    let describe =
+        describe::listen().map_err(|source| NodeError::Io { what: "signals", source })?;
+    let placement = settings.placement.iter().map(Address::to_string).collect::<Vec<_>>();
+    let client = PlacementClient::connect(placement.clone()).map_err(AgentError::Address)?;
+    let witness = Witness::load(folder.files())?;
+    let server = StoreServer::open(&settings, listener, folder.identity(), witness, &resources)?;
+    owner.on_open(&server.health);
+
+    let own = settings.clone();
+    let open = move || OpenedStore::new(&own, folder, resources);
+    let mut opened = run_blocking(&stop, &**owner, open).await?;
+
+    let waits = format!("waiting for placement at {}", placement.join(", "));
+    server.health.enter(Phase::Waiting, waits);
+    let confirmed = tokio::select! {
+        confirmed = confirm(&client, &mut opened, &settings, &server) => confirmed?,
+        _ = stop.requested() => return Ok(()),
+    };
+
+    server.health.enter(Phase::Recovering, "recovering its groups");
+    let own = Arc::clone(owner);
+    let recover = move || RunningStore::run(settings, confirmed, opened, own);
+    let (running, folder) = run_blocking(&stop, &**owner, recover).await?;
+    embedder(running.embedded());
+    running.serve(server, client, folder, Requests { stop, describe, reloads }).await
+}
+
+/// Runs blocking work on another thread, so that the port answers meanwhile. A stop does not wait
+/// for it: nothing is served yet, and the next start recovers as after a power cut.
+async fn run_blocking<T: Send + 'static>(
+    stop: &Stop,
+    owner: &dyn Owner,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    tokio::select! {
+        done = tokio::task::spawn_blocking(watched_call(work)) => done.expect("a start does not panic"),
+        reason = stop.requested() => {
+            tracing::info!(reason, "stopping before anything was served");
+            owner.abort(Abort::StoppedEarly);
+            std::future::pending().await
+        }
+    }
+}
