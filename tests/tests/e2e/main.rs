@@ -54,6 +54,7 @@ mod repair;
 mod reshape;
 mod reshape_reports;
 mod rollbacks;
+mod scopes;
 mod security;
 mod sick;
 mod slow_disk;

@@ -44,6 +44,7 @@ use crate::transport::{Blocks, CONTROL_LANE_LEVEL, Envelope, Inbound, Transport}
 use crate::types::{ClusterId, StoreId};
 pub use flotilla_base::http2::tune;
 use flotilla_base::http2::{KEEPALIVE_INTERVAL_MS, KEEPALIVE_TIMEOUT_MS};
+use flotilla_base::scope::watched;
 use lanes::Lanes;
 use parking_lot::{Mutex, RwLock};
 pub use pb::peer_server::PeerServer;
@@ -292,7 +293,7 @@ impl GrpcTransport {
             let mut task = peer.task.lock();
             if task.is_none() && !self.shared.is_closed() {
                 let body = peer::run(Arc::clone(peer), Arc::clone(&self.shared));
-                *task = Some(self.runtime.spawn(body).abort_handle());
+                *task = Some(self.runtime.spawn(watched(body)).abort_handle());
             }
         }
     }
@@ -348,11 +349,11 @@ impl GrpcTransport {
         let end = async move { _ = closed.wait_for(|closed| *closed).await };
         let server = tune(Server::builder()).add_service(self.service());
         let store = self.shared.store;
-        self.runtime.spawn(async move {
+        self.runtime.spawn(watched(async move {
             if let Err(error) = server.serve_with_incoming_shutdown(incoming, end).await {
                 tracing::error!(store = store.0, %error, "serving other stores ended");
             }
-        });
+        }));
         Ok(())
     }
 
