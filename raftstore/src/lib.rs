@@ -20,6 +20,9 @@
 //!
 //! # Embedding it
 //!
+//! For a state that fits in memory, begin with the module `member` (Cargo feature `member`). It takes a
+//! type with `apply` and serde, and supplies the rest. This page describes the level below it.
+//!
 //! A program implements [`StateMachine`], starts one [`Store`] with [`StoreBuilder`], creates
 //! groups on it, and proposes commands. Three stores in one process, with one group that adds
 //! numbers:
@@ -128,7 +131,7 @@
 //! - **Stop**: [`Store::evict_leaders`] moves the leaderships away, then [`Store::shutdown`].
 //! - **Monitoring**: [`Store::describe`], [`Store::metrics`], and `tracing` events.
 //!
-//! The examples `counter` and `commit_log` are whole programs of three processes.
+//! The example `commit_log` is a whole program on this level, and `counter` is one on `member`.
 //!
 //! All types here are this library's own, except [`Bytes`], the `prometheus` registry and, with
 //! `grpc`, tokio's runtime handle and tonic's server. The module [`message`] and the types
@@ -194,6 +197,10 @@ mod shard;
 
 // The threads and queues that have it done.
 mod runtime;
+
+// A whole process around a store, for a state machine with serde.
+#[cfg(feature = "member")]
+pub mod member;
 
 // Former names.
 mod compat;

@@ -1,21 +1,18 @@
-//! The library's examples as processes: starts three of each, kills the leader, restarts all. `make
-//! examples` shows their output.
+//! The commit log: starts three processes, kills the leader, restarts all.
 
-use flotilla_harness::process::{Process, command, free_ports, run_within, write_file};
+use super::WAIT_MAX;
+use flotilla_harness::process::{Process, command, free_ports, run_within};
 use flotilla_harness::wait;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::path::Path;
 use std::process::Output;
 use std::time::Duration;
 
-/// Limit for what takes a few election timeouts on an idle machine.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const EXAMPLE: &str = "examples/commit_log";
 const MEMBERS: u16 = 3;
 
-/// Three processes of an example. Their member numbers start at 1.
+/// Three processes of the example. Their member numbers start at 1.
 struct Service {
-    example: &'static str,
     members: Vec<Process>,
     base_port: u16,
     // The last field, so that the processes end before their folder is removed.
@@ -23,17 +20,10 @@ struct Service {
 }
 
 impl Service {
-    fn start(example: &'static str) -> Service {
+    fn start() -> Service {
         let dir = tempfile::Builder::new().prefix("flotilla-test-").tempdir().expect("a folder");
         let base_port = free_ports(2 * MEMBERS);
-        let peers = |id: u16| {
-            let (raft, service) = (base_port + id - 1, base_port + MEMBERS + id - 1);
-            format!("{id} 127.0.0.1:{raft} 127.0.0.1:{service}\n")
-        };
-        let peers: String = (1..=MEMBERS).map(peers).collect();
-        let file = write_file(dir.path(), "peers", &peers);
-        println!("--- {example}, with the peers of {}:\n{peers}", file.display());
-        let mut service = Service { example, members: Vec::new(), base_port, dir };
+        let mut service = Service { members: Vec::new(), base_port, dir };
         for id in 1..=MEMBERS {
             service.members.push(service.process(id, true));
             service.members.last_mut().expect("pushed").start();
@@ -42,13 +32,19 @@ impl Service {
     }
 
     fn process(&self, id: u16, create: bool) -> Process {
-        let path = |name: &str| self.dir.path().join(name).display().to_string();
-        let mut args: Vec<String> =
-            ["--peers", &path("peers"), "--id", &id.to_string(), "--dir"].map(str::to_owned).into();
-        args.push(path(&format!("member-{id}")));
+        let addresses = |first: u16| {
+            Vec::from_iter((first..first + MEMBERS).map(|port| format!("127.0.0.1:{port}")))
+                .join(",")
+        };
+        let mut args = vec![
+            format!("--raft={}", addresses(self.base_port)),
+            format!("--service={}", addresses(self.base_port + MEMBERS)),
+            format!("--id={id}"),
+            format!("--dir={}", self.dir.path().join(format!("member-{id}")).display()),
+        ];
         args.extend(create.then(|| "--create".to_owned()));
         let log = self.dir.path().join(format!("member-{id}.log"));
-        Process::new(&format!("member {id}"), self.example, args, log)
+        Process::new(&format!("member {id}"), EXAMPLE, args, log)
     }
 
     fn kill(&mut self, id: u16) {
@@ -130,43 +126,8 @@ fn retry_until_some<T>(attempt: impl FnMut() -> Option<T>) -> T {
 }
 
 #[test]
-fn counter_continues_after_its_leader_dies() {
-    let mut service = Service::start("examples/counter");
-    for count in 1..=10 {
-        assert_eq!(service.show("increment 1"), format!("ok {count}"));
-    }
-    let (leader, _) = service.ask_leader("get");
-    let address = format!("redirect 127.0.0.1:{}", service.base_port + MEMBERS + leader - 1);
-    for id in service.others(leader) {
-        service.wait(id, "increment 0", &address);
-    }
-    assert_eq!(service.show("snapshot"), "ok");
-
-    let mut count = 10;
-    for _ in 0..MEMBERS {
-        let (leader, _) = service.ask_leader("get");
-        service.kill(leader);
-        for step in [5, -2] {
-            count += step;
-            assert_eq!(service.show(&format!("increment {step}")), format!("ok {count}"));
-        }
-        service.restart(leader);
-    }
-    for id in 1..=MEMBERS {
-        service.kill(id);
-    }
-    for id in 1..=MEMBERS {
-        service.restart(id);
-    }
-    assert_eq!(service.show("get"), format!("ok {count}"));
-    let refused = service.ask(1, "increment much").expect("an answer");
-    assert_eq!(refused, "error step 'much': must be a whole number");
-    assert!(service.ask(1, "decrement").expect("an answer").starts_with("error 'decrement': say"));
-}
-
-#[test]
 fn the_commit_log_is_its_own_data_on_every_member() {
-    let mut service = Service::start("examples/commit_log");
+    let mut service = Service::start();
     let append = |service: &Service, numbers: std::ops::Range<u64>| {
         for number in numbers {
             let topic = if number.is_multiple_of(3) { "orders" } else { "payments" };
@@ -213,33 +174,21 @@ fn the_commit_log_is_its_own_data_on_every_member() {
     }
 }
 
-/// Starts a counter with invalid arguments: its exit code is 2, and its last line says why.
-fn refused(dir: &Path, peers: &str, more: &[&str]) -> String {
-    let file = write_file(dir, "peers", peers);
-    let mut command = command("examples/counter");
-    command.arg("--peers").arg(file).arg("--dir").arg(dir.join("data")).args(more);
-    let Output { status, stderr, .. } = run_within(command, Duration::from_secs(30));
-    let said = String::from_utf8_lossy(&stderr).into_owned();
-    assert_eq!(status.code(), Some(2), "{said}");
-    said
-}
-
 #[test]
-fn wrong_arguments_and_peers_are_explained() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let base = free_ports(2);
-    let good = format!("1 127.0.0.1:{base} 127.0.0.1:{}\n", base + 1);
-    for (peers, args, expected) in [
-        (&*good, &["--id", "1"][..], "--create"),
-        (&good, &["--id", "9", "--create"], "--id 9: the file of peers has [1]"),
-        (&good, &["--id", "one"], "'one'"),
-        (&good, &["--create"], "--id"),
-        ("1 here 127.0.0.1:1\n", &["--id", "1"], "line 1: raft address 'here': must be IP:PORT"),
-        ("x 127.0.0.1:1 127.0.0.1:2\n", &["--id", "1"], "line 1: id 'x': must be a whole number"),
-        ("1 127.0.0.1:1\n", &["--id", "1"], "line 1: '1 127.0.0.1:1': write ID RAFT SERVICE"),
-        (&good.repeat(2), &["--id", "1"], "line 2: id '1': must be there once"),
+fn wrong_arguments_are_explained() {
+    let (dir, port) = (tempfile::tempdir().expect("a folder"), free_ports(2));
+    for (args, expected) in [
+        (&["--id", "1"][..], "add --create"),
+        (&["--id", "9", "--create"], "--id 9: no address has this number"),
+        (&["--id", "1", "--raft", "here"], "'here'"),
     ] {
-        let said = refused(dir.path(), peers, args);
-        assert!(said.contains(expected), "{args:?}: {said}");
+        let mut command = command(EXAMPLE);
+        command
+            .arg(format!("--raft=127.0.0.1:{port}"))
+            .arg(format!("--service=127.0.0.1:{}", port + 1));
+        command.arg("--dir").arg(dir.path()).args(args);
+        let Output { status, stderr, .. } = run_within(command, Duration::from_secs(30));
+        let said = String::from_utf8_lossy(&stderr);
+        assert!(status.code() == Some(2) && said.contains(expected), "{args:?}: {said}");
     }
 }

@@ -1,7 +1,9 @@
 //! An embedded commit log, as a message broker wants it: the replicated log itself is the data.
 //!
 //! ```text
-//! $ commit_log --peers peers --id 1 --dir log-1 --create     # and 2, and 3: see the counter
+//! $ commit_log --raft 127.0.0.1:7301,127.0.0.1:7302,127.0.0.1:7303 \
+//!     --service 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403 \
+//!     --id 1 --dir log-1 --create     # and 2, and 3; later without --create
 //! $ nc 127.0.0.1 7402
 //! append orders first order
 //! ok 0                         its number: records count from 0, without gaps, in all topics
@@ -16,27 +18,29 @@
 //! master in term 3
 //! ```
 //!
-//! The state is derived from the log: the position of each record, and the consume queues.
+//! Other answers: `redirect ADDRESS` (the leader is there), `later …` (nobody leads yet), `unknown …`
+//! (it may be appended), `error …`.
+//!
+//! It uses the raw [`StateMachine`], because it reads the log. The state is derived from the log:
+//! the position of each record, and the consume queues.
 //! [`StateMachine::log_needed`] keeps the log from the first record that was not trimmed on. A
 //! member that got a snapshot, because it lagged too far behind, has only later records; the others
 //! have all.
 
-mod member;
+mod server;
 
 use bytes::Bytes;
 use flotilla_raftstore::{
-    ApplyEntry, ClusterId, Fatal, GroupApply, GroupId, LeaderStop, LogPosition, ReadLogError,
+    ApplyEntry, Fatal, GroupApply, GroupId, LeaderStop, LogPosition, ReadLogError, ReadMode,
     ReplicaId, StateMachine, Store,
 };
-use member::{GROUP, Member};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use server::{GROUP, Server};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::process::ExitCode;
 
-/// Any number that is no other service's.
-const CLUSTER: ClusterId = ClusterId(0x636f_6d6d_6974_206c_6f67_2065_7861_6d02);
 /// Bytes of the log that are read at a time.
 const READ_BYTES: usize = 1 << 20;
 
@@ -175,7 +179,7 @@ impl StateMachine for CommitLog {
 }
 
 /// Up to `count` records from `number` on, out of the committed log, on whichever member.
-fn read(log: &Member<CommitLog>, number: u64, count: usize) -> Result<Vec<String>, String> {
+fn read(log: &Server<CommitLog>, number: u64, count: usize) -> Result<Vec<String>, String> {
     let (mut at, mut index) = {
         let index = log.machine.machine().index.lock();
         let (first, next) = (index.first(), index.next);
@@ -205,7 +209,7 @@ fn read(log: &Member<CommitLog>, number: u64, count: usize) -> Result<Vec<String
 }
 
 /// One line's answer.
-fn answer(log: &Member<CommitLog>, line: &str) -> Result<String, String> {
+fn answer(log: &Server<CommitLog>, line: &str) -> Result<String, String> {
     let wrong = |text: &str| format!("error number '{text}': must be a whole number");
     let number = |text: &str| text.parse::<u64>().map_err(|_| wrong(text));
     let propose = |command: String, trims| {
@@ -223,7 +227,7 @@ fn answer(log: &Member<CommitLog>, line: &str) -> Result<String, String> {
             Ok([vec![format!("ok {}", found.len())], found].concat().join("\n"))
         }
         ["end"] => {
-            log.read_barrier()?;
+            log.request(|reply| log.store.read_barrier(GROUP, ReadMode::Linearizable, reply))?;
             Ok(format!("ok {}", state.index.lock().next))
         }
         ["queue", topic] => {
@@ -249,5 +253,7 @@ fn answer(log: &Member<CommitLog>, line: &str) -> Result<String, String> {
 }
 
 fn main() -> ExitCode {
-    member::run(CLUSTER, CommitLog::default(), answer)
+    let Err(failure) = Server::run(CommitLog::default(), answer) else { return ExitCode::SUCCESS };
+    eprintln!("error: {failure}");
+    ExitCode::from(2)
 }

@@ -1,0 +1,128 @@
+//! Makes an empty data directory a part of a cluster.
+//!
+//! A founder needs the tokens of all founders, or a founder that has them all. The cluster's id is a
+//! hash of these tokens. So a founder that lost its directory never gets that id again, and Raft
+//! accepts no vote of it. Any other member is admitted by the cluster, under an unused id.
+
+use super::identity::Identity;
+use super::network::{CONNECT_TIMEOUT, Network, explain};
+use super::pb;
+use super::settings::Settings;
+use futures::future::join_all;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+enum Obstacle {
+    Temporary(String),
+    Final(String),
+}
+
+/// Returns when `identity` durably belongs to a cluster.
+pub(super) async fn enter_cluster(
+    settings: &Settings,
+    identity: &Identity,
+    network: &Network,
+) -> Result<(), String> {
+    let limit = Duration::from_millis(settings.first_start_timeout_ms);
+    let (started, mut logged) = (Instant::now(), String::new());
+    let token = identity.record().token;
+    loop {
+        let attempt = match settings.create.is_empty() {
+            true => join(settings, token, network).await,
+            false => create(settings, token, network).await,
+        };
+        match attempt {
+            Ok((founders, peers)) => {
+                identity.record().merge(peers);
+                identity.record().founders = founders;
+                return identity.save();
+            }
+            Err(Obstacle::Final(reason)) => return Err(reason),
+            Err(Obstacle::Temporary(reason)) if started.elapsed() >= limit => {
+                return Err(format!(
+                    "{reason}; after {limit:?}, check that the other members run, and their \
+                     addresses and TLS settings"
+                ));
+            }
+            Err(Obstacle::Temporary(reason)) if reason != logged => {
+                tracing::info!(store = settings.id, reason, "waiting for other members");
+                logged = reason;
+            }
+            Err(Obstacle::Temporary(_)) => {}
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// The tokens of the founders, and the known members.
+type Entry = (Vec<u64>, Vec<pb::Peer>);
+
+pub(super) async fn greet(
+    network: &Network,
+    address: &str,
+    request: pb::GreetRequest,
+) -> Result<pb::Introduction, Status> {
+    let answer = timeout(CONNECT_TIMEOUT, network.client(address)?.greet(request)).await;
+    Ok(answer.map_err(|_| Status::deadline_exceeded("no answer in time"))??.into_inner())
+}
+
+async fn create(settings: &Settings, token: u64, network: &Network) -> Result<Entry, Obstacle> {
+    let (id, own) = (settings.id, settings.id as usize - 1);
+    let others = || (1..).zip(&settings.create).filter(|(member, _)| *member != id);
+    let request =
+        pb::GreetRequest { member: id, address: settings.address.clone(), ..Default::default() };
+    let answers = join_all(others().map(|(_, to)| greet(network, to, request.clone()))).await;
+    let (mut tokens, mut obstacle) = (Vec::new(), None);
+    for ((member, address), answer) in others().zip(answers) {
+        match answer {
+            Ok(other) if other.founders.get(own) == Some(&token) => {
+                return Ok((other.founders, other.peers));
+            }
+            Ok(other) if !other.founders.is_empty() => {
+                return Err(Obstacle::Final(format!(
+                    "the cluster at {address} was created without this data directory: if member \
+                     {id} has lost its data, use `join` with a new id, and remove the old member"
+                )));
+            }
+            Ok(other) if other.member != member || other.create != settings.create => {
+                return Err(Obstacle::Final(format!(
+                    "{address} has id = {} and create = {:?}: it needs id = {member}, and the same \
+                     list as this member",
+                    other.member, other.create
+                )));
+            }
+            Ok(other) => tokens.push(other.token),
+            Err(status) => {
+                obstacle = Some(format!("member {member} at {address}: {}", explain(&status)));
+            }
+        }
+    }
+    if let Some(obstacle) = obstacle {
+        return Err(Obstacle::Temporary(obstacle));
+    }
+    tokens.insert(own, token);
+    let peer =
+        |(member, to): (u32, &String)| pb::Peer { member, address: to.clone(), removed: false };
+    Ok((tokens, others().map(peer).collect()))
+}
+
+async fn join(settings: &Settings, token: u64, network: &Network) -> Result<Entry, Obstacle> {
+    let request = pb::JoinRequest { member: settings.id, token, address: settings.address.clone() };
+    let limit = Duration::from_millis(settings.timeout_ms) + CONNECT_TIMEOUT;
+    let mut obstacles = Vec::new();
+    for address in &settings.join {
+        let call = async { network.client(address)?.join(request.clone()).await };
+        match timeout(limit, call).await.map(|answer| answer.map(tonic::Response::into_inner)) {
+            Ok(Ok(other)) => return Ok((other.founders, other.peers)),
+            Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
+                return Err(Obstacle::Final(status.message().to_owned()));
+            }
+            Ok(Err(status)) => obstacles.push(format!("{address}: {}", explain(&status))),
+            Err(_) => obstacles.push(format!("{address}: no answer in time")),
+        }
+    }
+    Err(Obstacle::Temporary(obstacles.join("; ")))
+}

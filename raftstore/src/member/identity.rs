@@ -1,0 +1,152 @@
+//! Whose a data directory is, and where the other members are.
+//!
+//! ```text
+//! DIR/MEMBER    format u8 = 1, a `Record` as CBOR, then the CRC-32C of all before u32, little endian
+//! ```
+//!
+//! Each directory draws a random *token*. The cluster's id is a hash of the tokens of its first
+//! members, the *founders*. So an emptied directory cannot pass for the one that it replaces.
+
+use super::machine::{decode, encode};
+use super::pb;
+use super::settings::{Settings, check_address};
+use crate::{Bytes, ClusterId, durable};
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+const FORMAT: u8 = 1;
+const FILE: &str = "MEMBER";
+pub(super) const LOG_DIR: &str = "log";
+const REPLACE: &str = "join with an empty directory and a new id, and remove the old member";
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub member: u32,
+    pub token: u64,
+    /// Counts the starts, with the present one.
+    pub starts: u64,
+    /// The tokens of the members 1, 2, 3 and so on. Empty until this member belongs to a cluster.
+    pub founders: Vec<u64>,
+    /// The member may have voted, so it must never begin with an empty log again.
+    pub has_log: bool,
+    /// With this member.
+    pub peers: BTreeMap<u32, Peer>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Peer {
+    /// Empty if it is unknown.
+    pub address: String,
+    pub removed: bool,
+}
+
+impl Record {
+    pub fn cluster(&self) -> Option<ClusterId> {
+        let tokens: Vec<u8> = self.founders.iter().flat_map(|token| token.to_le_bytes()).collect();
+        (!tokens.is_empty()).then(|| ClusterId(xxhash_rust::xxh3::xxh3_128(&tokens)))
+    }
+
+    /// Takes the address that a member has told itself.
+    pub fn set_address(&mut self, member: u32, address: &str) {
+        address.clone_into(&mut self.peers.entry(member).or_default().address);
+    }
+
+    /// Takes what another member knows. Its addresses may be outdated, so they only fill gaps.
+    pub fn merge(&mut self, peers: Vec<pb::Peer>) {
+        for pb::Peer { member, address, removed } in peers {
+            let known = self.peers.entry(member).or_default();
+            known.removed |= removed;
+            if known.address.is_empty() && check_address("address", &address).is_ok() {
+                known.address = address;
+            }
+        }
+    }
+}
+
+pub(super) fn cluster_bytes(cluster: ClusterId) -> Bytes {
+    Bytes::copy_from_slice(&cluster.0.to_be_bytes())
+}
+
+/// A locked data directory.
+pub(super) struct Identity {
+    file: PathBuf,
+    record: Mutex<Record>,
+    /// What the file holds.
+    saved: Mutex<Option<Record>>,
+    _lock: File,
+}
+
+impl Identity {
+    /// Locks the directory, checks that the member may start from it, and counts the start.
+    pub fn open(settings: &Settings) -> Result<Identity, String> {
+        let (dir, id) = (&settings.dir, settings.id);
+        let wrong = |why: String| format!("dir {}: {why}", dir.display());
+        flotilla_base::private::create_dir(dir).map_err(|e| wrong(e.to_string()))?;
+        let lock = durable::lock(dir).map_err(|e| wrong(e.to_string()))?;
+        let lock = lock.ok_or_else(|| wrong("another member uses it: stop that one".to_owned()))?;
+        let file = dir.join(FILE);
+        let found = read(&file).map_err(|why| wrong(format!("{FILE}: {why}")))?;
+        let log_exists = fs::read_dir(dir.join(LOG_DIR)).is_ok_and(|mut all| all.next().is_some());
+        let mut record = match found {
+            Some(record) if record.member == id => record,
+            Some(record) if record.cluster().is_some() => {
+                let owner = record.member;
+                return Err(wrong(format!("it belongs to member {owner}: set id = {owner}")));
+            }
+            _ if log_exists => {
+                return Err(wrong(format!("it has a log, but no file {FILE}: {REPLACE}")));
+            }
+            _ => Record { member: id, token: rand::random(), ..Record::default() },
+        };
+        if record.has_log && !log_exists {
+            return Err(wrong(format!("member {id} has lost its log: {REPLACE}")));
+        }
+        if record.cluster().is_none() && settings.create.is_empty() && settings.join.is_empty() {
+            return Err(wrong(format!(
+                "it is empty: set `create` for a new cluster; if member {id} has lost its data, \
+                 {REPLACE}"
+            )));
+        }
+        record.starts += 1;
+        record.set_address(id, &settings.address);
+        let (record, saved) = (Mutex::new(record), Mutex::default());
+        let identity = Identity { file, record, saved, _lock: lock };
+        identity.save()?;
+        Ok(identity)
+    }
+
+    pub fn record(&self) -> MutexGuard<'_, Record> {
+        self.record.lock()
+    }
+
+    /// Makes the record durable, if it has changed. Blocks on the disk.
+    pub fn save(&self) -> Result<(), String> {
+        let mut saved = self.saved.lock();
+        let record = self.record().clone();
+        if saved.as_ref() != Some(&record) {
+            let mut bytes = [vec![FORMAT], encode(&record)?].concat();
+            bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+            durable::replace(&self.file, "new", &bytes)
+                .map_err(|error| format!("write {}: {error}", self.file.display()))?;
+            *saved = Some(record);
+        }
+        Ok(())
+    }
+}
+
+fn read(file: &Path) -> Result<Option<Record>, String> {
+    let bytes = match fs::read(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(|error| error.to_string())?,
+    };
+    let whole = |(content, crc): &(&[u8], &[u8; 4])| crc32c::crc32c(content).to_le_bytes() == **crc;
+    match bytes.split_last_chunk().filter(whole) {
+        Some(([FORMAT, record @ ..], _)) => decode(record).map(Some),
+        Some(([newer, ..], _)) => Err(format!("it has format {newer}: start the newer version")),
+        _ => Err(format!("it is damaged: {REPLACE}")),
+    }
+}

@@ -1,0 +1,47 @@
+//! Your own state machine, replicated: implement [`Machine`], and start a [`Member`] in each process.
+//!
+//! It needs the Cargo feature `member`. The guide is `docs/guides/state-machine.md`.
+//!
+//! The life of a member:
+//! 1. `run` starts its threads. `identity` locks the data directory, and reads whose it is.
+//! 2. With an empty directory, `first_start` creates the cluster or joins it.
+//! 3. A [`crate::Store`] runs all groups on one log. `replicas` is its state machine.
+//! 4. `requests` repeats each write until it has an answer, and `sessions` applies only the first
+//!    copy. `forward` sends it over `network` to the `service` of the group's leader.
+//! 5. One more Raft group, the `directory`, lists the members and the groups. `upkeep` makes every
+//!    group follow that list, and exchanges addresses.
+
+mod directory;
+mod error;
+mod events;
+mod first_start;
+mod forward;
+mod handle;
+mod identity;
+mod machine;
+mod network;
+mod replicas;
+mod requests;
+mod run;
+mod service;
+mod sessions;
+mod settings;
+mod tls;
+mod upkeep;
+
+/// Generated from `proto/member.proto`.
+#[allow(missing_docs, clippy::all)]
+mod pb {
+    tonic::include_proto!("flotilla.raftstore.member.v1");
+}
+
+pub use error::Error;
+pub use events::Event;
+pub use handle::{Group, GroupStatus, Member};
+pub use machine::Machine;
+pub use settings::Settings;
+
+/// The tests of documentation build the guide's code as a crate of its own.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guides/state-machine.md")]
+struct Guide;

@@ -1,0 +1,244 @@
+//! Carries out the requests of the program, on the member's own runtime. Each request is repeated
+//! until it has an answer, or until its time limit.
+
+use super::directory::{Command, DIRECTORY, Directory, Order, public_id};
+use super::error::Error;
+use super::forward::{Forwarder, Outbox, leader};
+use super::identity::Identity;
+use super::machine::{decode, encode};
+use super::network::Network;
+use super::pb::outcome::Kind as Outcome;
+use super::replicas::{Replica, Replicas};
+use super::sessions::{Header, Window, open_answer};
+use crate::{
+    Answer, Bytes, GroupId, Pending, ReadMode, Reply, Request, StateFiles, Store, StoreId,
+};
+use parking_lot::Mutex;
+use prometheus::IntCounter;
+use rustc_hash::FxHashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// The pause between two attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The parts of a running member.
+pub(super) struct Node {
+    pub id: u32,
+    /// Counts the starts of this member.
+    pub start: u64,
+    /// The number of the cluster's first members.
+    pub founders: u32,
+    pub cluster: Bytes,
+    pub timeout: Duration,
+    pub command_bytes_max: usize,
+    pub store: Store,
+    pub replicas: Arc<StateFiles<Replicas>>,
+    pub identity: Arc<Identity>,
+    pub network: Network,
+    pub writers: Mutex<FxHashMap<GroupId, Arc<(Window, Outbox)>>>,
+    pub forwarded_writes: IntCounter,
+    pub repeated_writes: IntCounter,
+}
+
+/// What the attempts of a request have shown so far.
+#[derive(Default)]
+struct Attempts {
+    may_take_effect: bool,
+    /// Why the last one failed.
+    obstacle: Option<String>,
+}
+
+impl Attempts {
+    async fn pause(&mut self, obstacle: impl Into<String>) {
+        self.obstacle = Some(obstacle.into());
+        sleep(RETRY_PAUSE).await;
+    }
+
+    /// No error may say "not applied" after an attempt that may take effect.
+    fn end<T>(self, result: Option<Result<T, Error>>, limit: Duration) -> Result<T, Error> {
+        let error = match result {
+            Some(Ok(value)) => return Ok(value),
+            Some(Err(error)) => error,
+            None => {
+                let obstacle = self.obstacle.as_deref().unwrap_or("no majority has answered");
+                let reason = format!("not done within {limit:?}: {obstacle}");
+                let kind = if self.may_take_effect { Error::Unknown } else { Error::Unavailable };
+                return Err(kind(reason));
+            }
+        };
+        Err(if self.may_take_effect { Error::Unknown(error.to_string()) } else { error })
+    }
+}
+
+pub(super) fn ask(request: impl FnOnce(Reply)) -> Pending {
+    let (reply, pending) = Reply::pending();
+    request(reply);
+    pending
+}
+
+impl Node {
+    /// Has `payload` applied once, and returns the program's answer.
+    pub async fn write(&self, group: GroupId, payload: &[u8]) -> Result<Bytes, Error> {
+        let mut attempts = Attempts::default();
+        let result = timeout(self.timeout, self.repeat_write(group, payload, &mut attempts)).await;
+        open_answer(&attempts.end(result.ok(), self.timeout)?)
+    }
+
+    async fn repeat_write(
+        &self,
+        group: GroupId,
+        payload: &[u8],
+        attempts: &mut Attempts,
+    ) -> Result<Bytes, Error> {
+        let replica = self.await_replica(group, attempts).await?;
+        let (window, outbox) = &*self.writer(group);
+        let ticket = loop {
+            match window.open() {
+                Some(ticket) => break ticket,
+                None => attempts.pause("too many writes are open").await,
+            }
+        };
+        let (member, start) = (self.id.into(), self.start);
+        let header = Header { member, start, sequence: ticket.sequence, floor: ticket.floor };
+        let command = header.before(payload);
+        let (bytes, most) = (command.len(), self.command_bytes_max);
+        if bytes > most {
+            return Err(Error::Invalid(format!("a command of {bytes} bytes: at most {most}")));
+        }
+        loop {
+            if let Some(end) = replica.end() {
+                return Err(end);
+            }
+            let before = std::mem::replace(&mut attempts.may_take_effect, true);
+            let outcome = if leader(&self.store, group).is_some_and(|leader| leader.0 != member) {
+                self.forwarded_writes.inc();
+                outbox.send(command.clone()).await
+            } else {
+                self.propose(group, command.clone()).await
+            };
+            attempts.may_take_effect = before || matches!(outcome, Outcome::Unknown(_));
+            match outcome {
+                Outcome::Answer(answer) => return Ok(answer),
+                Outcome::Invalid(reason) => return Err(Error::Invalid(reason)),
+                Outcome::Refused(reason) => attempts.pause(reason).await,
+                Outcome::Unknown(reason) => {
+                    attempts.pause(reason).await;
+                    self.repeated_writes.inc();
+                }
+            }
+        }
+    }
+
+    fn writer(&self, group: GroupId) -> Arc<(Window, Outbox)> {
+        let new = || {
+            let forwarder = Forwarder {
+                group,
+                cluster: self.cluster.clone(),
+                timeout: self.timeout,
+                store: self.store.clone(),
+                identity: Arc::clone(&self.identity),
+                network: self.network.clone(),
+            };
+            Arc::new((Window::default(), forwarder.spawn()))
+        };
+        Arc::clone(self.writers.lock().entry(group).or_insert_with(new))
+    }
+
+    /// One attempt at this member's replica.
+    pub async fn propose(&self, group: GroupId, command: Bytes) -> Outcome {
+        // A member with a full disk must be replaceable.
+        let takes_away = group == DIRECTORY;
+        let request = |reply| Request::Propose { group, command, takes_away, reply };
+        match ask(|reply| self.store.submit(vec![request(reply)])).await {
+            Ok(Answer::Applied(answer)) => Outcome::Answer(answer),
+            Ok(other) => Outcome::Unknown(format!("the store answered {other:?}")),
+            Err(crate::Error::Invalid { reason, .. }) => Outcome::Invalid(reason),
+            Err(error) if error.is_unknown() => Outcome::Unknown(error.to_string()),
+            Err(error) => Outcome::Refused(error.to_string()),
+        }
+    }
+
+    /// Returns this member's replica once it has every write that was answered before the call.
+    pub async fn catch_up(&self, group: GroupId) -> Result<Arc<Replica>, Error> {
+        let mut attempts = Attempts::default();
+        let repeat = async {
+            loop {
+                // It is taken first: a replica that replaces it has not passed the barrier.
+                let replica = self.await_replica(group, &mut attempts).await?;
+                if let Some(end) = replica.end() {
+                    return Err(end);
+                }
+                match self.barrier(group).await {
+                    Ok(_) => return Ok(replica),
+                    Err(error) => attempts.pause(error.to_string()).await,
+                }
+            }
+        };
+        let result = timeout(self.timeout, repeat).await;
+        attempts.end(result.ok(), self.timeout)
+    }
+
+    fn barrier(&self, group: GroupId) -> Pending {
+        ask(|reply| self.store.read_barrier(group, ReadMode::Follower, reply))
+    }
+
+    /// A new member, or any member of a new group, gets its replica after a moment.
+    async fn await_replica(
+        &self,
+        group: GroupId,
+        attempts: &mut Attempts,
+    ) -> Result<Arc<Replica>, Error> {
+        while self.store.group(group).is_none() {
+            if let Some(id) = public_id(group)
+                && self.barrier(DIRECTORY).await.is_ok()
+                && !self.directory(|directory| directory.has_group(id))?
+            {
+                return Err(Error::NoGroup(id));
+            }
+            attempts.pause(format!("this member has no replica of group {group} yet")).await;
+        }
+        Ok(self.replicas.machine().get(group))
+    }
+
+    /// Reads this member's copy of the directory, which may lag.
+    pub fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> Result<T, Error> {
+        self.replicas.machine().get(DIRECTORY).read(read)
+    }
+
+    pub async fn order(&self, order: Order) -> Result<(), Error> {
+        let command: Command = (order, self.founders);
+        let answer = self.write(DIRECTORY, &encode(&command).map_err(Error::Invalid)?).await?;
+        decode::<Result<(), String>>(&answer).map_err(Error::AnswerLost)?.map_err(Error::Invalid)
+    }
+
+    pub async fn create_group(&self, group: u32) -> Result<(), Error> {
+        if group == 0 {
+            return Err(Error::Invalid("group 0: the ids of groups begin at 1".to_owned()));
+        }
+        if self.directory(|directory| directory.has_group(group))? {
+            return Ok(());
+        }
+        self.order(Order::CreateGroup { group }).await
+    }
+
+    pub async fn remove_member(&self, member: u32) -> Result<(), Error> {
+        self.order(Order::Remove { member }).await?;
+        let remains = || {
+            let groups = self.store.groups();
+            groups.iter().any(|view| view.record.desc.on_store(StoreId(member.into())).is_some())
+        };
+        let gone = async {
+            while remains() {
+                sleep(RETRY_PAUSE).await;
+            }
+        };
+        timeout(self.timeout, gone).await.map_err(|_| {
+            Error::Unknown(format!(
+                "the removal of member {member} continues: each group needs a running majority \
+                 without it, and waits for a member that is joining"
+            ))
+        })
+    }
+}

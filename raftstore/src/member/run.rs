@@ -1,0 +1,238 @@
+//! The main thread of a member: it starts all parts, does the upkeep, and stops the parts in order.
+
+use super::directory::{DIRECTORY, FIRST_GROUP};
+use super::error::{Error, StopSignal, catch};
+use super::events::{Callback, Events};
+use super::identity::{Identity, LOG_DIR, cluster_bytes};
+use super::machine::NewState;
+use super::network::Network;
+use super::replicas::Replicas;
+use super::requests::Node;
+use super::service::MemberService;
+use super::settings::Settings;
+use super::tls::Tls;
+use super::{first_start, upkeep};
+use crate::log::{self, LogOptions};
+use crate::transport::grpc::{GrpcConfig, GrpcTransport, tune};
+use crate::{DiskGauge, SnapshotDir, StateFiles, Store, StoreBuilder, StoreId, SystemClock};
+use flotilla_base::scope::{self, Hooks, Scope};
+use prometheus::{IntCounter, Registry};
+use std::any::Any;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+use tonic::transport::Server;
+
+/// The first release with members has this feature level, so every member has it.
+const FEATURE_LEVEL: u32 = 6;
+/// How long an orderly stop tries to transfer leaderships.
+const HANDOVER_MAX: Duration = Duration::from_secs(3);
+const NETWORK_THREADS_MAX: usize = 4;
+
+/// What the program's handle needs. It keeps no file open after the member has stopped.
+pub(super) struct Started {
+    pub node: Weak<Node>,
+    pub runtime: Handle,
+    pub metrics: Registry,
+}
+
+pub(super) struct Launch {
+    pub settings: Settings,
+    pub new_state: NewState,
+    pub stop: StopSignal,
+    /// Dropped at the very end if the start fails. The reason is then in `stop`.
+    pub started: Option<oneshot::Sender<Started>>,
+}
+
+/// The parts that need an explicit stop.
+#[derive(Default)]
+struct Parts {
+    transport: Option<Arc<GrpcTransport>>,
+    store: Option<Store>,
+}
+
+impl Hooks for StopSignal {
+    fn enter(&self) -> Box<dyn Any> {
+        Box::new(())
+    }
+
+    fn on_panic(&self, what: String) {
+        self.raise(Error::Failed(format!("panic in {what}")));
+    }
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+impl Launch {
+    /// Returns when all threads of the member have ended.
+    pub fn run(mut self, callback: Callback) {
+        let (events, deliver) = Events::new(callback, self.stop.clone());
+        let thread = std::thread::Builder::new().name("member-events".to_owned()).spawn(deliver);
+        let ran = thread.as_ref().map_err(text).and_then(|_| self.run_parts(&events));
+        if let Err(reason) = ran {
+            self.stop.raise(Error::Start(reason));
+        }
+        events.close();
+        let _ = thread.map(std::thread::JoinHandle::join);
+    }
+
+    fn run_parts(&mut self, events: &Events) -> Result<(), String> {
+        self.settings.validate()?;
+        let identity = Arc::new(Identity::open(&self.settings)?);
+        let scope = Scope::new(self.stop.clone());
+        let own = Arc::clone(&scope);
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(flotilla_base::cores::count().div_ceil(2).min(NETWORK_THREADS_MAX))
+            .thread_name("member-network")
+            .on_thread_start(move || own.member().enter())
+            .on_thread_stop(scope::leave)
+            .enable_all()
+            .build()
+            .map_err(text)?;
+        scope.member().enter();
+        let (stop, mut parts) = (self.stop.clone(), Parts::default());
+        let until_stop = async {
+            tokio::select! {
+                reason = stop.raised() => reason,
+                ended = self.serve(&identity, events, &mut parts) => ended.unwrap_or_else(Error::Start),
+            }
+        };
+        let reason = catch("the member", || runtime.block_on(until_stop));
+        let reason = reason.unwrap_or_else(Error::Failed);
+        stop.raise(reason.clone());
+        match (&reason, &parts.store) {
+            (Error::Closed, Some(store)) => _ = store.evict_leaders(HANDOVER_MAX),
+            (Error::Failed(_), _) => scope.halt(),
+            _ => {}
+        }
+        parts.transport.iter().for_each(|transport| transport.shutdown());
+        events.close();
+        // The store's threads use the runtime, and the directory stays locked until all have ended.
+        parts.store.iter().for_each(Store::shutdown);
+        scope::close();
+        drop((parts, runtime));
+        scope::close_and_wait();
+        scope::leave();
+        Ok(())
+    }
+
+    /// The error is that of the start. The value is why the running member must stop.
+    async fn serve(
+        &mut self,
+        identity: &Arc<Identity>,
+        events: &Events,
+        parts: &mut Parts,
+    ) -> Result<Error, String> {
+        let settings = &self.settings;
+        let tls = settings.tls_dir.as_ref().map(|dir| Tls::open(dir, &settings.tls_name));
+        let network = Network::new(tls.transpose()?);
+        let address = settings.listen.as_ref().unwrap_or(&settings.address);
+        let listener = TcpListener::bind(address).await.map_err(|error| {
+            format!("listen on {address}: {error}; set `listen` to a free port of this machine")
+        })?;
+        let listener = Arc::new(listener);
+        let (create, node) = (settings.create.clone(), Arc::default());
+        let service = MemberService { identity: Arc::clone(identity), create, node };
+        let server = || tune(Server::builder()).add_service(service.server());
+        if identity.record().cluster().is_none() {
+            tokio::select! {
+                entered = first_start::enter_cluster(settings, identity, &network) => entered?,
+                ended = server().serve_with_incoming(network.incoming(Arc::clone(&listener))) => {
+                    return Err(format!("the server has ended: {ended:?}"));
+                }
+            }
+        }
+        let (node, transport) = self.start_node(identity, events, network.clone(), parts).await?;
+        let _ = service.node.set(Arc::clone(&node));
+        let server = server().add_service(transport.service());
+        let server = tokio::spawn(server.serve_with_incoming(network.incoming(listener)));
+        let (runtime, metrics) = (Handle::current(), node.store.metrics());
+        if let Some(started) = self.started.take() {
+            let _ = started.send(Started { node: Arc::downgrade(&node), runtime, metrics });
+        }
+        let disk = DiskGauge::new(vec![self.settings.dir.clone()], None);
+        Ok(tokio::select! {
+            reason = upkeep::run(&node, &transport, disk) => reason,
+            ended = server => Error::Failed(format!("the server has ended: {ended:?}")),
+        })
+    }
+
+    async fn start_node(
+        &self,
+        identity: &Arc<Identity>,
+        events: &Events,
+        network: Network,
+        parts: &mut Parts,
+    ) -> Result<(Arc<Node>, Arc<GrpcTransport>), String> {
+        let (Settings { dir, id, raft, .. }, record) = (&self.settings, identity.record().clone());
+        let cluster = record.cluster().ok_or("the other member has named no cluster")?;
+        let (own, founders) = (StoreId((*id).into()), record.founders.len() as u32);
+        let election_timeout_ms = raft.tick_interval_ms * raft.election_ticks as u64;
+        let config = GrpcConfig { election_timeout_ms, ..GrpcConfig::default() };
+        let transport =
+            GrpcTransport::new(config, cluster, own, Handle::current()).map_err(text)?;
+        parts.transport = Some(Arc::clone(&transport));
+        transport.set_connector(network.dialer());
+        transport.set_start(record.starts);
+        transport.features().raise(FEATURE_LEVEL);
+
+        let replicas = Replicas::new(self.new_state, events.clone());
+        let replicas = StateFiles::open(&dir.join("state"), replicas).map_err(text)?;
+        let stop = self.stop.clone();
+        let builder = StoreBuilder {
+            config: raft.clone(),
+            store: own,
+            clock: Arc::new(SystemClock),
+            transport: transport.clone(),
+            log: log::open(&dir.join(LOG_DIR), None, LogOptions::default()).map_err(text)?.0,
+            snapshots: SnapshotDir::open(&dir.join("snapshots")).map_err(text)?,
+            state_machine: replicas.clone(),
+            on_fatal: Arc::new(move |fatal| {
+                scope::current().inspect(|scope| scope.halt());
+                stop.raise(Error::Failed(fatal.to_string()));
+            }),
+            seed: rand::random(),
+        };
+        let store = parts.store.insert(builder.start().map_err(text)?).clone();
+        if !record.has_log && *id <= founders {
+            for group in [DIRECTORY, FIRST_GROUP] {
+                upkeep::create_replica(&store, group, 1..=founders, *id).await.map_err(text)?;
+            }
+        }
+        // This is durable before the first message of Raft arrives.
+        identity.record().has_log = true;
+        identity.save()?;
+        transport.set_inbound(Arc::new(store.clone()));
+
+        let counter = |name: &str, help: &str| {
+            let counter = IntCounter::new(name, help).map_err(text)?;
+            store.metrics().register(Box::new(counter.clone())).map(|()| counter).map_err(text)
+        };
+        let node = Node {
+            id: *id,
+            start: record.starts,
+            founders,
+            cluster: cluster_bytes(cluster),
+            timeout: Duration::from_millis(self.settings.timeout_ms),
+            command_bytes_max: raft.command_bytes_max,
+            forwarded_writes: counter(
+                "flotilla_member_forwarded_writes_total",
+                "Attempts of writes that went to a leader on another member",
+            )?,
+            repeated_writes: counter(
+                "flotilla_member_repeated_writes_total",
+                "Writes that were sent again after an attempt with an unknown outcome",
+            )?,
+            store,
+            replicas,
+            identity: Arc::clone(identity),
+            network,
+            writers: Default::default(),
+        };
+        Ok((Arc::new(node), transport))
+    }
+}

@@ -1,0 +1,165 @@
+//! The periodic work of a member, on its main thread, which may wait for the disk.
+//!
+//! Each member creates its replicas of new groups. Each leader adds and removes replicas until its
+//! group has the directory's members. Copies of the directory may lag, so a replica is removed only
+//! if its member is listed as removed.
+
+use super::directory::Directory;
+use super::error::Error;
+use super::first_start::greet;
+use super::pb;
+use super::requests::{Node, ask};
+use crate::transport::grpc::GrpcTransport;
+use crate::{
+    Change, ChangeRequest, DiskGauge, GroupDesc, GroupId, GroupRecord, OperationId, Pending,
+    ReplicaDesc, ReplicaId, ReplicaRole, Store, StoreId,
+};
+use futures::future::join_all;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+const ROUND_PAUSE: Duration = Duration::from_millis(100);
+const SLOW_ROUND_PAUSE: Duration = Duration::from_secs(1);
+/// A later round repeats a request that takes longer.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs until the member must stop, and returns why.
+pub(super) async fn run(node: &Node, transport: &GrpcTransport, mut disk: DiskGauge) -> Error {
+    let rounds = async {
+        loop {
+            if let Err(reason) = round(node, transport).await {
+                return reason;
+            }
+            sleep(ROUND_PAUSE).await;
+        }
+    };
+    let greetings = async {
+        loop {
+            greet_all(node).await;
+            sleep(SLOW_ROUND_PAUSE).await;
+        }
+    };
+    let files = async {
+        loop {
+            disk.measure().into_iter().for_each(|shortage| node.store.set_disk(shortage));
+            node.network.tls().into_iter().for_each(|tls| tls.reload());
+            sleep(SLOW_ROUND_PAUSE).await;
+        }
+    };
+    tokio::select! {
+        reason = rounds => reason,
+        never = greetings => never,
+        never = files => never,
+    }
+}
+
+/// Creates the replica of `member` in a group that begins with `voters`.
+pub(super) fn create_replica(
+    store: &Store,
+    group: GroupId,
+    voters: impl IntoIterator<Item = u32>,
+    member: u32,
+) -> Pending {
+    let desc = GroupDesc::of_voters(group, voters.into_iter().map(|id| StoreId(id.into())));
+    ask(|reply| store.create_group(GroupRecord::new(desc, ReplicaId(member.into())), reply))
+}
+
+async fn round(node: &Node, transport: &GrpcTransport) -> Result<(), Error> {
+    let store = &node.store;
+    let read = |directory: &Directory| {
+        let mut creations = Vec::new();
+        for (group, voters) in &directory.groups {
+            let group = GroupId((*group).into());
+            let is_new = store.group(group).is_none() && store.removed(group).is_none();
+            if is_new && voters.contains(&node.id) {
+                creations.push((group, voters.clone()));
+            }
+        }
+        (directory.members(node.founders), directory.removed.clone(), creations)
+    };
+    let (members, removed, creations) = match node.directory(read) {
+        Err(Error::ReplicaStopped(reason)) => return Err(Error::Failed(reason)),
+        other => other.unwrap_or_default(),
+    };
+    let peers = {
+        let mut record = node.identity.record();
+        removed.into_iter().for_each(|id| record.peers.entry(id).or_default().removed = true);
+        record.peers.clone()
+    };
+    node.identity.save().map_err(Error::Failed)?;
+    for (id, peer) in peers.iter().filter(|(_, peer)| !peer.address.is_empty()) {
+        transport.set_address(StoreId((*id).into()), &peer.address);
+    }
+    // Other members also report removals: this member's directory may be gone already.
+    let removed = peers.iter().filter(|(_, peer)| peer.removed).map(|(id, _)| id);
+    let stores = |id: &u32| StoreId((*id).into());
+    let removed: BTreeSet<StoreId> = removed.map(stores).collect();
+    let members = &members.iter().map(stores).collect::<BTreeSet<_>>() - &removed;
+    let groups = store.groups();
+    if groups.is_empty() && removed.contains(&stores(&node.id)) {
+        return Err(Error::Removed);
+    }
+    let created =
+        creations.into_iter().map(|(id, voters)| create_replica(store, id, voters, node.id));
+    let _ = timeout(REQUEST_TIMEOUT, join_all(created)).await;
+    let led = groups.iter().filter(|view| view.leading).map(|view| &view.record.desc);
+    let changed = led.map(|desc| change(store, desc.group, next_changes(desc, &members, &removed)));
+    let _ = timeout(REQUEST_TIMEOUT, join_all(changed)).await;
+    Ok(())
+}
+
+/// Requests the first of `choices` that the group accepts.
+async fn change(store: &Store, group: GroupId, choices: Vec<Vec<Change>>) {
+    for changes in choices {
+        let operation = OperationId(rand::random::<u64>().into());
+        let request = ChangeRequest { operation, changes, force: false };
+        match ask(|reply| store.change_members(group, request, reply)).await {
+            Ok(_) => return,
+            Err(error) => tracing::debug!(group = group.0, %error, "members not changed"),
+        }
+    }
+}
+
+/// The requests that bring a group closer to `members`, the preferred one first.
+fn next_changes(
+    desc: &GroupDesc,
+    members: &BTreeSet<StoreId>,
+    removed: &BTreeSet<StoreId>,
+) -> Vec<Vec<Change>> {
+    let mut leaving = desc.replicas.iter().filter(|r| removed.contains(&r.store));
+    if let Some(pending) = &desc.membership.pending {
+        // A removed member may never catch up, and the group would wait for it for ever.
+        let stuck = leaving.find(|r| r.role == ReplicaRole::Joining);
+        let cancel =
+            |r: &ReplicaDesc| vec![Change::Cancel(pending.operation), Change::Remove(r.replica)];
+        return stuck.map(cancel).into_iter().collect();
+    }
+    let replica = ReplicaId(desc.replica_max().0 + 1);
+    let arriving = members.iter().filter_map(|store| match desc.on_store(*store) {
+        None => Some(Change::AddVoter { replica, store: *store }),
+        Some(own) => (own.role == ReplicaRole::Learner).then_some(Change::Promote(own.replica)),
+    });
+    leaving.map(|r| Change::Remove(r.replica)).chain(arriving).map(|change| vec![change]).collect()
+}
+
+/// Addresses are not in the log: a member that lags must answer a leader that joined later.
+async fn greet_all(node: &Node) {
+    let record = node.identity.record().clone();
+    let address = record.peers.get(&node.id).map(|own| own.address.clone()).unwrap_or_default();
+    let request = pb::GreetRequest { cluster: node.cluster.clone(), member: node.id, address };
+    let groups = node.store.groups();
+    let has_replica =
+        |id: u32| groups.iter().any(|view| view.record.desc.on_store(StoreId(id.into())).is_some());
+    let mut others = record.peers;
+    others.retain(|id, peer| *id != node.id && (!peer.removed || has_replica(*id)));
+    node.network.retain(|address| others.values().any(|peer| peer.address == address));
+    let greetings = others.values().map(|peer| async {
+        if let Ok(other) = greet(&node.network, &peer.address, request.clone()).await
+            && other.founders == record.founders
+        {
+            node.identity.record().merge(other.peers);
+        }
+    });
+    join_all(greetings).await;
+}

@@ -1,0 +1,8 @@
+//! Members of one process on loopback, used as a program uses them. A test that names a report
+//! checks that a bug of another system is absent.
+
+mod cluster;
+mod failures;
+mod replacement;
+mod requests;
+mod starts;

@@ -1,0 +1,102 @@
+//! Members that lose their data, join, move and are removed.
+
+use crate::cluster::{Cluster, WAIT_MAX, assert_refused};
+use flotilla_harness::process::free_address;
+use flotilla_raftstore::member::Error;
+use std::fs::remove_dir_all;
+use tokio::time::timeout;
+
+/// openraft issue 1535 and pull request 2002, dragonboat issue 256, braft issue 292.
+#[tokio::test]
+async fn a_member_that_lost_its_disk_returns_only_under_a_new_id() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.members[&1].create_group(2).await.unwrap();
+    assert_eq!((cluster.add_at(3, 1, 5).await, cluster.add_at(3, 2, 7).await), (5, 7));
+    cluster.stop_one(3).await;
+    let mut lost = cluster.settings.remove(&3).unwrap();
+    remove_dir_all(lost.dir.join("log")).unwrap();
+    assert_refused(&lost, "member 3 has lost its log").await;
+    remove_dir_all(&lost.dir).unwrap();
+    assert_refused(&lost, "was created without this data directory").await;
+    lost.create.clear();
+    assert_refused(&lost, "it is empty").await;
+    lost.join = vec![cluster.settings[&1].address.clone()];
+    assert_refused(
+        &lost,
+        "id = 3 was used by another data directory: join with a new id, such as 4",
+    )
+    .await;
+
+    // The same machine: its address and its directory. Nobody writes meanwhile.
+    lost.id = 4;
+    cluster.settings.insert(4, lost.clone());
+    cluster.start_one(4).await;
+    cluster.members[&4].remove_member(3).await.unwrap();
+    for group in [1, 2] {
+        cluster.await_voters(4, group, &[1, 2, 4]).await;
+    }
+    (lost.dir, lost.address, lost.listen) =
+        (cluster.dir.path().join("other"), free_address(), None);
+    assert_refused(&lost, "id = 4 was used by another data directory").await;
+    cluster.stop_one(1).await;
+    assert_eq!((cluster.add_at(4, 1, 1).await, cluster.add_at(4, 2, 1).await), (6, 8));
+    cluster.stop_all().await;
+}
+
+/// rqlite issue 695, and canonical/raft issue 298: nobody is bound to a first address.
+#[tokio::test]
+async fn a_cluster_moves_to_other_members_and_addresses() {
+    let mut cluster = Cluster::start(1).await;
+    assert_eq!(cluster.add_at(1, 1, 5).await, 5);
+    for id in [2, 3] {
+        cluster.add(id);
+        cluster.start_one(id).await;
+    }
+    cluster.await_voters(1, 1, &[1, 2, 3]).await;
+    let first = cluster.members.remove(&1).unwrap();
+    first.remove_member(1).await.unwrap();
+    assert_eq!(timeout(WAIT_MAX, first.stopping()).await, Ok(Error::Removed));
+    first.stop().await.unwrap();
+
+    cluster.stop_one(3).await;
+    cluster.add(3).join.clear();
+    cluster.start_one(3).await;
+    assert_eq!(cluster.add_at(3, 1, 1).await, 6);
+    cluster.members[&2].create_group(2).await.unwrap();
+    cluster.await_voters(3, 2, &[2, 3]).await;
+    cluster.stop_all().await;
+}
+
+/// Typesense issue 3014: a member that never catches up must not hold the group for ever.
+#[tokio::test]
+async fn a_member_that_nobody_reaches_stays_a_learner_and_can_be_removed() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.add(2).address = free_address();
+    cluster.start_one(2).await;
+    let group = cluster.members[&1].group(1);
+    let learns = async || group.status().is_some_and(|s| s.voters == [1] && s.learners == [2]);
+    flotilla_harness::wait::until_async(WAIT_MAX, learns).await.unwrap();
+    assert_eq!(cluster.add_at(1, 1, 1).await, 1);
+    cluster.members[&1].remove_member(2).await.unwrap();
+    cluster.await_voters(1, 1, &[1]).await;
+    assert_eq!(timeout(WAIT_MAX, cluster.members[&2].stopping()).await, Ok(Error::Removed));
+    cluster.stop_all().await;
+}
+
+/// dragonboat issue 369: a state that lacks applied commands must not be served.
+#[tokio::test]
+async fn a_member_that_lost_its_saved_state_gets_it_again() {
+    let mut cluster = Cluster::plan(3);
+    cluster.settings.values_mut().for_each(|settings| settings.raft.truncate_entries_min = 1);
+    cluster.start_all().await;
+    for sum in 1..=20 {
+        assert_eq!(cluster.add_at(3, 1, 1).await, sum);
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    cluster.stop_one(3).await;
+    remove_dir_all(cluster.settings[&3].dir.join("state")).unwrap();
+    cluster.start_one(3).await;
+    assert_eq!(cluster.sum_at(3, 1).await, 20);
+    assert_eq!(cluster.add_at(3, 1, 1).await, 21);
+    cluster.stop_all().await;
+}

@@ -1,0 +1,93 @@
+//! Wrong settings, TLS, and what a stop leaves behind.
+
+use crate::cluster::{Cluster, Sum, WAIT_MAX, assert_refused};
+use flotilla_client::authority::Authority;
+use flotilla_harness::process::{free_address, write_file};
+use flotilla_harness::wait;
+use flotilla_raftstore::durable;
+use flotilla_raftstore::member::{Member, Settings};
+
+#[tokio::test]
+async fn wrong_settings_are_explained() {
+    let mut cluster = Cluster::plan(2);
+    type Edit = fn(&mut Settings);
+    let cases: [(Edit, &str); 11] = [
+        (|s| s.id = 0, "id = 0: must be at least 1"),
+        (|s| s.id = 3, "id = 3: create has the members 1 to 2"),
+        (|s| s.dir.clear(), "dir is empty"),
+        (|s| s.address = "here".into(), "address = 'here': must be HOST:PORT"),
+        (|s| s.join = s.create.clone(), "create and join are both set"),
+        (|s| s.create[1] = s.create[0].clone(), "twice"),
+        (|s| s.create.clear(), "it is empty: set `create`"),
+        (|s| s.timeout_ms = 0, "timeout_ms = 0"),
+        (|s| s.raft.shards = 0, "raft.shards = 0"),
+        (|s| s.tls_dir = Some(s.dir.clone()), "ca.pem: No such file"),
+        (|s| s.first_start_timeout_ms = 1, "member 2 at localhost:"),
+    ];
+    for (edit, expected) in cases {
+        let mut settings = cluster.settings[&1].clone();
+        edit(&mut settings);
+        assert_refused(&settings, expected).await;
+    }
+    let file = write_file(cluster.dir.path(), "member.toml", "adress = 'a:1'");
+    let error = Settings::read(file).unwrap_err().to_string();
+    assert!(error.contains("member.toml") && error.contains("unknown field `adress`"), "{error}");
+
+    cluster.start_all().await;
+    let mut settings = cluster.settings[&1].clone();
+    assert_refused(&settings, "another member uses it").await;
+    cluster.stop_all().await;
+    settings.id = 2;
+    assert_refused(&settings, "it belongs to member 1").await;
+    std::fs::write(settings.dir.join("MEMBER"), "something else").unwrap();
+    assert_refused(&settings, "MEMBER: it is damaged").await;
+}
+
+#[tokio::test]
+async fn a_start_that_is_given_up_frees_its_directory_and_its_port() {
+    let mut cluster = Cluster::plan(2);
+    let start = Member::<Sum>::start(cluster.settings[&1].clone());
+    assert!(tokio::time::timeout(std::time::Duration::from_millis(300), start).await.is_err());
+    let is_free =
+        async || durable::lock(&cluster.settings[&1].dir).is_ok_and(|lock| lock.is_some());
+    wait::until_async(WAIT_MAX, is_free).await.unwrap();
+    cluster.start_all().await;
+    assert_eq!(cluster.add_at(1, 1, 1).await, 1);
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn with_tls_only_members_of_a_trusted_ca_join() {
+    let mut cluster = Cluster::plan(2);
+    let [own, foreign] =
+        ["own", "foreign"].map(|name| Authority::create(&cluster.dir.path().join(name)).unwrap());
+    let files = own.add_node("member", &["localhost"]).unwrap();
+    cluster.settings.values_mut().for_each(|settings| settings.tls_dir = Some(files.clone()));
+    cluster.start_all().await;
+    assert_eq!((cluster.add_at(1, 1, 1).await, cluster.add_at(2, 1, 1).await), (1, 2));
+
+    // Both trust the cluster's CA, so it is the cluster that refuses them.
+    let stranger = foreign.add_node("member", &["localhost"]).unwrap();
+    std::fs::copy(own.bundle(), stranger.join("ca.pem")).unwrap();
+    let other_name = own.with_node_name("other.example").add_node("other", &["localhost"]).unwrap();
+    let mut settings = cluster.add(3).clone();
+    settings.first_start_timeout_ms = 1;
+    for tls_dir in [None, Some(stranger.clone())] {
+        settings.tls_dir = tls_dir;
+        assert_refused(&settings, "TLS settings").await;
+    }
+    settings.tls_dir = Some(other_name);
+    assert_refused(&settings, "cert.pem: the certificate lacks the name").await;
+    settings.tls_name = "localhost".to_owned();
+    assert_refused(&settings, "TLS settings").await;
+
+    // The running members learn to trust the other CA. No attempt above has used up the id.
+    let both = [own.bundle(), foreign.bundle()].map(|file| std::fs::read(file).unwrap()).concat();
+    std::fs::write(files.join("ca.pem"), both).unwrap();
+    let joiner = cluster.add(3);
+    (joiner.tls_dir, joiner.address, joiner.listen) = (Some(stranger), free_address(), None);
+    joiner.dir.set_extension("new");
+    cluster.start_one(3).await;
+    assert_eq!(cluster.sum_at(3, 1).await, 2);
+    cluster.stop_all().await;
+}

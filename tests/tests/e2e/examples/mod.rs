@@ -1,0 +1,10 @@
+//! The library's examples as processes. `make examples` shows their output.
+
+mod commit_log;
+mod counter;
+mod counter_faults;
+
+use std::time::Duration;
+
+/// Limit for what takes a few election timeouts on an idle machine.
+const WAIT_MAX: Duration = Duration::from_secs(90);
