@@ -4,41 +4,25 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from itertools import islice
 from pathlib import Path
 
 import pytest
-from cluster import _PORTS, PATIENCE, program
+from cluster import PATIENCE, program
+
+from flotilla.testing import TestCluster
 
 PACKAGE = Path(__file__).parent.parent
 README_EXAMPLES = re.findall(
     r"^```python\n(.*?)^```", (PACKAGE / "README.md").read_text(), re.DOTALL | re.MULTILINE
 )
 DOCUMENTED_PORT = 7100
-# Placement listens on the base port, and the stores from the base port + 10 on.
-PORT_COUNT = 13
-
-
-def base_port() -> int:
-    """The first of some consecutive ports. Reserved ports have gaps between their blocks."""
-    while True:
-        ports = list(islice(_PORTS, PORT_COUNT))
-        if ports == list(range(ports[0], ports[0] + PORT_COUNT)):
-            return ports[0]
 
 
 @pytest.fixture(scope="module")
 def playground() -> Iterator[int]:
     """The base port of a playground with default settings."""
-    port = base_port()
-    command = [program("kvserver"), "playground", f"--base-port={port}"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stdout
-            assert any(line.startswith("ready ") for line in process.stdout)
-            yield port
-        finally:
-            process.terminate()
+    with TestCluster.start("--stores=3", program=program("kvserver")) as cluster:
+        yield int(cluster.address.rpartition(":")[2])
 
 
 def python(*arguments: str) -> list[str]:

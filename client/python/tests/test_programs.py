@@ -5,12 +5,12 @@ import os
 import re
 import shlex
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from cluster import FEATURE_LEVEL, PATIENCE, Cluster, program, until
+
+from flotilla.testing import TestCluster
 
 ROOT = Path(__file__).parents[3]
 # A playground with one store uses its base port, and the port 10 above it.
@@ -46,16 +46,8 @@ def playground_flags(directory: Path, port: int) -> list[str]:
     return ["playground", f"--dir={directory}", f"--base-port={port}", "--stores=1", "--regions=1"]
 
 
-@contextmanager
-def playground(kvserver: str, directory: Path, port: int) -> Iterator[None]:
-    command = [kvserver, *playground_flags(directory, port)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            assert any(line.startswith("ready ") for line in process.stdout or ())
-            yield
-        finally:
-            process.terminate()
-            process.communicate(timeout=PATIENCE)
+def playground(kvserver: str, directory: Path, port: int) -> TestCluster:
+    return TestCluster.start(*playground_flags(directory, port)[1:], program=kvserver)
 
 
 def peer(directory: Path, port: int, settings: str) -> list[str]:

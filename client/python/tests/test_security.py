@@ -15,11 +15,9 @@ from test_fork import in_child
 from flotilla import Client, DeniedError, InvalidError, UnavailableError, _batch, aio, op, prefix
 from flotilla.mq import MqClient
 from flotilla.proto.kv_pb2 import Request
+from flotilla.testing import TestCluster
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
-
-# A playground with one store uses its base port and that port + 10.
-PORTS = 11
 
 
 def run_kv(*arguments: object) -> str:
@@ -54,22 +52,10 @@ class Playground:
 
 
 @pytest.fixture(scope="module")
-def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
-    directory = tmp_path_factory.mktemp("secure")
-    reserve = Cluster(directory, stores=0).reserve
-    ports: list[int] = []
-    while len(ports) < PORTS or ports[-1] - ports[-PORTS] != PORTS - 1:
-        ports.append(int(reserve().rpartition(":")[2]))
-    command = [program("kvserver"), "playground", "--secure", "--stores=1", "--regions=1"]
-    command += [f"--base-port={ports[-PORTS]}", f"--dir={directory / 'data'}"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stdout
-            ready = next(line for line in process.stdout if line.startswith("ready "))
-            address, root = ready.strip().removeprefix("ready placement=").split(" tls-dir=")
-            yield Playground(address, Path(root))
-        finally:
-            process.terminate()
+def secure() -> Iterator[Playground]:
+    with TestCluster.start("--secure", "--regions=1", program=program("kvserver")) as cluster:
+        assert cluster.tls_dir
+        yield Playground(cluster.address, cluster.tls_dir)
 
 
 def test_a_token_has_only_its_grants(secure: Playground) -> None:
