@@ -1,0 +1,15 @@
+//! Tests of [`flotilla_kvserver::Node`] and [`flotilla_kvserver::TestCluster`], through their public API.
+//!
+//! `support` and `trap` are tools. Each other module has one subject.
+
+mod failures;
+mod host;
+mod leaks;
+mod metrics;
+mod programs;
+mod reports;
+mod security;
+mod serving;
+mod support;
+mod test_cluster;
+mod trap;
