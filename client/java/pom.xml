@@ -10,6 +10,7 @@
     <module>client</module>
     <module>rocketmq-auth</module>
     <module>rheakv</module>
+    <module>junit</module>
     <module>tests</module>
     <module>bench</module>
   </modules>

@@ -19,6 +19,11 @@
       <version>${project.version}</version>
     </dependency>
     <dependency>
+      <groupId>flotilla</groupId>
+      <artifactId>flotilla-junit</artifactId>
+      <version>${project.version}</version>
+    </dependency>
+    <dependency>
       <groupId>com.alipay.sofa</groupId>
       <artifactId>jraft-rheakv-core</artifactId>
       <version>${rheakv.version}</version>

@@ -12,6 +12,7 @@ import flotilla.client.DeniedException;
 import flotilla.client.InvalidException;
 import flotilla.client.UnavailableException;
 import flotilla.client.internal.Limits;
+import flotilla.junit.TestCluster;
 import java.io.DataInputStream;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -31,20 +32,19 @@ import org.junit.jupiter.api.Test;
 /** The finished jar on a secure cluster, also beside the libraries of RocketMQ and Pulsar. */
 class JarTest {
     private static Processes processes;
+    private static TestCluster cluster;
     private static Path root;
 
     @BeforeAll
     static void start() throws Exception {
         processes = new Processes();
-        processes.start("playground", Arrays.asList(Processes.program("kvserver"), "playground", "--secure", "--stores=1",
-            "--regions=1", "--dir=data", "--base-port=" + processes.port(0)));
-        Processes.until(() -> processes.read("playground.out").contains(" tls-dir="));
-        root = processes.directory.resolve(processes.read("playground.out").split(" tls-dir=")[1].split("\n")[0]);
+        cluster = TestCluster.start("--secure", "--regions=1");
+        root = cluster.tlsDir().get();
     }
 
     @AfterAll
     static void stop() throws Exception {
-        processes.stop("playground");
+        cluster.close();
         processes.close();
     }
 
@@ -54,14 +54,14 @@ class JarTest {
 
     private static String auth(String arguments) throws Exception {
         List<String> command = new ArrayList<>(
-            Arrays.asList(Processes.program("kv"), "--placement", processes.address(0), "--timeout=60s", "--tls-dir="
+            Arrays.asList(Processes.program("kv"), "--placement", cluster.address(), "--timeout=60s", "--tls-dir="
                 + root, "auth"));
         command.addAll(Arrays.asList(arguments.split(" ")));
         return processes.run(Processes.PATIENCE, command);
     }
 
     private static ClientBuilder builder() {
-        return Client.builder(processes.address(0)).timeout(Processes.PATIENCE);
+        return Client.builder(cluster.address()).timeout(Processes.PATIENCE);
     }
 
     @Test
@@ -101,7 +101,7 @@ class JarTest {
             for (String path : Arrays.asList(jar + ":" + libraries, libraries + ":" + jar)) {
                 String output =
                     processes.run(Processes.PATIENCE, Arrays.asList(java, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC",
-                    "-cp", path, Hello.class.getName(), processes.address(0), root.toString()));
+                    "-cp", path, Hello.class.getName(), cluster.address(), root.toString()));
                 assertTrue(Arrays.asList(output.split("\n")).contains("hello"), output);
             }
         }

@@ -27,7 +27,7 @@ import java.util.stream.Stream;
 public final class Processes implements Closeable {
     /** Only a test that fails waits so long. */
     public static final Duration PATIENCE = Duration.ofSeconds(120);
-    /** The same blocks as in tests/harness/src/ports.rs. A process owns a block while it listens on its first port. */
+    /** The same blocks as in raftstore/base/src/ports.rs. A process owns a block while it listens on its first port. */
     private static final int FIRST_PORT = 10_000;
     private static final int BLOCKS = 220;
     private static final int BLOCK_PORTS = 100;

@@ -1,0 +1,2 @@
+/** A cluster for your tests. Begin with {@link flotilla.junit.FlotillaExtension}. */
+package flotilla.junit;
