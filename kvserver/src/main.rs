@@ -116,8 +116,8 @@ Exit codes:
     /// Run a whole cluster on this machine, with placement and the stores as child processes.
     ///
     /// It prints a table of the processes, and then `ready placement=HOST:PORT` when every region
-    /// has a leader. Ctrl-C or SIGTERM stops all processes cleanly. With --dir, the next start
-    /// continues the same cluster.
+    /// has a leader. Ctrl-C or SIGTERM stops all processes. With --dir, they stop cleanly, and the
+    /// next start continues the same cluster.
     ///
     /// Unless you give a key file, the secrets of MQ users are encrypted with the key in
     /// DIR/secrets.key. The playground creates that file once and never replaces it. Keep a copy
