@@ -20,6 +20,7 @@ mod damage;
 mod disk;
 mod doctor;
 mod documents;
+mod embedded;
 mod examples;
 mod failover;
 mod failover_reports;
