@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// A whole store inside this program, on threads of its own.
 ///
@@ -36,9 +36,9 @@ struct Running {
 }
 
 impl NodeBuilder {
-    /// Starts the node, and waits until it serves and its client has the routes. That needs a majority of
-    /// the peers. In a new cluster, it needs all of them. Call it within a Tokio runtime, on which the
-    /// client then runs.
+    /// Starts the node, and waits until it serves and its client has the routes. A new cluster needs all
+    /// peers for that. A node that has replicas also starts alone, and its requests then wait for a
+    /// majority. Call it within a Tokio runtime, on which the client then runs.
     ///
     /// # Errors
     /// After an error, the node has ended, and its ports and its directory are free.

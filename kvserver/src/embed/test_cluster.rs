@@ -2,7 +2,7 @@
 
 use super::builder::NodeBuilder;
 use super::error::Error;
-use super::node::Node;
+use super::node::{Node, RETRY_PAUSE};
 use crate::process::descriptors;
 use flotilla_base::ports::Block;
 use flotilla_client::hosted::Partition;
@@ -11,7 +11,9 @@ use flotilla_placement::config::MEMBERS_MAX;
 use futures::future::try_join_all;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
 
 /// Real nodes inside the test's process, on free ports of 127.0.0.1 and in a temporary directory.
 /// Dropping it ends them, and removes their data.
@@ -63,6 +65,7 @@ impl TestCluster {
         let mut slots: Vec<Slot> = addresses.iter().enumerate().map(slot).collect();
         try_join_all(slots.iter_mut().map(Slot::start)).await?;
         let client = slots[0].node.as_ref().expect("it has started").client().clone();
+        until_all_vote(&client, count, slots[0].builder.start_timeout).await?;
         Ok(TestCluster { client, slots, _dir: dir, _ports: ports })
     }
 
@@ -100,7 +103,7 @@ impl TestCluster {
     pub async fn restart(&mut self, number: usize) -> Result<(), Error> {
         let down = |(other, slot): &(usize, &Slot)| *other != number && slot.node.is_none();
         if 2 * self.slots.iter().enumerate().filter(down).count() >= self.slots.len() {
-            let why = format!("node {number} would wait for a majority: call start_stopped");
+            let why = format!("node {number} would have no majority: call start_stopped");
             return Err(Error::Invalid(why));
         }
         self.stop(number).await?;
@@ -136,6 +139,22 @@ impl fmt::Debug for TestCluster {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("TestCluster").field("nodes", &self.slots).finish_non_exhaustive()
     }
+}
+
+/// Stores can serve while the first node is still the only voter of placement. Its crash would then
+/// stop placement.
+async fn until_all_vote(client: &Client, count: usize, limit: Duration) -> Result<(), Error> {
+    let all_vote = async {
+        loop {
+            let members = client.admin().placement_members().await.unwrap_or_default();
+            if members.iter().filter(|member| member.role == "voter").count() >= count {
+                return;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    };
+    let state = "waiting until all placement members vote".to_owned();
+    timeout(limit, all_vote).await.map_err(|_| Error::StartTimeout { limit, state })
 }
 
 impl Slot {

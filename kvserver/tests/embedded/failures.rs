@@ -48,21 +48,23 @@ async fn survive(
     error
 }
 
-/// A split makes a node log `message` on `thread`, where the logger panics.
-async fn panic_at(message: &'static str, thread: &str, config: &str) {
+/// The logger panics when a node logs `message` on `thread`, which `cause` brings about.
+async fn panic_at(
+    message: &'static str,
+    thread: &'static str,
+    cause: impl AsyncFnOnce(&Peers, &mut Vec<Node>),
+) {
     if !is_alone() {
         return;
     }
     trap::install();
     let peers = Peers::new(3);
-    let starts = (0..3).map(|number| peers.builder(number).config(config).start());
-    let nodes = try_join_all(starts).await.unwrap();
+    let mut nodes = peers.start_all().await;
     write(nodes[0].client(), "before").await;
-    let caught = trap::arm(message, Action::Panic);
-    split(nodes[0].client());
+    let caught = trap::arm(message, thread, Action::Panic);
+    cause(&peers, &mut nodes).await;
     let caught = caught.await;
-    assert_eq!(caught.thread, thread);
-    let victim = peers.addresses.iter().position(|address| *address == caught.address).unwrap();
+    let victim = peers.addresses.iter().position(|address| *address == caught).unwrap();
     let error = survive(&peers, nodes, victim, || {}).await;
     let named = format!("thread {thread}: {}", trap::PANIC);
     assert!(matches!(&error, Error::Panic(what) if *what == named), "{error:?}");
@@ -70,17 +72,21 @@ async fn panic_at(message: &'static str, thread: &str, config: &str) {
 
 #[tokio::test]
 async fn a_panic_in_a_thread_ends_only_its_node() {
-    panic_at("region reshaped", "apply", "").await;
+    panic_at("region reshaped", "apply", async |_, nodes| split(nodes[0].client())).await;
 }
 
 #[tokio::test]
 async fn a_panic_in_a_task_of_the_store_ends_only_its_node() {
-    panic_at("split", "net", "[server]\nworker_threads = 2").await;
+    let restart = async |peers: &Peers, nodes: &mut Vec<Node>| {
+        drop(nodes.pop());
+        nodes.push(peers.start(2).await);
+    };
+    panic_at("store out of reach", "net", restart).await;
 }
 
 #[tokio::test]
 async fn a_panic_in_a_request_to_placement_ends_only_its_node() {
-    panic_at("an operator asks", "placement", "").await;
+    panic_at("an operator asks", "placement", async |_, nodes| split(nodes[0].client())).await;
 }
 
 #[tokio::test]
@@ -91,20 +97,20 @@ async fn a_panic_during_a_start_or_a_stop_is_its_error() {
     trap::install();
     let peers = Peers::new(1);
     for message in ["leads the placement group", "replica created", "serving"] {
-        let caught = trap::arm(message, Action::Panic);
+        let caught = trap::arm(message, "", Action::Panic);
         // The node may serve just before the panic.
         let error = match peers.builder(0).start().await {
             Ok(node) => timeout(PATIENCE, node.failed()).await.expect(message),
             Err(error) => error,
         };
         assert!(matches!(error, Error::Panic(_)), "{message}: {error:?}");
-        assert_eq!(caught.await.address, peers.addresses[0]);
+        assert_eq!(caught.await, peers.addresses[0]);
         peers.assert_free(0);
     }
     for message in ["leaderships handed over", "stopped"] {
         let node = peers.start(0).await;
         write(node.client(), message).await;
-        let caught = trap::arm(message, Action::Panic);
+        let caught = trap::arm(message, "", Action::Panic);
         let error = node.stop().await.unwrap_err();
         assert!(matches!(error, Error::Panic(_)), "{message}: {error:?}");
         caught.await;
@@ -140,7 +146,7 @@ async fn a_stop_that_times_out_keeps_the_directory_locked() {
     let node = peers.builder(0).stop_timeout(BRIEFLY).start().await.unwrap();
     write(node.client(), "before").await;
     let (release, blocked) = std::sync::mpsc::channel();
-    let caught = trap::arm("region reshaped", Action::Block(blocked));
+    let caught = trap::arm("region reshaped", "apply", Action::Block(blocked));
     split(node.client());
     caught.await;
 

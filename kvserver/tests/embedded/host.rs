@@ -66,7 +66,7 @@ async fn a_node_ignores_the_default_credentials_of_its_host() {
     let cluster = TestCluster::start(2).await.unwrap();
     write(cluster.client(), "plain").await;
     commit_offset(cluster.client(), 1).await;
-    json(&cluster.addresses()[1], "get", r#"{"key":"greeting"}"#);
+    json(&cluster.addresses()[1], "put", r#"{"key":"greeting","value":"hello"}"#);
 }
 
 /// The term of the group with `key` on each store.

@@ -1,7 +1,7 @@
 //! What users have reported about other embedded servers. The nodes have default settings.
 
 use crate::support::{BRIEFLY, PATIENCE, Peers, assert_written, is_child, is_locked, json_watch};
-use crate::support::{peer_address, write};
+use crate::support::{json, peer_address, write};
 use flotilla_client::watch::Keys;
 use flotilla_kvserver::embed::Error;
 use flotilla_kvserver::prometheus::Registry;
@@ -17,16 +17,19 @@ use tokio::time::timeout;
 #[tokio::test]
 async fn a_start_without_a_majority_ends_and_can_be_repeated() {
     let peers = Peers::new(3);
-    // First in a new cluster, then in one that has data.
-    for name in ["new", "old"] {
-        let error = peers.builder(0).start_timeout(BRIEFLY).start().await.unwrap_err();
-        println!("{error}");
-        assert!(matches!(error, Error::StartTimeout { .. }), "{error:?}");
-        peers.assert_free(0);
-        let nodes = peers.start_all().await;
-        write(nodes[0].client(), name).await;
-        assert_written(nodes[0].client(), "new").await;
-    }
+    let error = peers.builder(0).start_timeout(BRIEFLY).start().await.unwrap_err();
+    assert!(matches!(error, Error::StartTimeout { .. }), "{error:?}");
+    peers.assert_free(0);
+    let nodes = peers.start_all().await;
+    write(nodes[0].client(), "first").await;
+    drop(nodes);
+
+    // With its replicas a node starts alone. It takes no write, and it can stop.
+    let alone = peers.start(0).await;
+    alone.client().with_timeout(BRIEFLY).put("no majority", "").await.unwrap_err();
+    alone.stop().await.unwrap();
+    let (first, _second) = (peers.start(0).await, peers.start(1).await);
+    assert_written(first.client(), "first").await;
 }
 
 /// <https://github.com/restatedev/restate/pull/5191>: a cancelled start still opens RocksDB.
@@ -142,7 +145,7 @@ fn a_node_can_be_dropped_anywhere() {
     // It also outlives the runtime that has started it.
     let node = runtime.block_on(peers.start(0));
     drop(runtime);
-    crate::support::json(node.addr(), "put", r#"{"key":"key","value":"1"}"#);
+    json(node.addr(), "put", r#"{"key":"key","value":"1"}"#);
     drop(node);
     peers.assert_free(0);
 }
@@ -163,15 +166,17 @@ async fn metrics_are_registered_again_after_a_restart() {
 
 /// <https://github.com/etcd-io/etcd/issues/6287>: a start hangs on the directory of another cluster.
 #[tokio::test]
-async fn the_directory_of_another_cluster_is_refused_and_stays_usable() {
+async fn a_directory_never_joins_another_cluster_and_stays_usable() {
     let (own, other) = (Peers::new(1), Peers::new(1));
     let (node, running) = tokio::join!(own.start(0), other.start(0));
     write(node.client(), "own").await;
     node.stop().await.unwrap();
     let mistaken = Node::builder(own.dir(0)).addr(&own.addresses[0]).placement(&other.addresses);
-    let error = mistaken.start().await.unwrap_err();
-    println!("{error}");
-    assert!(!matches!(error, Error::StartTimeout { .. }), "{error:?}");
+    // A store starts without its placement, and stays in its own cluster.
+    let mistaken = mistaken.start().await.unwrap();
+    assert_ne!(mistaken.client().cluster_id(), running.client().cluster_id());
+    assert_written(mistaken.client(), "own").await;
+    mistaken.stop().await.unwrap();
     assert_eq!(running.client().routes().await.unwrap().stores.len(), 1);
     assert_written(own.start(0).await.client(), "own").await;
 }
@@ -186,7 +191,6 @@ async fn a_deleted_directory_does_not_end_the_host() {
     // The node may create a file meanwhile.
     flotilla_harness::wait::until(PATIENCE, || std::fs::remove_dir_all(peers.dir(0))).unwrap();
     let ended = node.stop().await;
-    println!("{ended:?}");
     assert!(!matches!(ended, Err(Error::Panic(_) | Error::StopTimeout { .. })), "{ended:?}");
     write(peers.start(0).await.client(), "anew").await;
 }

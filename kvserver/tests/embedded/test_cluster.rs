@@ -108,3 +108,12 @@ async fn a_partition_without_a_majority_stops_writes_and_lasts_through_a_crash()
     cluster.start_stopped().await.unwrap();
     assert_written(cluster.node(0).unwrap().client(), "two of three").await;
 }
+
+#[tokio::test]
+async fn the_first_node_can_crash_right_after_the_start() {
+    let mut cluster = TestCluster::start(3).await.unwrap();
+    cluster.crash(0).await.unwrap();
+    write(cluster.client(), "first").await;
+    cluster.restart(0).await.unwrap();
+    assert_written(cluster.node(0).unwrap().client(), "first").await;
+}

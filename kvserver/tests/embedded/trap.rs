@@ -16,7 +16,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 /// The message of the panic.
 pub const PANIC: &str = "the host's logger has failed";
 
-static ARMED: Mutex<Option<(&str, Action, oneshot::Sender<Caught>)>> = Mutex::new(None);
+static ARMED: Mutex<Option<Armed>> = Mutex::new(None);
 
 pub enum Action {
     Panic,
@@ -24,26 +24,34 @@ pub enum Action {
     Block(mpsc::Receiver<()>),
 }
 
-/// Who has logged the message.
-#[derive(Debug)]
-pub struct Caught {
-    pub address: String,
-    pub thread: String,
+struct Armed {
+    message: &'static str,
+    thread: &'static str,
+    action: Action,
+    caught: oneshot::Sender<String>,
 }
 
 /// Installs the logger for the whole process. Call it before a node starts.
 pub fn install() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
-        let lines = tracing_subscriber::fmt::layer().with_test_writer().with_thread_names(true);
+        let lines = tracing_subscriber::fmt::layer()
+            .with_test_writer()
+            .with_thread_names(true)
+            .with_ansi(false);
         tracing_subscriber::registry().with(LevelFilter::INFO).with(lines).with(Trap).init();
     });
 }
 
-/// The next node that logs `message` suffers `action`.
-pub fn arm(message: &'static str, action: Action) -> impl Future<Output = Caught> {
+/// The next node that logs `message`, on a thread whose name begins with `thread`, suffers `action`.
+/// Resolves with the address of that node.
+pub fn arm(
+    message: &'static str,
+    thread: &'static str,
+    action: Action,
+) -> impl Future<Output = String> {
     let (sender, caught) = oneshot::channel();
-    *ARMED.lock() = Some((message, action, sender));
+    *ARMED.lock() = Some(Armed { message, thread, action, caught: sender });
     async move { tokio::time::timeout(PATIENCE, caught).await.expect(message).unwrap() }
 }
 
@@ -72,12 +80,13 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Trap {
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let mut message = String::new();
         event.record(&mut field_into("message", &mut message));
-        let armed = ARMED.lock().take_if(|(wanted, ..)| *wanted == message);
-        let Some((_, action, caught)) = armed else { return };
+        let thread = std::thread::current().name().unwrap_or_default().to_owned();
+        let armed =
+            ARMED.lock().take_if(|it| it.message == message && thread.starts_with(it.thread));
+        let Some(Armed { action, caught, .. }) = armed else { return };
         let mut spans = context.event_scope(event).into_iter().flatten();
         let address = spans.find_map(|span| Some(span.extensions().get::<Address>()?.0.clone()));
-        let thread = std::thread::current().name().unwrap_or_default().to_owned();
-        caught.send(Caught { address: address.unwrap_or_default(), thread }).unwrap();
+        caught.send(address.unwrap_or_default()).unwrap();
         match action {
             Action::Panic => panic!("{PANIC}"),
             Action::Block(release) => _ = release.recv_timeout(3 * PATIENCE),
