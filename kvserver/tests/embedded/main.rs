@@ -1,6 +1,7 @@
 //! Tests of [`flotilla_kvserver::Node`] and [`flotilla_kvserver::TestCluster`], through their public API.
 //!
-//! `support` and `trap` are tools. Each other module has one subject.
+//! `support` and `trap` are tools. Each other module has one subject. Most tests wait for timers, so
+//! the variants of a case end in `_long`, and run in `make test-long`.
 
 mod failures;
 mod host;

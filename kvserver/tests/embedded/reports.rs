@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 /// <https://github.com/etcd-io/etcd/issues/9533>: a server that never gets ready cannot be stopped.
 #[tokio::test]
-async fn a_start_without_a_majority_ends_and_can_be_repeated() {
+async fn a_start_without_a_majority_ends_and_can_be_repeated_long() {
     let peers = Peers::new(3);
     let error = peers.builder(0).start_timeout(BRIEFLY).start().await.unwrap_err();
     assert!(matches!(error, Error::StartTimeout { .. }), "{error:?}");
@@ -70,7 +70,7 @@ async fn a_second_start_is_refused_and_harms_nothing() {
 /// <https://github.com/etcd-io/etcd/issues/6042> and
 /// <https://github.com/sofastack/sofa-jraft/issues/715>: a restart finds its port or its lock taken.
 #[tokio::test]
-async fn a_restart_works_at_once_with_old_clients_and_after_a_failed_start() {
+async fn a_restart_works_at_once_with_old_clients_and_after_a_failed_start_long() {
     let peers = Peers::new(1);
     let node = peers.start(0).await;
     let old = node.client().clone();
@@ -104,7 +104,7 @@ async fn open_watches_and_silent_connections_do_not_hold_a_stop() {
 
 /// <https://github.com/etcd-io/etcd/issues/5981>: one of three servers in a process does not close.
 #[tokio::test]
-async fn nodes_stop_one_by_one_and_all_at_once() {
+async fn nodes_stop_one_by_one_and_all_at_once_long() {
     let peers = Peers::new(3);
     let nodes = peers.start_all().await;
     write(nodes[0].client(), "first").await;
@@ -130,7 +130,7 @@ async fn a_host_can_exit_while_its_nodes_run() {
 /// <https://github.com/lightningdevkit/ldk-node/pull/545>: "Cannot drop a runtime in a context where
 /// blocking is not allowed".
 #[test]
-fn a_node_can_be_dropped_anywhere() {
+fn a_node_can_be_dropped_anywhere_long() {
     let (peers, runtime) = (Peers::new(1), Runtime::new().unwrap());
     let node = runtime.block_on(peers.start(0));
     runtime.block_on(runtime.spawn(async { drop(node) })).unwrap();
@@ -166,11 +166,15 @@ async fn metrics_are_registered_again_after_a_restart() {
 
 /// <https://github.com/etcd-io/etcd/issues/6287>: a start hangs on the directory of another cluster.
 #[tokio::test]
-async fn a_directory_never_joins_another_cluster_and_stays_usable() {
+async fn a_directory_never_joins_another_cluster_and_stays_usable_long() {
     let (own, other) = (Peers::new(1), Peers::new(1));
     let (node, running) = tokio::join!(own.start(0), other.start(0));
     write(node.client(), "own").await;
     node.stop().await.unwrap();
+    // An empty cluster would stop serving. After a restart, its placement knows that it is not empty.
+    write(running.client(), "other").await;
+    running.stop().await.unwrap();
+    let running = other.start(0).await;
     let mistaken = Node::builder(own.dir(0)).addr(&own.addresses[0]).placement(&other.addresses);
     // A store starts without its placement, and stays in its own cluster.
     let mistaken = mistaken.start().await.unwrap();
@@ -178,13 +182,14 @@ async fn a_directory_never_joins_another_cluster_and_stays_usable() {
     assert_written(mistaken.client(), "own").await;
     mistaken.stop().await.unwrap();
     assert_eq!(running.client().routes().await.unwrap().stores.len(), 1);
+    assert_written(running.client(), "other").await;
     assert_written(own.start(0).await.client(), "own").await;
 }
 
 /// <https://github.com/spring-projects/spring-kafka/issues/194>: a test deletes the directory of a
 /// running server, which then ends the process.
 #[tokio::test]
-async fn a_deleted_directory_does_not_end_the_host() {
+async fn a_deleted_directory_does_not_end_the_host_long() {
     let peers = Peers::new(1);
     let node = peers.start(0).await;
     write(node.client(), "lost").await;
