@@ -105,8 +105,11 @@ struct Broker {
 impl Broker {
     /// Runs for master, again after each loss. A campaign waits through outages.
     async fn campaign(&self, address: &str, mastership: &mut Option<LockGuard>) -> KvResult<()> {
-        let patient = self.client.with_timeout(Duration::from_secs(60));
-        patient.scheduling().add_key_group(KeyGroup::prefix(PREFIX)).await?;
+        let scheduling = self.client.scheduling();
+        while let Err(error) = scheduling.add_key_group(KeyGroup::prefix(PREFIX)).await {
+            tracing::warn!(%error, "the key group is not declared yet");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
         loop {
             let guard = self.client.election(ELECTION).campaign(address.to_owned(), LEASE).await?;
             tracing::info!(term = guard.token(), "this broker is the master");

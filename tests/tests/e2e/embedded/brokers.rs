@@ -14,7 +14,7 @@ pub struct Brokers {
     /// Each of its stores is a broker.
     pub cluster: Cluster,
     /// Where consumers reach each broker. No partition cuts these off.
-    pub addresses: Vec<String>,
+    addresses: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -43,9 +43,13 @@ impl Brokers {
         Brokers { cluster, addresses }
     }
 
-    /// The answer of one broker, or the error of the connection.
+    pub fn connection(&self, index: u16) -> Connection {
+        Connection { address: self.addresses[usize::from(index)].clone(), stream: None }
+    }
+
+    /// Sends one request on a new connection.
     pub fn ask(&self, index: u16, request: &str) -> String {
-        ask(&self.addresses[usize::from(index)], request)
+        self.connection(index).ask(request)
     }
 
     /// Repeats `request` until the broker answers `ok`, and returns the value.
@@ -56,8 +60,9 @@ impl Brokers {
 
     /// Waits until the broker `asked` names a master that is `wanted`.
     pub fn master(&self, asked: u16, wanted: impl Fn(Master) -> bool) -> Master {
+        let mut connection = self.connection(asked);
         let named = || {
-            let value = value_of(self.ask(asked, "master"))?;
+            let value = value_of(connection.ask("master"))?;
             let (address, term) = value.split_once(' ').unwrap();
             let (index, _) = (0..).zip(&self.addresses).find(|(_, it)| *it == address).unwrap();
             let master = Master { index, term: term.parse().unwrap() };
@@ -67,16 +72,34 @@ impl Brokers {
     }
 }
 
-/// The answer of the broker at `address`, or the error of the connection.
-pub fn ask(address: &str, request: &str) -> String {
-    let exchange = || -> io::Result<String> {
-        let (mut stream, mut answer) = (TcpStream::connect(address)?, String::new());
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.write_all(format!("{request}\n").as_bytes())?;
-        BufReader::new(stream).read_line(&mut answer)?;
-        Ok(answer.strip_suffix('\n').ok_or(io::ErrorKind::UnexpectedEof)?.to_owned())
-    };
-    exchange().unwrap_or_else(|error| format!("no answer: {error}"))
+/// A connection to a broker, which is opened again after an error.
+///
+/// Closed connections stay in the kernel's table of sockets for a minute. Thousands of them would slow
+/// the proxies, which read that table during a partition.
+pub struct Connection {
+    address: String,
+    stream: Option<BufReader<TcpStream>>,
+}
+
+impl Connection {
+    /// The answer of the broker, or the error of the connection.
+    pub fn ask(&mut self, request: &str) -> String {
+        self.exchange(request).unwrap_or_else(|error| format!("no answer: {error}"))
+    }
+
+    fn exchange(&mut self, request: &str) -> io::Result<String> {
+        let mut stream = match self.stream.take() {
+            Some(stream) => stream,
+            None => BufReader::new(TcpStream::connect(&self.address)?),
+        };
+        stream.get_ref().set_read_timeout(Some(PATIENCE))?;
+        stream.get_mut().write_all(format!("{request}\n").as_bytes())?;
+        let mut line = String::new();
+        stream.read_line(&mut line)?;
+        let answer = line.strip_suffix('\n').ok_or(io::ErrorKind::UnexpectedEof)?;
+        self.stream = Some(stream);
+        Ok(answer.to_owned())
+    }
 }
 
 /// The value of an answer `ok`, or else the whole answer.

@@ -3,7 +3,7 @@
 //! Each consumer has its own group, and stays with one broker. So no later commit hides the loss of
 //! the last offset that a master has confirmed, and a deposed master keeps getting commits.
 
-use super::brokers::{Brokers, Master, PATIENCE, ask, value_of};
+use super::brokers::{Brokers, Connection, Master, PATIENCE, value_of};
 use flotilla_harness::wait;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,19 +40,18 @@ impl Group {
 }
 
 /// Reads and commits, until the test drops `commits`. That counts what the broker has confirmed.
-fn consume(address: String, name: String, commits: &Arc<AtomicU64>) -> JoinHandle<Group> {
+fn consume(mut broker: Connection, name: String, commits: &Arc<AtomicU64>) -> JoinHandle<Group> {
     let (mut group, commits) = (Group { name, ..Group::default() }, Arc::downgrade(commits));
     thread::spawn(move || {
         let mut next = 0;
         while commits.strong_count() > 0 {
-            let Ok(offset) = value_of(ask(&address, &format!("offset orders {}", group.name)))
-            else {
+            let Ok(offset) = value_of(broker.ask(&format!("offset orders {}", group.name))) else {
                 thread::sleep(Duration::from_millis(100));
                 continue;
             };
             group.check(&offset);
             next += 1;
-            let answer = ask(&address, &format!("commit orders {} {next}", group.name));
+            let answer = broker.ask(&format!("commit orders {} {next}", group.name));
             if answer == format!("ok {next}") {
                 (group.confirmed, group.uncertain) = (next, Vec::new());
                 commits.upgrade().inspect(|it| _ = it.fetch_add(1, Ordering::Relaxed));
@@ -137,8 +136,8 @@ async fn three_brokers_lose_no_confirmed_offset() {
 
     let commits = Vec::from_iter((0..BROKERS).map(|_| Arc::<AtomicU64>::default()));
     let consumers = Vec::from_iter((0..BROKERS * CONSUMERS_PER_BROKER).map(|number| {
-        let index = usize::from(number % BROKERS);
-        consume(brokers.addresses[index].clone(), format!("group-{number}"), &commits[index])
+        let index = number % BROKERS;
+        consume(brokers.connection(index), format!("group-{number}"), &commits[usize::from(index)])
     }));
     for fault in [Fault::KillMaster, Fault::IsolateMaster, Fault::KillAll] {
         survive(&mut brokers, fault, &commits);
