@@ -178,7 +178,7 @@ clean: ## remove the build directory, with the build of RocksDB
 .PHONY: test-system hunt main-tests system-tests prometheus test-peers-long faults faults-python examples configuration
 
 PACKAGE = flotilla-$(patsubst flotilla-%,%,$(notdir $(P:%/=%)))
-CHECK_FLAGS = --locked --package $(PACKAGE) $(if $(filter flotilla-raftstore,$(PACKAGE)),--features grpc)
+CHECK_FLAGS = --locked --package $(PACKAGE) $(if $(filter flotilla-raftstore,$(PACKAGE)),--features member)
 
 check: test-runner prepare ## after an edit: clippy and the unit tests of one crate, as in `make check P=raftstore`
 	@[ -n '$(P)' ] || { echo 'name a crate, as in: make check P=raftstore' >&2; exit 2; }
@@ -240,6 +240,7 @@ crate-lists:
 
 crates: prepare crate-lists ## check the dependencies of the client library, placement and the MQ services
 	$(ONCE) cargo clippy --locked --package flotilla-client --no-default-features -- -D warnings
+	$(ONCE) cargo clippy --locked --package flotilla-raftstore --no-default-features --features member -- -D warnings
 	$(ONCE) cargo clippy --locked --package flotilla-placement --package flotilla-mq -- -D warnings
 
 doc: prepare ## build the API documentation; warnings are errors

@@ -45,8 +45,9 @@ pub enum Error {
     /// The node neither votes nor serves, but one of its threads has not ended.
     #[error(
         "the node has not ended after {limit:?}; it serves no more, and {} stays locked until its \
-         threads end; check the disk",
-        dir.display()
+         threads end; {}",
+        dir.display(),
+        cause.as_ref().map_or("check the disk".to_owned(), |cause| format!("the cause: {cause}"))
     )]
     #[non_exhaustive]
     StopTimeout {
@@ -54,6 +55,8 @@ pub enum Error {
         limit: Duration,
         /// The data directory.
         dir: PathBuf,
+        /// The error that has halted the node before, if there was one.
+        cause: Option<Box<Error>>,
     },
 }
 

@@ -41,7 +41,8 @@ impl NodeBuilder {
     /// majority. Call it within a Tokio runtime, on which the client then runs.
     ///
     /// # Errors
-    /// After an error, the node has ended, and its ports and its directory are free.
+    /// After an error, the node has ended, and its ports and its directory are free. The only exception
+    /// is [`Error::StopTimeout`].
     pub async fn start(self) -> Result<Node, Error> {
         let settings = self.settings()?;
         let address = settings.advertise.to_string();
@@ -143,12 +144,13 @@ impl Running {
         let shared = &self.shared;
         let ended = timeout(shared.stop_timeout, shared.until(|progress| progress.has_ended)).await;
         self.was_awaited = true;
-        if ended.is_err() {
-            shared.halt(Some(shared.stop_timed_out()));
-        }
         match ended {
             Ok(progress) => progress.error.map_or(Ok(()), Err),
-            Err(_) => Err(shared.stop_timed_out()),
+            Err(_) => {
+                let error = shared.stop_timed_out();
+                shared.halt(Some(error.clone()));
+                Err(error)
+            }
         }
     }
 }

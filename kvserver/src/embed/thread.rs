@@ -51,6 +51,7 @@ pub(super) struct Shared {
     pub(super) credentials: Credentials,
     pub(super) dir: PathBuf,
     pub(super) stop_timeout: Duration,
+    is_peer: bool,
     stop: watch::Sender<Option<&'static str>>,
     scope: Weak<Scope>,
     tenant: Weak<Tenant>,
@@ -103,6 +104,7 @@ impl Shared {
                 credentials,
                 dir: settings.dir.clone(),
                 stop_timeout,
+                is_peer: settings.placement_member.is_some(),
                 stop: watch::Sender::new(None),
                 scope: Arc::downgrade(&scope),
                 tenant: weak_tenant,
@@ -123,14 +125,13 @@ impl Shared {
     }
 
     fn run(self: &Arc<Self>, settings: Settings) {
-        let is_peer = settings.placement_member.is_some();
         flotilla_server::diagnostics::set_settings(&settings);
         flotilla_server::requests::set_threshold_ms(settings.slow_request_ms);
         let ended = flotilla_server::start_security(&settings.tls, Some(&settings.dir))
             .map_err(NodeError::Tls)
             .and_then(|()| recover_cluster::check_majority(&settings))
             .and_then(|()| lifecycle::run(settings, Arc::clone(self) as _, |_| {}));
-        self.halt(ended.err().map(|error| Error::of_store(error, is_peer)));
+        self.halt(ended.err().map(|error| Error::of_store(error, self.is_peer)));
     }
 
     fn end(&self) {
@@ -184,7 +185,8 @@ impl Shared {
     }
 
     pub(super) fn stop_timed_out(&self) -> Error {
-        Error::StopTimeout { limit: self.stop_timeout, dir: self.dir.clone() }
+        let cause = self.progress.borrow().error.clone().map(Box::new);
+        Error::StopTimeout { limit: self.stop_timeout, dir: self.dir.clone(), cause }
     }
 
     /// The page `/metrics`, while the node runs.
@@ -217,6 +219,11 @@ impl Owner for Shared {
     fn aborted(&self) -> BoxFuture<'static, ()> {
         let halted = self.until(|progress| progress.is_halted);
         Box::pin(async move { drop(halted.await) })
+    }
+
+    fn on_error(&self, error: NodeError) -> BoxFuture<'static, NodeError> {
+        self.halt(Some(Error::of_store(error, self.is_peer)));
+        Box::pin(std::future::pending())
     }
 
     fn on_locked(&self, lock: &Arc<File>) {

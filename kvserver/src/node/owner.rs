@@ -1,5 +1,6 @@
 //! What differs between a store that is a process, and one that runs inside another program.
 
+use super::NodeError;
 use crate::config::Settings;
 use crate::metrics::Metrics;
 use crate::process::Stop;
@@ -52,6 +53,12 @@ pub(crate) trait Owner: Send + Sync {
 
     /// The store takes requests for this cluster.
     fn on_serving(&self, _cluster: &str, _metrics: Arc<Metrics>) {}
+
+    /// An error ends a store that serves. The store stops when it gets the error back. An owner that
+    /// cannot limit the time of that stop aborts the store instead.
+    fn on_error(&self, error: NodeError) -> BoxFuture<'static, NodeError> {
+        Box::pin(std::future::ready(error))
+    }
 
     /// The store begins to stop, which should take less than `limit`. It is `orderly` unless an error
     /// has caused it.

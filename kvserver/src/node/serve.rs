@@ -10,7 +10,7 @@ use crate::kv::local::first_record;
 use crate::placement_agent::{AgentContext, PlacementAgent, StatsReporter};
 use crate::process::Stop;
 use crate::service::{expire_sessions, raise_restored};
-use flotilla_base::scope::watched_call;
+use flotilla_base::scope::{watched, watched_call};
 use flotilla_mq::stored_jobs;
 use flotilla_placement::client::PlacementClient;
 use flotilla_placement::packet_loss;
@@ -93,27 +93,34 @@ impl RunningStore {
         let level = folder.starts().level();
         let age = server.witness.backup_age();
         let raises = raise_restored(&self.store, &self.machine, &self.directory, level, age);
-        let report_connections =
-            || self.store.set_connections_full(server.connections.is_rejecting());
-        let result = tokio::select! {
-            error = witness.run(observe) => Err(error.into()),
-            never = packet_loss::watch(&self.transport, report_connections) => match never {},
-            never = expire_sessions(&self.store, &self.machine, &self.directory) => match never {},
-            never = self.suspend_on(suspension, &server.health, &server.router) => match never {},
-            never = raises => match never {},
-            never = self.backup_control.run() => match never {},
-            never = stored_jobs::start_services(&server.mq, read_locally) => match never {},
-            never = checks.answer(async || replicas.check().await) => match never {},
-            never = self.check.run() => match never {},
-            never = self.follow_reloads(reloads, &server.connections) => match never {},
-            never = self.watch.run() => match never {},
-            error = agent.run(&mut folder) => Err(error.into()),
-            error = server.mq.run_if_configured() => Err(error.into()),
-            reason = &mut server.task => Err(server.server_error(reason)),
-            reason = stop.requested() => {
-                tracing::info!(reason, "stopping");
-                Ok(())
+        let connections = Arc::clone(&server.connections);
+        let report_connections = || self.store.set_connections_full(connections.is_rejecting());
+        // A panic here is reported before this store is dropped, which waits for its threads.
+        let ended = watched(async {
+            tokio::select! {
+                error = witness.run(observe) => Err(error.into()),
+                never = packet_loss::watch(&self.transport, report_connections) => match never {},
+                never = expire_sessions(&self.store, &self.machine, &self.directory) => match never {},
+                never = self.suspend_on(suspension, &server.health, &server.router) => match never {},
+                never = raises => match never {},
+                never = self.backup_control.run() => match never {},
+                never = stored_jobs::start_services(&server.mq, read_locally) => match never {},
+                never = checks.answer(async || replicas.check().await) => match never {},
+                never = self.check.run() => match never {},
+                never = self.follow_reloads(reloads, &connections) => match never {},
+                never = self.watch.run() => match never {},
+                error = agent.run(&mut folder) => Err(error.into()),
+                error = server.mq.run_if_configured() => Err(error.into()),
+                reason = &mut server.task => Err(server.server_error(reason)),
+                reason = stop.requested() => {
+                    tracing::info!(reason, "stopping");
+                    Ok(())
+                }
             }
+        });
+        let result = match ended.await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.owner.on_error(error).await),
         };
         self.stop(server, &folder, result.is_ok()).await;
         result

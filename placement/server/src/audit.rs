@@ -2,6 +2,7 @@
 //!
 //! A line names the verified user, the peer, the method, the target and the outcome, and never a value.
 
+use crate::tenant::{self, Part};
 use flotilla_client::escape::escape;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
@@ -12,7 +13,14 @@ const DENIALS_MAX: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(1);
 const FIELD_BYTES_MAX: usize = 512;
 
-static DENIALS: Mutex<Limiter> = Mutex::new(Limiter::NEW);
+/// Each node has its own, so that the denials of one cluster do not hide those of another.
+struct Denials(Mutex<Limiter>);
+
+impl Default for Denials {
+    fn default() -> Self {
+        Denials(Mutex::new(Limiter::NEW))
+    }
+}
 
 /// What a caller has asked for.
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +46,8 @@ impl Action<'_> {
     }
 
     fn log_limited(&self, message: &str, reason: &str) {
-        let admitted = DENIALS.lock().admit(Instant::now());
+        let admitted =
+            tenant::with(Part::Denials, |it: &Denials| it.0.lock().admit(Instant::now()));
         if let Some(skipped) = admitted {
             self.log(message, reason, skipped);
         }

@@ -18,7 +18,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response as HttpResponse};
 use bytes::Bytes;
 use flotilla_base::http2;
-use flotilla_base::scope::{watched, watched_call};
+use flotilla_base::scope::{self, watched, watched_call};
 use flotilla_client::settled_status;
 use futures::{FutureExt, Stream};
 use http_body::{Frame, SizeHint};
@@ -381,6 +381,9 @@ impl http_body::Body for CountedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if scope::is_halted() {
+            return Poll::Pending;
+        }
         watched_call(|| Pin::new(&mut self.body).poll_frame(context))()
     }
 

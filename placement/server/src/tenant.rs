@@ -23,6 +23,7 @@ pub(crate) enum Part {
     CaughtUp,
     PlannedStop,
     Settings,
+    Denials,
     SlowRequests,
 }
 

@@ -9,6 +9,7 @@
 use super::threads::Shell;
 use crate::error::Fatal;
 use crossbeam::channel::{Receiver, Sender, unbounded};
+use flotilla_base::scope::watched_call;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -97,7 +98,8 @@ impl<W: TaskRunner> TaskSender<W> {
             && let Some(mut worker) = self.worker.try_lock()
             && !worker.may_wait(shell)
         {
-            return worker.run_tasks(tasks, shell);
+            // A panic halts an embedded node before another shard gets the worker.
+            return watched_call(|| worker.run_tasks(tasks, shell))();
         }
         self.waiting.fetch_add(1, Ordering::AcqRel);
         // The worker threads end after the shards, so the queue is open.

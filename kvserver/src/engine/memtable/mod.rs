@@ -63,7 +63,7 @@ use super::{
 };
 use bytes::Bytes;
 use cache::RecordCache;
-use flotilla_base::scope;
+use flotilla_base::scope::{self, watched_call};
 use flotilla_raftstore::{Fatal, GroupId, planted};
 use group::Columns;
 use metrics::Metrics;
@@ -513,7 +513,9 @@ impl Memtable {
         self.reserve(reserved)?;
         self.writes.fetch_add(1, Ordering::Relaxed);
         let write = |GroupChanges { group, changes }: &GroupChanges| {
-            self.stripe(*group).write().write(*group, changes)
+            // A panic halts an embedded node before the lock is free, so no checkpoint has half a write.
+            let mut stripe = self.stripe(*group).write();
+            watched_call(|| stripe.write(*group, changes))()
         };
         let used = match moves {
             [] => batch.iter().map(write).sum(),
@@ -536,20 +538,23 @@ impl Memtable {
             batch.iter().map(|changes| changes.group).chain(named).map(stripe_of).collect();
         let mut unsealed = self.moves.lock();
         let locked = &mut stripes.into_iter().map(|at| (at, self.stripes[at].write())).collect();
-        let used = batch.iter().map(|of| part(locked, of.group).write(of.group, &of.changes)).sum();
-        for RangeMove { from, to, range } in moves {
-            let moved = part(locked, *from).group(*from).split_off(range);
-            part(locked, *to).group(*to).append(moved);
-            let empty = part(locked, *from).edit_empty(*from, |empty| empty.split_off(range));
-            part(locked, *to).receive_empty(*to, range, empty);
-            if let Some(cache) = &self.cache {
-                cache.remove(*from);
-                cache.remove(*to);
+        watched_call(|| {
+            let used =
+                batch.iter().map(|of| part(locked, of.group).write(of.group, &of.changes)).sum();
+            for RangeMove { from, to, range } in moves {
+                let moved = part(locked, *from).group(*from).split_off(range);
+                part(locked, *to).group(*to).append(moved);
+                let empty = part(locked, *from).edit_empty(*from, |empty| empty.split_off(range));
+                part(locked, *to).receive_empty(*to, range, empty);
+                if let Some(cache) = &self.cache {
+                    cache.remove(*from);
+                    cache.remove(*to);
+                }
             }
-        }
-        self.base.note_moves(moves);
-        unsealed.extend_from_slice(moves);
-        used
+            self.base.note_moves(moves);
+            unsealed.extend_from_slice(moves);
+            used
+        })()
     }
 
     /// Reserves `bytes` of the allowed ones; waits for a checkpoint, or makes one, until they are

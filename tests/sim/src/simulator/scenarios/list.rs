@@ -467,7 +467,7 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "overload",
         about: "real clients send more than admission lets pass: no put fails, and no permit remains",
         plan: merges::short_log_plan,
-        script: real::overload::run,
+        script: crate::simulator::real::overload::run,
         heals: true,
     },
     #[cfg(feature = "mutants")]
