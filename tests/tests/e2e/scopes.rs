@@ -33,7 +33,7 @@ fn escapes(source: &str) -> Vec<String> {
     let lines = product.lines().map(|line| line.split("//").next().unwrap_or_default());
     let code: String = lines.map(str::trim).collect();
     let threads = r"thread::(Builder|spawn)|Builder::new_multi_thread|Runtime::new";
-    let tasks = r"[\w:.()]*(\.|tokio::|task::)spawn(_on|_blocking)?\([\w:]*";
+    let tasks = r"[[:word:]:.()]*(\.|tokio::|task::)spawn(_on|_blocking)?\([[:word:]:]*";
     // These methods wrap their argument themselves. `StoreBuilder::spawn` takes `shards`.
     let is_wrapped = Regex::new(r"watched(_call)?$|(context(\.clone\(\))?|self|client)\.spawn\(");
     let (is_wrapped, starts) = (is_wrapped.unwrap(), Regex::new(&format!("{threads}|{tasks}")));
