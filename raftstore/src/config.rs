@@ -186,6 +186,10 @@ impl Default for Config {
 }
 
 impl Config {
+    /// For counting instructions: with this `inline_bytes_max`, the shards make every log write.
+    #[doc(hidden)]
+    pub const ALWAYS_INLINE: usize = usize::MAX;
+
     /// A shard's part of [`Config::apply_queue_bytes_max`].
     pub(crate) fn shard_apply_bytes_max(&self) -> usize {
         (self.apply_queue_bytes_max / self.shards).max(1)

@@ -6,13 +6,16 @@
 //! - [`frames`]: encoding of the client's frames, the log's commands and the stores' frames.
 //! - [`client`]: routing and packing in the client.
 //! - [`calls`]: whole puts and gets, through client and store.
+//! - [`table`]: the load of the throughput table, through clients and three stores.
 
 pub mod apply;
 pub mod calls;
 pub mod client;
+mod cluster;
 pub mod frames;
 pub mod shard;
 mod stamps;
+pub mod table;
 
 use calls::Verb;
 use flotilla_client::Rpc;
@@ -76,7 +79,10 @@ impl<I: 'static> From<Case<I>> for Counted {
 pub type MakeCounted = fn() -> Counted;
 
 /// All deterministic cases. They are functions because making some of them takes a while.
-pub const COUNTED: [MakeCounted; 23] = [
+pub const COUNTED: [MakeCounted; 26] = [
+    // The longest first, so that the cores finish together.
+    || table::row("unbatched").into(),
+    || table::row("batched-memory").into(),
     || shard::writes(1, 24).into(),
     || shard::writes(24, 24).into(),
     || shard::writes(1_000, 1_000).into(),
@@ -98,9 +104,9 @@ pub const COUNTED: [MakeCounted; 23] = [
     || calls::one_by_one(Verb::Put, Rpc::Unary).into(),
     || calls::one_by_one(Verb::Get, Rpc::Unary).into(),
     || calls::one_by_one(Verb::Put, Rpc::Stream).into(),
+    || calls::one_by_one(Verb::Get, Rpc::Stream).into(),
     || calls::stamped_puts(Rpc::Unary).into(),
     || calls::stamped_puts(Rpc::Stream).into(),
-    // Not streamed gets: their count differs by 8 % between runs on a busy machine.
 ];
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 //!    shown; with `CI` set, they fail the check.
 //! 2. `counts run CASE RUNS` is the process that valgrind runs.
 
+mod still;
 mod table;
 
 use crate::cases::{COUNTED, Counted};
@@ -20,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
+use still::StillClock;
 use table::{Line, Verdict};
 
 /// Runs of a case that are counted.
@@ -137,12 +139,12 @@ fn check(path: &Path, tolerance: f64) -> Result<(), Error> {
 }
 
 fn count_all() -> Result<Vec<Line>, Error> {
-    let next = AtomicUsize::new(0);
+    let (next, clock) = (AtomicUsize::new(0), StillClock::compile()?);
     let work = || {
         let cases = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
         let stop_all = |_: &Error| next.store(COUNTED.len(), Ordering::Relaxed);
         let cases = cases.take_while(|case| *case < COUNTED.len());
-        Vec::from_iter(cases.map(|case| (case, count(case).inspect_err(stop_all))))
+        Vec::from_iter(cases.map(|case| (case, count(case, &clock).inspect_err(stop_all))))
     };
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let mut lines: Vec<_> = thread::scope(|scope| {
@@ -153,10 +155,10 @@ fn count_all() -> Result<Vec<Line>, Error> {
     lines.into_iter().map(|(_, line)| line).collect()
 }
 
-fn count(case: usize) -> Result<Line, Error> {
+fn count(case: usize, clock: &StillClock) -> Result<Line, Error> {
     let Counted { name, operations, .. } = COUNTED[case]();
     eprintln!("counting {name}");
-    let (without, with) = (instructions(case, 0)?, instructions(case, RUNS)?);
+    let (without, with) = (instructions(case, 0, clock)?, instructions(case, RUNS, clock)?);
     let counted = with.checked_sub(without).ok_or_else(|| {
         Error::Cluster(format!("{name}: {without} instructions without runs, {with} with"))
     })?;
@@ -164,11 +166,12 @@ fn count(case: usize) -> Result<Line, Error> {
 }
 
 /// Instructions of a process with `runs` runs.
-fn instructions(case: usize, runs: usize) -> Result<u64, Error> {
+fn instructions(case: usize, runs: usize, clock: &StillClock) -> Result<u64, Error> {
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
         .arg(programs::this_program()?)
         .args(["counts", "run", &case.to_string(), &runs.to_string()])
+        .env("LD_PRELOAD", clock.library())
         .stdin(Stdio::null())
         .output()
         .map_err(Error::system("cannot start valgrind (install the package `valgrind`)"))?;

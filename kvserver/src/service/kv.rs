@@ -1,6 +1,6 @@
 //! The service's three calls.
 
-use super::admission::{Admission, Clock};
+use super::admission::Admission;
 use super::call::Call;
 use super::core::Core;
 use super::forward::Addressee;
@@ -41,18 +41,7 @@ impl KvService {
     ) -> Self {
         measure::register();
         let core = Core::new(store.clone(), machine, directory);
-        let admission = Admission::new(store, core.pause.clone(), Clock::running());
-        KvService { admission, core, limits, streams }
-    }
-
-    /// For counting instructions: the admission's window then follows the bytes that were answered, and
-    /// not the speed of the machine. That speed would decide how many writes share a log entry.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_stopped_clock(self) -> Self {
-        let (store, pause) = (self.core.store.clone(), self.core.pause.clone());
-        let clock = Clock::Stopped(tokio::time::Instant::now());
-        KvService { admission: Admission::new(store, pause, clock), ..self }
+        KvService { admission: Admission::new(store, core.pause.clone()), core, limits, streams }
     }
 
     #[inline]

@@ -257,6 +257,12 @@ impl Store {
         &self.router.held
     }
 
+    /// For counting instructions while the clock stands still: one more tick passes.
+    #[doc(hidden)]
+    pub fn tick(&self) {
+        self.router.broadcast(|| ShardMessage::Tick);
+    }
+
     /// How fast the store has been since its start.
     #[must_use]
     pub fn vitals(&self) -> Vitals {

@@ -7,6 +7,7 @@
 //! when none are queued and nobody else uses the worker.
 
 use super::threads::Shell;
+use crate::config::Config;
 use crate::error::Fatal;
 use crossbeam::channel::{Receiver, Sender, unbounded};
 use flotilla_base::scope::watched_call;
@@ -91,6 +92,9 @@ impl<W: TaskRunner> TaskSender<W> {
         if tasks.is_empty() {
             return Ok(());
         }
+        if self.inline_bytes_max == Config::ALWAYS_INLINE {
+            return watched_call(|| self.worker.lock().run_tasks(tasks, shell))();
+        }
         let small = tasks.iter().map(W::bytes).sum::<usize>() < self.inline_bytes_max;
         if small
             && !W::shows_load(&tasks)
@@ -134,7 +138,6 @@ impl<W: TaskRunner> TaskReceiver<W> {
 mod tests {
     use super::*;
     use crate::clock::SystemClock;
-    use crate::config::Config;
     use crate::log::MemoryLog;
     use crate::runtime::metrics::Metrics;
     use crate::runtime::router::Router;

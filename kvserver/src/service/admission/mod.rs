@@ -42,29 +42,8 @@ struct Shared {
     queue: Mutex<Queue<Proposal>>,
     /// A write has left the window.
     answered: Notify,
-    clock: Clock,
-}
-
-/// Where the admission takes its time from.
-pub(super) enum Clock {
-    System,
     /// Outcomes come from outside the runtime, which in the simulator has the clock.
-    Simulated(Handle),
-    Stopped(Instant),
-}
-
-impl Clock {
-    pub(super) fn running() -> Clock {
-        if simulation::is_active() { Clock::Simulated(Handle::current()) } else { Clock::System }
-    }
-
-    fn now(&self) -> Instant {
-        match self {
-            Clock::System => Instant::now(),
-            Clock::Simulated(runtime) => (runtime.enter(), Instant::now()).1,
-            Clock::Stopped(now) => *now,
-        }
-    }
+    clock: Option<Handle>,
 }
 
 struct Proposal {
@@ -76,7 +55,8 @@ struct Proposal {
 }
 
 impl Admission {
-    pub(super) fn new(store: Store, pause: Arc<WritePause>, clock: Clock) -> Arc<Admission> {
+    pub(super) fn new(store: Store, pause: Arc<WritePause>) -> Arc<Admission> {
+        let clock = simulation::is_active().then(Handle::current);
         let shared = Arc::new(Shared { queue: Mutex::default(), answered: Notify::new(), clock });
         let listener = Arc::downgrade(&shared);
         store.held_groups().listen(move || {
@@ -100,7 +80,7 @@ impl Admission {
 
     fn submit_in_turn(self: &Arc<Self>, sender: u64, may_pass: bool, requests: Vec<Request>) {
         let _order = self.order.lock();
-        let (mut queue, since) = (self.shared.queue.lock(), self.shared.clock.now());
+        let (mut queue, since) = (self.shared.queue.lock(), Instant::now());
         if may_pass && !queue.is_waiting(sender) {
             drop(queue);
             return self.pause.submit(requests);
@@ -125,7 +105,7 @@ impl Admission {
     fn submit_admitted(&self, mut requests: Vec<Request>) -> bool {
         let mut queue = self.shared.queue.lock();
         queue.set_held(self.store.held_groups().list());
-        queue.admit(self.shared.clock.now(), |ticket, proposal| {
+        queue.admit(Instant::now(), |ticket, proposal| {
             requests.push(Request::Propose {
                 group: proposal.group,
                 command: std::mem::take(&mut proposal.command),
@@ -155,7 +135,7 @@ impl Admission {
     }
 
     fn shed(&self) {
-        let refused = self.shared.queue.lock().shed(self.shared.clock.now());
+        let refused = self.shared.queue.lock().shed(Instant::now());
         let refuse =
             |(Proposal { group, reply, .. }, what)| (reply, Err(Error::Busy { group, what }));
         Reply::send_all(refused.into_iter().map(refuse));
@@ -169,7 +149,7 @@ impl Completion for Shared {
 
     fn complete_all(&self, outcomes: &mut Outcomes) {
         let mut queue = self.queue.lock();
-        let now = self.clock.now();
+        let now = (self.clock.as_ref().map(Handle::enter), Instant::now()).1;
         let finish = |(ticket, outcome): (u64, Outcome)| {
             (queue.finish(ticket, outcome.is_ok(), now).reply, outcome)
         };

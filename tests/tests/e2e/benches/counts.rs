@@ -1,4 +1,4 @@
-//! The verdicts of `counts check`, with scripts in the place of `rustc` and `valgrind`.
+//! The verdicts of `counts check`, with scripts in the place of `rustc`, `cc` and `valgrind`.
 
 use flotilla_harness::process::command;
 use std::fs;
@@ -15,6 +15,7 @@ impl Machine {
     fn with_table_of(compiler: &str) -> Machine {
         let machine = Machine(tempfile::tempdir().unwrap());
         machine.install("rustc", "echo rustc 1.2.3");
+        machine.install("cc", "");
         machine.write_table(&format!("Counted with {compiler}.\n\n| client/route | 1 |\n"));
         machine
     }
@@ -33,7 +34,8 @@ impl Machine {
     fn expect(&self, action: &str, ci: &str, code: i32, parts: &[&str]) {
         let mut counts = command("bench");
         counts.args(["counts", action, "--table", "table.md"]).current_dir(self.0.path());
-        let output = counts.env("PATH", self.0.path()).env("CI", ci).output().unwrap();
+        counts.env("PATH", self.0.path()).env("CI", ci).env_remove("CC");
+        let output = counts.output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert_eq!(output.status.code(), Some(code), "{text}");
         assert!(parts.iter().all(|part| text.contains(part)), "{parts:?}: {text}");
