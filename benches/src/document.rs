@@ -2,6 +2,7 @@
 //!
 //! The page beside the rows of a run has every detail; the manual gets their [`summary`].
 
+use crate::curve;
 use crate::error::Error;
 use crate::files;
 use crate::keys::KeyMode;
@@ -46,10 +47,16 @@ pub fn write(rows: &[Row], out: &Path) -> Result<String, Error> {
     let path = out.join(PAGE);
     let old = std::fs::read_to_string(&path).unwrap_or_default();
     let (beside, ours) = split(&repeated);
-    let parts = [("table", summary::tables(&ours)), ("peers", peers::compare(&beside))];
+    let parts = [("table", tables(&ours)), ("peers", peers::compare(&beside))];
     let page = summary::renew(&old, &parts).unwrap_or_else(|| page(rows, &repeated, &plots));
     files::write(&path, &page)?;
     Ok(page)
+}
+
+/// The manual's tables. The higher loads of the published rows have a table of their own.
+fn tables(rows: &[&Repeated]) -> String {
+    let usual = rows.iter().copied().filter(|it| !curve::is_higher_load(&it.row.name));
+    summary::tables(&usual.collect::<Vec<_>>()) + &curve::table(rows)
 }
 
 /// The rows of the comparison with peers, and those of the table.
@@ -166,11 +173,12 @@ fn short(rows: &[&Repeated]) -> String {
         ">ops/s",
         ">p50 / p99, ms",
         ">ops per server core-second",
+        ">best ops/s with a p99 under 100 ms",
         ">published (48 server cores)",
     ]);
     let mut rows = rows.to_vec();
     rows.sort_by_key(|repeated| repeated.row.published().is_none());
-    for repeated in rows {
+    for repeated in &rows {
         let row = &repeated.row;
         let shown = suite::find(&row.name).is_some_and(|kind| kind.is_headline());
         if !shown || row.sent.keys.parse::<KeyMode>() == Ok(KeyMode::StartKey) {
@@ -181,6 +189,7 @@ fn short(rows: &[&Repeated]) -> String {
             rate(repeated),
             figure(row, format!("{} / {}", ms(row.latency.p50_us), ms(row.latency.p99_us))),
             figure(row, thousands(row.ops_per_core_s as u64)),
+            curve::best(&rows, &row.name).unwrap_or_else(|| "–".to_owned()),
             row.published().map_or("–", |published| published.text).to_owned(),
         ];
         table.row(cells);

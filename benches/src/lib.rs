@@ -4,12 +4,14 @@
 //! 2. [`regions`] fills single regions, and [`peers`] runs the same load on other systems.
 //! 3. [`median`] combines the repetitions of a row. [`document`] writes a page of all rows, with
 //!    [`plots`], or renews the [`summary`] in the manual. [`markdown`] renders their tables.
+//!    [`curve`] finds the best load of each published row.
 //!
 //! [`loaded`] is a cluster under load that is measured from outside: [`marks`] records the load's
 //! progress, and [`perf`] samples stacks. [`cases`] are the micro-benchmarks, and [`counts`] counts their instructions.
 
 pub mod cases;
 pub mod counts;
+pub mod curve;
 pub mod document;
 pub mod loaded;
 pub mod markdown;

@@ -25,6 +25,18 @@ pub const RATE_VALUE_BYTES: usize = 128;
 pub const MAXIMUM: &str = "batched-rocksdb";
 /// Limit of operations in flight in an open loop. Further ones wait, which counts as latency.
 pub const OPEN_LOOP_MAX: usize = 100_000;
+/// Each published row, and the rows with 2, 4 and 8 times as many operations in flight.
+pub const CURVES: [[&str; 4]; 4] = [
+    [
+        "unbatched-one-append",
+        "unbatched-one-append-x2",
+        "unbatched-one-append-x4",
+        "unbatched-one-append-x8",
+    ],
+    ["unbatched", "unbatched-x2", "unbatched-x4", "unbatched-x8"],
+    ["batched-memory", "batched-memory-x2", "batched-memory-x4", "batched-memory-x8"],
+    ["batched-rocksdb", "batched-rocksdb-x2", "batched-rocksdb-x4", "batched-rocksdb-x8"],
+];
 
 /// A figure published for a comparable program, measured on other machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,8 +122,9 @@ const PUTS: RowSpec = RowSpec { write_percent: 100, ..UNBATCHED };
 const GETS: RowSpec = RowSpec { write_percent: 0, ..UNBATCHED };
 
 /// The sections of the report, in order: key and title.
-pub const SECTIONS: [(&str, &str); 11] = [
+pub const SECTIONS: [(&str, &str); 12] = [
     ("published", "The published rows"),
+    ("curve", "The published rows under more load"),
     ("lease", "Reads by the leader's lease"),
     ("latency", "One operation at a time"),
     ("unary", "One operation a unary call"),
@@ -228,6 +241,22 @@ fn with_lease_rows(kinds: impl IntoIterator<Item = RowSpec>) -> Vec<RowSpec> {
     kinds.into_iter().flat_map(with_twin).collect()
 }
 
+/// A published row's higher loads follow it on the same cluster.
+fn with_curves(kinds: Vec<RowSpec>) -> Vec<RowSpec> {
+    let with_loads = |kind: RowSpec| {
+        let curve = CURVES.iter().filter(move |names| names[0] == kind.name && kind.keys == SPREAD);
+        let loads = curve.flatten().enumerate().skip(1).map(move |(doublings, name)| RowSpec {
+            name,
+            section: "curve",
+            published: None,
+            in_flight: kind.in_flight << doublings,
+            ..kind
+        });
+        std::iter::once(kind).chain(loads)
+    };
+    kinds.into_iter().flat_map(with_loads).collect()
+}
+
 fn gets_512() -> RowSpec {
     RowSpec { name: "gets-512", section: "one kind", clients: 1, ..GETS }
 }
@@ -255,7 +284,7 @@ pub fn full() -> Vec<RowSpec> {
     rows.extend(group_rows());
     rows.extend(many_keys_rows());
     rows.extend(storage_rows());
-    with_lease_rows(rows)
+    with_curves(with_lease_rows(rows))
 }
 
 /// The row with this name; of two, the one with spread keys.
@@ -504,6 +533,16 @@ mod tests {
             assert_eq!((kind.name, kind.keys), (name, keys));
         }
         assert!(find("none-such").is_none());
+    }
+
+    #[test]
+    fn each_load_of_a_curve_has_twice_as_many_operations_in_flight() {
+        for names in CURVES {
+            let first = find(names[0]).unwrap();
+            assert!(first.published.is_some());
+            let loads = names.map(|name| find(name).unwrap().in_flight / first.in_flight);
+            assert_eq!(loads, [1, 2, 4, 8]);
+        }
     }
 
     #[test]

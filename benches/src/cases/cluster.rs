@@ -73,9 +73,8 @@ impl Cluster {
     }
 
     pub(super) fn connect(&self, client: ClientBuilder) -> Client {
-        let addresses = [self.nodes[0].address.clone()];
-        let connecting = client.timeout(TIMEOUT).connect(&addresses);
-        self.runtime.block_on(connecting).expect("the store gives routes")
+        let (addresses, client) = ([self.nodes[0].address.clone()], client.timeout(TIMEOUT));
+        self.runtime.block_on(client.connect(&addresses)).expect("the store gives routes")
     }
 
     /// The log of the first store.

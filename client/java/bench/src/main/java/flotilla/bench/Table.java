@@ -48,7 +48,8 @@ public final class Table {
 
     public static void main(String[] arguments) throws Exception {
         Table table = new Table(arguments);
-        System.out.println("| load | system | successful ops/s | failed | warm-up |\n|---|---|--:|--:|---|");
+        System.out.println("| load | system | successful ops/s | failed | best with a p99 under 100 ms | warm-up |");
+        System.out.println("|---|---|--:|--:|--:|---|");
         for (String name : table.flags.get("--rows").split(",")) {
             Row row = Row.valueOf(name.toUpperCase(Locale.ROOT));
             for (String system : table.flags.get("--systems").split(",")) {
@@ -70,7 +71,7 @@ public final class Table {
         } catch (IOException | AssertionError error) {
             error.printStackTrace();
             failed = true;
-            return "not measured | |";
+            return "not measured | | |";
         }
     }
 
@@ -94,7 +95,7 @@ public final class Table {
             }
             String seconds = flags.get("--seconds");
             String warmup = flags.get("--warmup-max");
-            Duration limit = Duration.ofMinutes(10).plusSeconds(Long.parseLong(seconds) + Long.parseLong(warmup));
+            Duration limit = Duration.ofMinutes(10).plusSeconds(4 * Long.parseLong(seconds) + Long.parseLong(warmup));
             List<String> load = RheaNode.java(classPath, system.equals("flotilla") ? "-Xmx256m" : "-Xmx2g",
                 "-XX:+UseParallelGC", Load.class.getName(), system, servers, row.name(), seconds, warmup);
             String output = processes.run(limit, system.equals("rheakv") ? compileFirst(load) : load);
