@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::connection::InflightRequests;
+use crate::connection::{InflightRequests, RequestFlags};
 use crate::operation::{Job, Operation, Outcome, ReplyTo};
 use crate::pb;
 use crate::routing::RegionCache;
@@ -42,6 +42,20 @@ impl Packing {
     /// # Panics
     /// When no region holds a key.
     pub fn pack(&mut self, puts: &[(Bytes, Bytes)]) -> Vec<pb::RequestFrame> {
+        let mut queue = self.queue(puts);
+        std::iter::from_fn(|| self.inflight.pack_decoded(&mut queue)).collect()
+    }
+
+    /// [`Self::pack`] and [`Self::answer`], without decoding the frames.
+    pub fn pack_and_answer(&mut self, puts: &[(Bytes, Bytes)], chunk: &mut Vec<u8>) -> usize {
+        let (mut queue, first) = (self.queue(puts), self.inflight.next_id());
+        while !queue.is_empty() {
+            self.inflight.pack(&mut queue, RequestFlags::default(), chunk);
+        }
+        self.answer_ids(first..self.inflight.next_id())
+    }
+
+    fn queue(&mut self, puts: &[(Bytes, Bytes)]) -> VecDeque<Job> {
         let expires = Instant::now() + PATIENCE;
         let mut queue: VecDeque<Job> = VecDeque::with_capacity(puts.len());
         for (key, value) in puts {
@@ -61,15 +75,19 @@ impl Packing {
                 reply_to,
             });
         }
-        std::iter::from_fn(|| self.inflight.pack(&mut queue)).collect()
+        queue
     }
 
     /// Answers every request of `frames` and returns how many puts succeeded.
     pub fn answer(&mut self, frames: &[pb::RequestFrame]) -> usize {
-        for request in frames.iter().flat_map(|frame| &frame.requests) {
+        self.answer_ids(frames.iter().flat_map(|frame| &frame.requests).map(|request| request.id))
+    }
+
+    fn answer_ids(&mut self, ids: impl Iterator<Item = u64>) -> usize {
+        for id in ids {
             let revision = 1 << 20;
             self.inflight.answer(pb::Response {
-                id: request.id,
+                id,
                 revision,
                 fences: Some(0),
                 ..Default::default()

@@ -128,7 +128,9 @@ pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
 pub use api::{Expected, Renewal, Session, SessionHandle, SessionInfo, SessionState};
 pub use api::{auth, backup, watch};
 #[doc(hidden)]
-pub use connection::{CALL_PATH, Channel, UnaryBody, tls_required_status, wrong_cluster_status};
+pub use connection::{
+    CALL_PATH, Channel, STREAM_PATH, UnaryBody, tls_required_status, wrong_cluster_status,
+};
 pub use connection::{ConnectionListener, ConnectionState, Rpc, dial};
 pub use connection::{
     FORWARD_METADATA, lazy_channel, refer_to_stores, settled_status, was_not_accepted,

@@ -42,7 +42,7 @@ pub fn route() -> Case<()> {
     Case::new("client/route", OPS, || (), run)
 }
 
-/// 100 stamped puts over 24 regions: routed, packed into one frame, answered.
+/// 100 stamped puts over 24 regions: routed, packed and encoded into one frame, answered.
 #[must_use]
 pub fn pack() -> Case<()> {
     let mut packing = packing();
@@ -56,9 +56,10 @@ pub fn pack() -> Case<()> {
         }
         packing.answer(&frames);
     }
+    let mut chunk = Vec::new();
     let run = move |()| {
-        let frames = packing.pack(&puts);
-        assert_eq!(packing.answer(&frames), puts.len(), "every put is answered");
+        chunk.clear();
+        assert_eq!(packing.pack_and_answer(&puts, &mut chunk), puts.len(), "all are answered");
     };
     Case::new("client/pack and answer a frame of 100 puts", OPS, || (), run)
 }

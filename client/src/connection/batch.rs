@@ -1,19 +1,18 @@
 //! Packs queued operations into request frames and matches responses to their callers.
 //!
 //! Runs inside the connection task of a store, without locks. In: jobs from the task's queue and
-//! responses from the store. Out: request frames, and exactly one outcome for every job.
+//! responses from the store. Out: encoded request frames, and exactly one outcome for every job.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use rand::Rng;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
-use super::encode::{WRITE_OVERHEAD, encode_update, encode_write, scan_request};
-use super::{settle, txn};
+use super::unary_body::UnaryBody;
+use super::{encode, frames, settle, txn};
 use crate::consistency::Consistency;
 use crate::limits::TXNS_MAX;
 use crate::operation::{Job, OpResponse, Operation};
@@ -56,6 +55,8 @@ pub(crate) struct InflightRequests {
     overdue_next: (Instant, u64),
     /// Operations a request in the last frame, to allocate the next one in that size.
     ops_per_request: usize,
+    /// Empty between two frames, and kept for its capacity.
+    builders: Vec<RequestBuilder>,
     /// The jobs of requests that were denied as a whole, although some of them may be allowed.
     denied: Vec<Job>,
     /// So many jobs at the front of the queue get a request each.
@@ -89,15 +90,19 @@ enum RequestKind {
     Settle,
 }
 
+/// What all requests of a stream say about themselves: see `Request` in `kv.proto`.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct RequestFlags {
+    pub(crate) forward: bool,
+    pub(crate) restore: bool,
+}
+
 /// A request that still accepts operations.
 struct RequestBuilder {
     epoch: pb::Epoch,
     consistency: Consistency,
     /// Of the keys and values of all operations.
     bytes: usize,
-    writes: BytesMut,
-    keys: Vec<Bytes>,
-    scan: Option<pb::Scan>,
     batch: InflightBatch,
 }
 
@@ -116,6 +121,7 @@ impl InflightRequests {
             overdue_below: 0,
             overdue_next: (Instant::now(), 0),
             ops_per_request: 1,
+            builders: Vec::new(),
             denied: Vec::new(),
             unbatched: 0,
         }
@@ -131,11 +137,15 @@ impl InflightRequests {
         queued < self.ops_max && queued * FRAMES_IN_FLIGHT < self.ops
     }
 
-    /// Builds the next frame from the front of the queue. `None` when no caller in the queue waits
-    /// any longer.
-    pub(crate) fn pack(&mut self, queue: &mut VecDeque<Job>) -> Option<pb::RequestFrame> {
-        let expected = queue.len().min(self.ops_max).div_ceil(self.ops_per_request);
-        let mut builders: Vec<RequestBuilder> = Vec::with_capacity(expected);
+    /// Builds the next frame from the front of the queue, and appends it to `chunk` as a gRPC message.
+    /// Appends nothing if no caller of those jobs waits any longer.
+    pub(crate) fn pack(
+        &mut self,
+        queue: &mut VecDeque<Job>,
+        flags: RequestFlags,
+        chunk: &mut Vec<u8>,
+    ) {
+        let mut builders = std::mem::take(&mut self.builders);
         // Which regions may have a request already: with many regions most have none.
         let mut seen = [false; 256];
         let mut ops = 0;
@@ -161,53 +171,49 @@ impl InflightRequests {
             bytes += size;
         }
         self.unbatched = if unbatched == 0 { 0 } else { queue.len() - rest };
-        if builders.is_empty() {
-            return None;
+        if !builders.is_empty() {
+            self.ops_per_request = ops / builders.len();
+            frames::append_message(chunk, |frame| {
+                builders.drain(..).for_each(|request| self.close(request, flags, frame));
+            });
         }
-        self.ops_per_request = ops / builders.len();
-        let mut requests = Vec::with_capacity(builders.len());
-        requests.extend(builders.into_iter().map(|request| self.close(request)));
-        Some(pb::RequestFrame { requests })
+        self.builders = builders;
     }
 
-    /// Assigns the request its id and stores the jobs that wait for it.
-    fn close(&mut self, mut builder: RequestBuilder) -> pb::Request {
-        let id = self.next_id;
+    /// The next frame of [`Self::pack`] as the store decodes it, for tests and benchmarks.
+    pub(crate) fn pack_decoded(&mut self, queue: &mut VecDeque<Job>) -> Option<pb::RequestFrame> {
+        let (mut chunk, mut body) = (Vec::new(), UnaryBody::new(usize::MAX));
+        self.pack(queue, RequestFlags::default(), &mut chunk);
+        body.push(chunk.into()).and_then(|()| body.decode()).ok()
+    }
+
+    /// Assigns the request its id, appends it to `frame`, and stores the jobs that wait for it.
+    fn close(&mut self, builder: RequestBuilder, flags: RequestFlags, frame: &mut Vec<u8>) {
+        let RequestBuilder { epoch, consistency, mut batch, .. } = builder;
+        let (id, RequestFlags { forward, restore }) = (self.next_id, flags);
         self.next_id += 1;
-        let mut request = pb::Request {
-            id,
-            region: builder.batch.region,
-            epoch: Some(builder.epoch),
-            writes: builder.writes.freeze(),
-            gets: (builder.batch.kind == RequestKind::Gets)
-                .then_some(pb::Gets { keys: builder.keys }),
-            scan: builder.scan,
-            background: builder.batch.kind == RequestKind::BackgroundScan,
-            ..pb::Request::default()
-        };
-        if matches!(
-            builder.batch.kind,
-            RequestKind::Txns
-                | RequestKind::ReadTxns
-                | RequestKind::BackgroundTxns
-                | RequestKind::Renew
-        ) {
-            txn::fill(&mut request, &builder.batch.jobs);
+        let (region, epoch) = (batch.region, Some(epoch));
+        let mut request = pb::Request { id, region, epoch, forward, restore, ..Default::default() };
+        consistency.set_on(&mut request);
+        let operations = batch.jobs.iter().flatten().map(|job| &job.operation);
+        if batch.kind == RequestKind::Writes
+            && let Some(Some(Job { basis: Some(basis), epoch, .. })) = batch.jobs.first()
+        {
+            batch.stamped = basis.stamp(self.writer, id, (region, *epoch));
+            request.stamp = Some(batch.stamped.map(|it| it.stamp).unwrap_or_default());
         }
-        match builder.batch.jobs.first() {
-            Some(Some(Job { operation: Operation::Settle(settling), .. })) => {
-                settle::add(&mut request, settling)
+        match batch.kind {
+            RequestKind::Writes | RequestKind::Gets => {
+                encode::append_with_items(&request, operations, frame);
             }
-            Some(Some(Job { basis: Some(basis), region, epoch, .. })) => {
-                builder.batch.stamped = basis.stamp(self.writer, id, (*region, *epoch));
-                request.stamp = Some(builder.batch.stamped.map(|it| it.stamp).unwrap_or_default());
+            kind => {
+                let count = if kind == RequestKind::Settle { 1 } else { batch.jobs.len() };
+                operations.take(count).for_each(|operation| encode::add(&mut request, operation));
+                encode::append(&request, frame);
             }
-            _ => {}
         }
-        builder.consistency.set_on(&mut request);
-        self.ops += builder.batch.jobs.len();
-        self.batches.insert(id, builder.batch);
-        request
+        self.ops += batch.jobs.len();
+        self.batches.insert(id, batch);
     }
 
     /// Passes a response to the jobs that wait for it. A response without jobs came after their
@@ -288,7 +294,7 @@ impl InflightRequests {
         self.recount();
     }
 
-    pub(super) fn next_id(&self) -> u64 {
+    pub(crate) fn next_id(&self) -> u64 {
         self.next_id
     }
 
@@ -488,15 +494,6 @@ fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, known: bool, e
             epoch: job.epoch,
             consistency,
             bytes: 0,
-            writes: match kind {
-                RequestKind::Writes => {
-                    let one = size + WRITE_OVERHEAD;
-                    BytesMut::with_capacity((one * expected).min(REQUEST_BYTES_MAX.max(one)))
-                }
-                _ => BytesMut::new(),
-            },
-            keys: Vec::new(),
-            scan: None,
             batch: InflightBatch {
                 region: job.region,
                 kind,
@@ -507,14 +504,6 @@ fn add(builders: &mut Vec<RequestBuilder>, job: Job, size: usize, known: bool, e
         builders.len() - 1
     });
     let request = &mut builders[position];
-    match &job.operation {
-        Operation::Put { key, value } => encode_write(key, Some(value), &mut request.writes),
-        Operation::Delete { key } => encode_write(key, None, &mut request.writes),
-        Operation::Update(update) => request.writes.extend_from_slice(&encode_update(update)),
-        Operation::Txn(_) | Operation::Renew(_) | Operation::Settle(_) => {}
-        Operation::Get { key, .. } => request.keys.push(key.clone()),
-        Operation::Scan(range) => request.scan = Some(scan_request(range)),
-    }
     request.bytes += size;
     request.batch.jobs.push(Some(job));
 }

@@ -1,3 +1,4 @@
+use bytes::Bytes;
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -49,7 +50,7 @@ fn writes_and_gets_of_a_region_share_a_request_each() {
         (put("e", ""), 1),
     ]);
     let mut inflight = InflightRequests::new(100);
-    let frame = inflight.pack(&mut jobs).unwrap();
+    let frame = inflight.pack_decoded(&mut jobs).unwrap();
     assert!(jobs.is_empty());
     assert_eq!(frame.requests.len(), 3);
     let batch = pb::WriteBatch::decode(frame.requests[0].writes.clone()).unwrap();
@@ -66,6 +67,36 @@ fn writes_and_gets_of_a_region_share_a_request_each() {
     assert_eq!((frame.requests[2].region, frame.requests[0].region), (2, 1));
 }
 
+#[test]
+fn keys_and_values_of_any_length_are_encoded_as_the_generated_code_reads_them() {
+    let lengths = [1, 100, 121, 122, 123, 124, 127, 128, 4_096];
+    for (key, value) in
+        lengths.into_iter().flat_map(|key| lengths.map(|value| (key, 4 * value - 4)))
+    {
+        let (key, value) = (Bytes::from(vec![1; key]), Bytes::from(vec![2; value]));
+        let put = Operation::Put { key: key.clone(), value: value.clone() };
+        let get = Operation::Get { key: key.clone(), consistency: Consistency::Lease };
+        let (mut jobs, _outcomes) = queue([(put, 300), (get, 300)]);
+        let flags = RequestFlags { forward: true, restore: true };
+        let (mut chunk, mut body) = (Vec::new(), UnaryBody::new(usize::MAX));
+        InflightRequests::new(100).pack(&mut jobs, flags, &mut chunk);
+        body.push(chunk.into()).unwrap();
+
+        let epoch = Some(pb::Epoch { version: 1, members: 1 });
+        let common =
+            pb::Request { region: 300, epoch, forward: true, restore: true, ..Default::default() };
+        let write = pb::Write { key: key.clone(), value: Some(value), update: None };
+        let writes = pb::WriteBatch { writes: vec![write] }.encode_to_vec().into();
+        let (gets, consistency) =
+            (Some(pb::Gets { keys: vec![key] }), pb::request::Consistency::Lease.into());
+        let requests = vec![
+            pb::Request { id: 1, writes, ..common.clone() },
+            pb::Request { id: 2, gets, consistency, ..common },
+        ];
+        assert_eq!(body.decode::<pb::RequestFrame>().unwrap(), pb::RequestFrame { requests });
+    }
+}
+
 /// Otherwise the refusal of one would be that of its neighbours.
 #[test]
 fn each_update_has_a_request_of_its_own() {
@@ -73,7 +104,7 @@ fn each_update_has_a_request_of_its_own() {
     let operation = || Operation::Update(Box::new(update.clone()));
     let (mut jobs, _outcomes) =
         queue([(put("a", "1"), 1), (operation(), 1), (put("c", "3"), 1), (operation(), 1)]);
-    let frame = InflightRequests::new(100).pack(&mut jobs).unwrap();
+    let frame = InflightRequests::new(100).pack_decoded(&mut jobs).unwrap();
     let writes = |request: &pb::Request| pb::WriteBatch::decode(request.writes.clone()).unwrap();
     let batches: Vec<_> = frame.requests.iter().map(|request| writes(request).writes).collect();
     assert_eq!(batches.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1]);
@@ -86,10 +117,10 @@ fn small_batches_wait_only_while_requests_are_in_flight() {
     let mut inflight = InflightRequests::new(100);
     assert!(!inflight.should_wait_for_more(1), "nothing is in flight");
     let (mut jobs, mut outcomes) = queue((0..40).map(|i| (put("k", "v"), 1 + i % 2)));
-    let frame = inflight.pack(&mut jobs).unwrap();
+    let frame = inflight.pack_decoded(&mut jobs).unwrap();
     assert!(inflight.should_wait_for_more(19) && !inflight.should_wait_for_more(20));
     let (mut jobs, _more) = queue((0..90).map(|_| (put("k", "v"), 3)));
-    inflight.pack(&mut jobs).unwrap();
+    inflight.pack_decoded(&mut jobs).unwrap();
     assert!(
         inflight.should_wait_for_more(64) && !inflight.should_wait_for_more(65),
         "130 are in flight"
@@ -104,7 +135,7 @@ fn small_batches_wait_only_while_requests_are_in_flight() {
     inflight.expire(Instant::now() + std::time::Duration::from_secs(9));
     assert!(inflight.is_empty() && !inflight.should_wait_for_more(1));
     let (mut jobs, _last) = queue([(put("k", "v"), 1), (put("k", "v"), 1), (put("k", "v"), 1)]);
-    inflight.pack(&mut jobs).unwrap();
+    inflight.pack_decoded(&mut jobs).unwrap();
     assert!(inflight.should_wait_for_more(1));
     inflight.mark_all_lost(&"the stream broke".into());
     assert!(!inflight.should_wait_for_more(1));
@@ -118,10 +149,10 @@ fn a_frame_holds_at_most_the_allowed_operations() {
         let writes = |request: &pb::Request| pb::WriteBatch::decode(request.writes.clone());
         frame.requests.iter().map(|request| writes(request).unwrap().writes.len()).sum()
     };
-    assert_eq!(count(inflight.pack(&mut jobs).unwrap()), 100);
-    assert_eq!(count(inflight.pack(&mut jobs).unwrap()), 100);
-    assert_eq!(count(inflight.pack(&mut jobs).unwrap()), 50);
-    assert!(inflight.pack(&mut jobs).is_none());
+    assert_eq!(count(inflight.pack_decoded(&mut jobs).unwrap()), 100);
+    assert_eq!(count(inflight.pack_decoded(&mut jobs).unwrap()), 100);
+    assert_eq!(count(inflight.pack_decoded(&mut jobs).unwrap()), 50);
+    assert!(inflight.pack_decoded(&mut jobs).is_none());
 }
 
 #[test]
@@ -130,9 +161,9 @@ fn a_frame_is_closed_at_one_mebibyte_but_takes_one_large_value() {
     let operation = || Operation::Put { key: Bytes::from("k"), value: large.clone() };
     let (mut jobs, _outcomes) = queue([(put("a", "b"), 1), (operation(), 1), (operation(), 1)]);
     let mut inflight = InflightRequests::new(100);
-    inflight.pack(&mut jobs).unwrap();
+    inflight.pack_decoded(&mut jobs).unwrap();
     assert_eq!(jobs.len(), 2);
-    inflight.pack(&mut jobs).unwrap();
+    inflight.pack_decoded(&mut jobs).unwrap();
     assert_eq!(jobs.len(), 1);
 }
 
@@ -140,7 +171,7 @@ fn a_frame_is_closed_at_one_mebibyte_but_takes_one_large_value() {
 fn large_values_go_in_several_requests_and_keep_their_order() {
     let sized = |bytes| (Operation::Put { key: "k".into(), value: vec![7; bytes].into() }, 1);
     let (mut jobs, _outcomes) = queue([30_000, 30_000, 60_000, 1, 200_000, 2].map(sized));
-    let frame = InflightRequests::new(100).pack(&mut jobs).unwrap();
+    let frame = InflightRequests::new(100).pack_decoded(&mut jobs).unwrap();
     let sizes = |request: &pb::Request| -> Vec<usize> {
         let batch = pb::WriteBatch::decode(request.writes.clone()).unwrap();
         batch.writes.iter().map(|write| write.value.as_ref().unwrap().len()).collect()
@@ -153,7 +184,7 @@ fn large_values_go_in_several_requests_and_keep_their_order() {
 async fn each_write_of_a_batch_gets_its_own_revision() {
     let (mut jobs, outcomes) = queue([(put("a", "1"), 7), (put("b", "2"), 7), (put("c", "3"), 7)]);
     let mut inflight = InflightRequests::new(100);
-    let id = inflight.pack(&mut jobs).unwrap().requests[0].id;
+    let id = inflight.pack_decoded(&mut jobs).unwrap().requests[0].id;
     inflight.answer(pb::Response { id, revision: 42, ..Default::default() });
     let mut revisions = Vec::new();
     for outcome in outcomes {
@@ -170,7 +201,7 @@ async fn each_write_of_a_batch_gets_its_own_revision() {
 async fn missing_records_fail_the_gets_instead_of_shifting_them() {
     let (mut jobs, outcomes) = queue([(get("a"), 1), (get("b"), 1)]);
     let mut inflight = InflightRequests::new(100);
-    let id = inflight.pack(&mut jobs).unwrap().requests[0].id;
+    let id = inflight.pack_decoded(&mut jobs).unwrap().requests[0].id;
     let records = vec![pb::Record::default()];
     inflight.answer(pb::Response { id, records, ..Default::default() });
     for outcome in outcomes {
@@ -182,7 +213,7 @@ async fn missing_records_fail_the_gets_instead_of_shifting_them() {
 async fn gets_beyond_the_size_of_a_response_are_retried() {
     let (mut jobs, mut outcomes) = queue([(get("a"), 1), (get("b"), 1)]);
     let mut inflight = InflightRequests::new(100);
-    let id = inflight.pack(&mut jobs).unwrap().requests[0].id;
+    let id = inflight.pack_decoded(&mut jobs).unwrap().requests[0].id;
     let records = vec![pb::Record::default()];
     inflight.answer(pb::Response { id, records, more: true, ..Default::default() });
     let second = outcomes.pop().unwrap().await.unwrap();
@@ -198,7 +229,7 @@ async fn expired_jobs_are_dropped_without_shifting_late_answers() {
     let (late, late_outcome) = job(get("b"), 1);
     let mut jobs = VecDeque::from([early, late]);
     let mut inflight = InflightRequests::new(100);
-    let id = inflight.pack(&mut jobs).unwrap().requests[0].id;
+    let id = inflight.pack_decoded(&mut jobs).unwrap().requests[0].id;
     inflight.expire(Instant::now());
     assert!(matches!(early_outcome.await.unwrap(), Outcome::Lost(..)));
     let record = |value: &'static str| pb::Record {
@@ -219,7 +250,7 @@ fn operations_of_dropped_futures_are_not_sent() {
     let (mut jobs, outcomes) = queue([(put("a", "1"), 1)]);
     drop(outcomes);
     let mut inflight = InflightRequests::new(100);
-    assert!(inflight.pack(&mut jobs).is_none());
+    assert!(inflight.pack_decoded(&mut jobs).is_none());
     assert!(inflight.is_empty());
 }
 
@@ -227,7 +258,7 @@ fn operations_of_dropped_futures_are_not_sent() {
 fn no_frame_waits_for_the_responses_of_a_slow_region() {
     let (mut jobs, _outcomes) = queue((0..10).map(|_| (put("a", "1"), 1)));
     let mut inflight = InflightRequests::new(100);
-    let id = inflight.pack(&mut jobs).unwrap().requests[0].id;
+    let id = inflight.pack_decoded(&mut jobs).unwrap().requests[0].id;
     inflight.expire(Instant::now());
     assert!(inflight.should_wait_for_more(1));
     inflight.expire(Instant::now() + OVERDUE_AFTER);
@@ -245,13 +276,17 @@ fn the_operations_of_a_denied_request_are_sent_again_one_by_one() {
         error: Some(crate::denied_error("no".to_owned())),
         ..Default::default()
     };
-    let id = inflight.pack(&mut jobs).unwrap().requests[0].id;
+    let id = inflight.pack_decoded(&mut jobs).unwrap().requests[0].id;
     let (mut jobs, _later) = queue([(put("a", "3"), 1), (put("b", "4"), 1)]);
     inflight.answer(denial(id));
     inflight.requeue_denied(&mut jobs);
-    let single = inflight.pack(&mut jobs).unwrap().requests;
+    let single = inflight.pack_decoded(&mut jobs).unwrap().requests;
     assert_eq!((single.len(), jobs.len()), (2, 2));
-    assert_eq!(inflight.pack(&mut jobs).unwrap().requests.len(), 1, "later jobs are batched");
+    assert_eq!(
+        inflight.pack_decoded(&mut jobs).unwrap().requests.len(),
+        1,
+        "later jobs are batched"
+    );
     inflight.answer(pb::Response { id: single[0].id, ..Default::default() });
     inflight.answer(denial(single[1].id));
     assert!(matches!(outcomes[0].try_recv(), Ok(Outcome::Done(_))));
@@ -268,14 +303,16 @@ async fn one_request_settles_a_lost_batch_and_each_write_gets_its_revision() {
     let (mut jobs, outcomes) = queue([(put("a", "1"), 1), (put("b", "2"), 1)]);
     jobs.iter_mut().for_each(|job| job.basis = Some(basis.clone()));
     let mut inflight = InflightRequests::new(100);
-    let stamp = inflight.pack(&mut jobs).unwrap().requests[0].stamp.unwrap();
+    let stamp = inflight.pack_decoded(&mut jobs).unwrap().requests[0].stamp.unwrap();
     inflight.abandon_stamped();
     let settling = outcomes.into_iter().map(|mut outcome| match outcome.try_recv() {
         Ok(Outcome::Lost(operation, _)) => (operation, 9),
         other => panic!("{other:?}"),
     });
     let (mut jobs, outcomes) = queue(settling);
-    let [request] = &inflight.pack(&mut jobs).unwrap().requests[..] else { panic!("not one") };
+    let [request] = &inflight.pack_decoded(&mut jobs).unwrap().requests[..] else {
+        panic!("not one")
+    };
     let asked = pb::Settle { key: "a".into(), stamp: Some(stamp), region: 1, version: 1, after: 7 };
     assert_eq!((request.settle.as_deref(), stamp.fences), (Some(&asked), 2));
     inflight.answer(pb::Response { id: request.id, settled: Some(12), ..Default::default() });

@@ -279,7 +279,7 @@ async fn open(address: String, credentials: Credentials) -> Result<Channel, Conn
     })
 }
 
-pub(super) fn kv_client(channel: Channel) -> KvClient<Channel> {
+fn kv_client(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)

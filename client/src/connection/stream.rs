@@ -24,6 +24,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
@@ -32,14 +33,13 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::batch::InflightRequests;
-use super::channel::{
-    CONNECT_TIMEOUT, ClientContext, PING_INTERVAL, RENEWALS_METADATA, describe, kv_client,
-};
+use super::batch::{InflightRequests, RequestFlags};
+use super::channel::{CONNECT_TIMEOUT, ClientContext, PING_INTERVAL, RENEWALS_METADATA, describe};
 use super::denial::denial_in;
 use super::deposed::LeaderCheck;
 use super::detector::{CHECK_AFTER, STALL, SUSPECT_AFTER_BREAK};
 use super::dial::TLS_EXTRA_TIME;
+use super::frames;
 use super::health::Health;
 use super::secure_channel::Channel;
 use super::status::is_settled;
@@ -53,9 +53,10 @@ use crate::simulation;
 
 /// How often expired jobs are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
-/// Frames queued between the task and HTTP/2. Few with batching, which makes the next frame fuller.
-const FRAMES_QUEUED_BATCHED: usize = 4;
-const FRAMES_QUEUED_SINGLE: usize = 256;
+/// A chunk of the request's body takes no further frame once it has this size.
+const CHUNK_BYTES: usize = 32 << 10;
+/// Chunks queued between the task and HTTP/2. They are few, which makes the next frames fuller.
+const CHUNKS_QUEUED: usize = 4;
 /// A working connection has brought the answer to a ping by then.
 const DEAD_AFTER: Duration = PING_INTERVAL.saturating_add(CHECK_AFTER);
 
@@ -135,7 +136,10 @@ struct ConnectionTask {
 /// An open stream.
 struct OpenStream {
     channel: Channel,
-    frames: mpsc::Sender<pb::RequestFrame>,
+    /// Chunks of encoded frames.
+    frames: mpsc::Sender<Bytes>,
+    /// The size of the last chunk, to allocate the next one in that size.
+    chunk_bytes: usize,
     answers: Streaming<pb::ResponseFrame>,
     /// The store closed the stream and has not accepted any request without a response.
     settled: bool,
@@ -414,7 +418,8 @@ impl ConnectionTask {
     }
 
     /// Sends frames as long as the stream accepts them. Returns `false` when it is closed.
-    fn send_frames(&mut self, stream: &OpenStream, silent_since: &mut Instant) -> bool {
+    fn send_frames(&mut self, stream: &mut OpenStream, silent_since: &mut Instant) -> bool {
+        let flags = RequestFlags { forward: stream.relayed, restore: self.context.restores };
         while !self.queue.is_empty() {
             let permit = match stream.frames.try_reserve() {
                 Ok(permit) => permit,
@@ -424,14 +429,13 @@ impl ConnectionTask {
             if self.inflight.is_empty() {
                 *silent_since = Instant::now();
             }
-            if let Some(mut frame) = self.inflight.pack(&mut self.queue) {
-                if stream.relayed {
-                    frame.requests.iter_mut().for_each(|request| request.forward = true);
-                }
-                if self.context.restores {
-                    frame.requests.iter_mut().for_each(|request| request.restore = true);
-                }
-                permit.send(frame);
+            let mut chunk = Vec::with_capacity(stream.chunk_bytes.min(CHUNK_BYTES));
+            while !self.queue.is_empty() && chunk.len() < CHUNK_BYTES {
+                self.inflight.pack(&mut self.queue, flags, &mut chunk);
+            }
+            stream.chunk_bytes = chunk.len();
+            if !chunk.is_empty() {
+                permit.send(chunk.into());
             }
         }
         true
@@ -468,27 +472,26 @@ async fn open_stream(
 ) -> Result<OpenStream, OpenError> {
     let outdated = context.credentials.changed().boxed().shared();
     let channel = context.channel(&address).await.map_err(OpenError::Failed)?;
-    let mut client = kv_client(channel.clone());
-    let queued = if context.ops_max > 1 { FRAMES_QUEUED_BATCHED } else { FRAMES_QUEUED_SINGLE };
-    let (frames, outgoing) = mpsc::channel(queued);
+    let (frames, outgoing) = mpsc::channel(CHUNKS_QUEUED);
     let mut request = context.request_to(&address, ReceiverStream::new(outgoing));
     if only_renews {
         request.metadata_mut().insert(RENEWALS_METADATA, 1.into());
     }
-    let answers = client
-        .stream(request)
-        .await
-        .map_err(|status| match denial_in(&status) {
-            Some(denial) => OpenError::Denied(Arc::new(denial)),
-            None => {
-                OpenError::Failed(format!("{address} refuses the stream: {}", describe(&status)))
+    let answers =
+        frames::open(channel.clone(), request).await.map_err(|status| {
+            match denial_in(&status) {
+                Some(denial) => OpenError::Denied(Arc::new(denial)),
+                None => OpenError::Failed(format!(
+                    "{address} refuses the stream: {}",
+                    describe(&status)
+                )),
             }
-        })?
-        .into_inner();
+        })?;
     context.note_stream(&address);
     Ok(OpenStream {
         channel,
         frames,
+        chunk_bytes: 0,
         answers,
         settled: false,
         relayed: context.is_relayed(&address),

@@ -17,11 +17,6 @@ pub(super) fn add(request: &mut pb::Request, operation: &Operation) {
     }
 }
 
-pub(super) fn fill(request: &mut pb::Request, jobs: &[Option<Job>]) {
-    request.txns.reserve_exact(jobs.len());
-    jobs.iter().flatten().for_each(|job| add(request, &job.operation));
-}
-
 /// Gives each transaction of a request its outcome.
 pub(super) fn answer(jobs: Vec<Option<Job>>, region: u64, response: pb::Response) {
     let (asked, answered) = (jobs.len(), response.results.len());

@@ -6,7 +6,7 @@ use super::call::{Call, PREPAID_BYTES, PREPAID_REQUESTS};
 use super::frames::{RequestFrames, decode};
 use super::kv::KvService;
 use bytes::Bytes;
-use flotilla_client::{CALL_PATH, UnaryBody, pb};
+use flotilla_client::{CALL_PATH, STREAM_PATH, UnaryBody, pb};
 use flotilla_server::budget::{Charge, HEAVY_BYTES, Intake, Meter, Method, Received};
 use flotilla_server::router::{ServerRouter, meter};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -19,7 +19,6 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response, header};
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 
-const STREAM_PATH: &str = "/flotilla.kv.v1.Kv/Stream";
 /// The task of a unary call, its HTTP/2 stream, and a small request and answer.
 const CALL_BYTES: usize = 8 << 10;
 
