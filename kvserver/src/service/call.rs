@@ -46,11 +46,11 @@ pub(super) struct Call {
     pub(super) stream: Option<(Arc<Load>, Limits)>,
 }
 
-/// How a checked request starts.
+/// How a checked request starts. The rare ways are boxed, because this is moved several times.
 pub(super) enum Work {
-    Forward(pb::Request, Arc<Hop>),
+    Forward(Box<pb::Request>, Arc<Hop>),
     /// A transaction that may wait is prepared only when it starts, because its command has the time.
-    Prepare(pb::Request),
+    Prepare(Box<pb::Request>),
     Submit((GroupId, RaftRequest)),
 }
 
@@ -102,8 +102,8 @@ impl Call {
             return core.prepare(it, request, caller, meter).map(Work::Submit);
         }
         it.size = request_size(&request, answer);
-        let Some(hop) = hop else { return Ok(Work::Prepare(request)) };
-        Ok(Work::Forward(request, hop))
+        let Some(hop) = hop else { return Ok(Work::Prepare(request.into())) };
+        Ok(Work::Forward(request.into(), hop))
     }
 
     fn check_stream(&self) -> Checked<()> {
@@ -133,14 +133,14 @@ impl Call {
         };
         let (group, request) = match work {
             Work::Submit(prepared) => prepared,
-            Work::Prepare(request) => self.core.prepare(it, request, &self.caller, &self.meter)?,
+            Work::Prepare(request) => self.core.prepare(it, *request, &self.caller, &self.meter)?,
             Work::Forward(request, hop) => {
                 grow(it)?;
                 // The other store counts it.
                 it.trace = Trace::default();
                 let (caller, budget) = (self.caller.clone(), Arc::clone(self.core.budget()));
                 return Ok(Some(Box::pin(
-                    async move { hop.call(request, &caller, &budget).await },
+                    async move { hop.call(*request, &caller, &budget).await },
                 )));
             }
         };

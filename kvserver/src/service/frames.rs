@@ -2,8 +2,9 @@
 //!
 //! The generated codec would keep buffers as large as the largest frame for as long as a stream is open.
 //! Here each frame has a buffer of its own, which is charged to the memory budget while it exists.
+//! Small frames that have arrived together are decoded into one list of requests.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use flotilla_base::scope::watched;
 use flotilla_client::{UnaryBody, pb};
 use flotilla_server::budget::{Charge, Intake, Paused, Received};
@@ -14,8 +15,12 @@ use std::task::{Context, Poll, ready};
 use tokio::task::JoinSet;
 use tonic::Status;
 
+/// Of a gRPC message: whether it is compressed, and its length.
+const PREFIX_BYTES: usize = 5;
 /// The buffer of a smaller frame is covered by the charges of its requests.
 const SMALL_FRAME_BYTES: usize = 2 << 10;
+/// Small frames are joined until they have so many requests.
+const JOINED_REQUESTS: usize = 64;
 /// A frame whose items take more is decoded off the network thread.
 const HEAVY_ITEM_BYTES: usize = 1 << 20;
 /// The requests of such a frame are passed on in parts of this size.
@@ -33,6 +38,8 @@ pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> 
 pub(super) struct RequestFrames {
     intake: Intake,
     heavy: Option<Box<HeavyFrame>>,
+    /// The number of requests in the last list, to allocate the next one in that size.
+    expected: usize,
 }
 
 struct HeavyFrame {
@@ -45,7 +52,26 @@ struct HeavyFrame {
 
 impl RequestFrames {
     pub(super) fn new(intake: Intake) -> RequestFrames {
-        RequestFrames { intake, heavy: None }
+        RequestFrames { intake, heavy: None, expected: 0 }
+    }
+
+    /// Decodes the message `first`, and the small ones that have arrived behind it.
+    fn decode_joined(&mut self, first: Bytes) -> Result<pb::RequestFrame, Status> {
+        let mut frame = pb::RequestFrame { requests: Vec::with_capacity(self.expected) };
+        let mut next = Some(first);
+        while let Some(mut message) = next.take() {
+            // `decode` has the error for a compressed message.
+            if message[0] != 0 {
+                return decode(message);
+            }
+            message.advance(PREFIX_BYTES);
+            frame.merge(message).map_err(|error| Status::internal(error.to_string()))?;
+            if frame.requests.len() < JOINED_REQUESTS {
+                next = self.intake.take_small(SMALL_FRAME_BYTES);
+            }
+        }
+        self.expected = frame.requests.len().min(JOINED_REQUESTS);
+        Ok(frame)
     }
 }
 
@@ -93,7 +119,7 @@ impl Stream for RequestFrames {
                 bytes = buffer.attach(bytes);
             }
             let Some(mut items) = charge.filter(|_| item_bytes > HEAVY_ITEM_BYTES) else {
-                return Poll::Ready(Some(decode(bytes)));
+                return Poll::Ready(Some(self.decode_joined(bytes)));
             };
             items.set(item_bytes);
             let mut decoding = JoinSet::new();

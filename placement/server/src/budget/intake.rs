@@ -164,6 +164,16 @@ impl Intake {
         }
     }
 
+    /// The next message of a stream, if it has arrived whole and has at most `bytes_max` with its prefix.
+    /// Nothing is charged for it.
+    #[inline]
+    pub fn take_small(&mut self, bytes_max: usize) -> Option<Bytes> {
+        let fits = |length: &usize| *length <= self.input.len().min(bytes_max);
+        let length = announced(&self.input).filter(fits).filter(|_| self.partial.is_none())?;
+        self.bytes_since_yield += length;
+        Some(self.input.split_to(length))
+    }
+
     /// Takes a message from the input. `None` if all of the input is used and more is needed.
     #[inline]
     fn poll_assemble(
