@@ -60,6 +60,11 @@ impl Outbox {
         }
     }
 
+    /// Whether `peer` has acknowledged an append since the last heartbeat was due.
+    pub(super) fn has_acknowledged(&self, peer: u64) -> bool {
+        self.acked_since_heartbeat.contains(&peer)
+    }
+
     /// Removes those who are no longer members.
     pub(super) fn retain(&mut self, is_member: impl Fn(ReplicaId) -> bool) {
         self.acked_since_heartbeat.retain(|peer| is_member(ReplicaId(*peer)));

@@ -4,19 +4,45 @@
 //! narrow link these copies arrive faster than they leave, and the queue never drains. So a probe is
 //! repeated without entries. It follows the first one on the same connection, and its response shows
 //! whether that one was lost.
+//!
+//! raft-rs also answers a heartbeat response with an empty append while entries are in flight, to find
+//! out whether they were lost. After each confirmation of a read, that would double its messages. So
+//! a follower that has acknowledged an append since the last periodic heartbeat gets none.
 
 use super::core::Core;
-use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
+use raft::{Progress, ProgressState};
 
-/// Gives a heartbeat response to raft-rs.
+/// Gives a heartbeat response to raft-rs. `has_acknowledged`: its sender has acknowledged an append
+/// since the last periodic heartbeat.
 #[inline]
-pub(super) fn step_heartbeat_response(core: &mut Core, response: Message) {
-    match empty_probe(core, &response) {
-        Some(probe) => step_while_probing(core, response, probe),
+pub(super) fn step_heartbeat_response(core: &mut Core, response: Message, has_acknowledged: bool) {
+    if let Some(probe) = empty_probe(core, &response) {
+        step_without_append(core, response);
+        core.raw.raft.msgs.push(probe);
+    } else if has_acknowledged && is_append_needless(core, &response) {
+        step_without_append(core, response);
+    } else {
         // The errors mean "no such peer": nothing to do.
-        None => _ = core.raw.step(response),
+        _ = core.raw.step(response);
     }
+}
+
+/// Whether `response` confirms a read, and all entries are on their way to its sender. Without the control
+/// lane, reads can replace all periodic heartbeats, and a lost append would never be noticed.
+#[inline]
+fn is_append_needless(core: &Core, response: &Message) -> bool {
+    let raft = &core.raw.raft;
+    let has_all = |progress: &Progress| {
+        progress.state == ProgressState::Replicate
+            && progress.pending_request_snapshot == raft::INVALID_INDEX
+            && progress.next_idx > raft.raft_log.last_index()
+    };
+    !response.context.is_empty()
+        && core.is_leader()
+        && response.term == raft.term
+        && core.has_control_lane()
+        && raft.prs().get(response.from).is_some_and(has_all)
 }
 
 /// `None` unless a probe to the sender of `response` is unanswered, and the log can continue it.
@@ -44,18 +70,19 @@ fn empty_probe(core: &Core, response: &Message) -> Option<Message> {
     })
 }
 
-#[cold]
-fn step_while_probing(core: &mut Core, response: Message, probe: Message) {
-    let set_state = |core: &mut Core, state| {
-        if let Some(progress) = core.raw.raft.mut_prs().get_mut(probe.to) {
-            (progress.state, progress.paused) = (state, true);
-        }
+/// The state of the sender's progress stays as it is.
+fn step_without_append(core: &mut Core, response: Message) {
+    let from = response.from;
+    let replace_state = |core: &mut Core, state| {
+        let progress = core.raw.raft.mut_prs().get_mut(from).expect("the caller has found it");
+        let before = (progress.state, progress.paused);
+        (progress.state, progress.paused) = state;
+        before
     };
     // This is the only state in which raft-rs sends nothing after a heartbeat response.
-    set_state(core, ProgressState::Snapshot);
+    let before = replace_state(core, (ProgressState::Snapshot, true));
     let _ = core.raw.step(response);
-    set_state(core, ProgressState::Probe);
-    core.raw.raft.msgs.push(probe);
+    replace_state(core, before);
 }
 
 /// Call it before raft-rs gets the append response `response`. raft-rs ignores a response that

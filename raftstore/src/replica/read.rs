@@ -4,7 +4,7 @@
 //!   quorum confirms (Raft thesis, 6.4). There is an exception for a group that waits for its turn
 //!   to propose (`small_entries_max`): its reads are *piggybacked* on the next entry. A quorum that
 //!   accepts an entry which was proposed after the read arrived knows no newer leader, and that is
-//!   all that the heartbeats of a context would prove. This saves up to eight messages.
+//!   all that the heartbeats of a context would prove. This saves four messages.
 //! - **Lease** ([`ReadMode::Lease`], `lease.rs`): served at the commit index, at once. Without a
 //!   lease they are treated as ReadIndex reads.
 //! - **Follower reads** (`follower_read.rs`): another member asks for a read index. It is treated

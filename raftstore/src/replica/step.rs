@@ -144,7 +144,7 @@ impl Replica {
         match kind {
             MessageType::MsgHeartbeatResponse => {
                 end_snapshot_request(core, &message);
-                probe::step_heartbeat_response(core, message);
+                probe::step_heartbeat_response(core, message, self.outbox.has_acknowledged(from));
             }
             // The remaining errors mean "no such peer" or "proposal dropped": nothing to do.
             _ => _ = core.raw.step(message),
