@@ -3,7 +3,7 @@
 //! Layout: one version byte, then for each command its length (u32, little endian) and bytes.
 //! An empty payload is a leader's first entry. Unpacking gives slices, never copies.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 
 const VERSION: u8 = 1;
 /// Bytes that packing adds to a command.
@@ -16,14 +16,14 @@ pub(crate) fn packed_bytes<'a>(commands: impl Iterator<Item = &'a Bytes>) -> usi
 
 /// Packs `commands` into one entry's data.
 pub fn pack<'a>(commands: impl Iterator<Item = &'a Bytes> + Clone) -> Bytes {
-    let mut data = BytesMut::with_capacity(packed_bytes(commands.clone()));
+    let mut data = Vec::with_capacity(packed_bytes(commands.clone()));
     data.put_u8(VERSION);
     for command in commands {
         let len = u32::try_from(command.len()).expect("a command is limited to far below 4 GiB");
         data.put_u32_le(len);
         data.put_slice(command);
     }
-    data.freeze()
+    data.into()
 }
 
 /// The commands in `data`, in order; the error names what is wrong with the bytes.

@@ -3,7 +3,7 @@
 //! Encoded as one byte for the variant and one number (u64, little endian). Behind them stands what
 //! the command's updates or transactions answer, as an encoded `Response`.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use flotilla_client::pb;
 use prost::Message;
 
@@ -54,8 +54,9 @@ impl ApplyResult {
             ApplyResult::Refused(Refusal::AnswerTooLong) => (LONG, 0),
             ApplyResult::Refused(Refusal::Fenced(count)) => (FENCED, count),
         };
-        out.put_u8(tag);
-        out.put_u64_le(number);
+        let mut bytes = [tag; RESULT_BYTES];
+        bytes[1..].copy_from_slice(&number.to_le_bytes());
+        out.extend_from_slice(&bytes);
     }
 
     /// Decodes a result; `None` when the bytes are malformed.

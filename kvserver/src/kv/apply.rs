@@ -119,12 +119,13 @@ pub(super) fn apply(
         has_transactions: false,
         uses: Vec::new(),
         children: Vec::new(),
-        receipts: Vec::new(),
+        receipts: Vec::with_capacity(commands),
         found: BytesMut::new(),
     };
     context.overlay.work.max = Some(work.max);
     let mut answers =
         BytesMut::with_capacity(if task.answer { commands * RESULT_BYTES } else { 0 });
+    task.answers.reserve(if task.answer { commands } else { 0 });
 
     let group = task.group;
     let mut damage = None;
@@ -273,7 +274,7 @@ impl ApplyContext<'_> {
     fn command(&mut self, bytes: &Bytes, entry: LogPosition) -> Result<ApplyResult, Fatal> {
         self.found.clear();
         match bytes.first() {
-            Some(&command::TAG) if !self.may_have_owned => self.write_or_refuse(bytes),
+            Some(&command::TAG) if !self.may_have_owned => self.write_or_refuse(bytes, 0),
             Some(&stamp::WRITE_TAG) => self.stamped_write(bytes, entry),
             _ => self.other_command(bytes, entry),
         }
@@ -290,10 +291,9 @@ impl ApplyContext<'_> {
         if fences.refuse(stamp) {
             return Ok(ApplyResult::Refused(Refusal::Fenced(fences.count())));
         }
-        let command = bytes.slice(stamp::HEADER_BYTES..);
         let result = match self.may_have_owned {
-            true => self.write_and_release(&command, entry)?,
-            false => self.write_or_refuse(&command)?,
+            true => self.write_and_release(&bytes.slice(stamp::HEADER_BYTES..), entry)?,
+            false => self.write_or_refuse(bytes, stamp::HEADER_BYTES)?,
         };
         if let ApplyResult::Written(revision) = result {
             self.receipts.push(Receipt::new(stamp, revision));
@@ -318,10 +318,11 @@ impl ApplyContext<'_> {
         ApplyResult::Written(self.state.revision)
     }
 
+    /// Applies the batch of writes whose command begins at `start`.
     #[inline(never)] // With a copy for each caller, less of its loop is inlined.
-    fn write_or_refuse(&mut self, bytes: &Bytes) -> Result<ApplyResult, Fatal> {
+    fn write_or_refuse(&mut self, bytes: &Bytes, start: usize) -> Result<ApplyResult, Fatal> {
         let before = self.position();
-        match self.write(bytes) {
+        match self.write(bytes, start) {
             Ok(()) => Ok(ApplyResult::Written(self.state.revision)),
             Err(Failure::Refused(refusal)) => {
                 self.roll_back(before);
@@ -367,7 +368,7 @@ impl ApplyContext<'_> {
                 }
             }
         }
-        let result = self.write_or_refuse(bytes)?;
+        let result = self.write_or_refuse(bytes, 0)?;
         if let (ApplyResult::Written(_), Some(sessions)) = (&result, &mut self.sessions)
             && !owned.is_empty()
         {
@@ -540,28 +541,27 @@ impl ApplyContext<'_> {
     }
 
     #[inline(always)]
-    fn write(&mut self, bytes: &Bytes) -> Result<(), Failure> {
+    fn write(&mut self, bytes: &Bytes, start: usize) -> Result<(), Failure> {
         let malformed = |error: Malformed| Refusal::Malformed(error.at as u64);
-        let Command { region, epoch, batch } =
-            Command::decode_after_tag(bytes).map_err(malformed)?;
+        let (region, epoch, batch) = Command::parts(&bytes[start..]).map_err(malformed)?;
         if region != self.meta.region || !self.serves(epoch.version) {
             return Err(Refusal::EpochNotMatch.into());
         }
         let before = self.state.revision;
-        for (number, write) in command::writes(&batch).enumerate() {
+        for (number, write) in command::writes(batch).enumerate() {
             let write = write.map_err(malformed)?;
             if write.key.is_empty()
                 && let Some(update) = write.update
             {
-                self.update(number, batch.slice(update))?;
+                self.update(number, bytes.slice_ref(&batch[update]))?;
                 continue;
             }
-            let key = batch.slice(write.key);
-            self.check_key(number, &key)?;
-            self.set(key, write.value.map(|value| &batch[value]));
+            let key = &batch[write.key];
+            self.check_key(number, key)?;
+            self.set(bytes.slice_ref(key), write.value.map(|value| &batch[value]));
         }
         // Every update answers something.
-        let plain = self.found.is_empty().then_some(&batch[..]);
+        let plain = self.found.is_empty().then_some(batch);
         self.overlay.end_batch(before, self.state.revision, plain);
         Ok(())
     }

@@ -56,17 +56,18 @@ impl Command {
         if bytes.first() != Some(&TAG) {
             return Err(Malformed { at: 0 });
         }
-        Command::decode_after_tag(bytes)
+        let (region, epoch, batch) = Command::parts(bytes)?;
+        Ok(Command { region, epoch, batch: bytes.slice_ref(batch) })
     }
 
-    /// [`Self::decode`] for a caller that has checked the first byte.
+    /// Region, epoch and batch of a command whose first byte the caller has checked.
     #[inline]
-    pub(super) fn decode_after_tag(bytes: &Bytes) -> Result<Command, Malformed> {
+    pub(super) fn parts(bytes: &[u8]) -> Result<(u64, Epoch, &[u8]), Malformed> {
         let mut at = 1;
         let region = varint_at(bytes, &mut at)?;
         let version = varint_at(bytes, &mut at)?;
         let members = varint_at(bytes, &mut at)?;
-        Ok(Command { region, epoch: Epoch { version, members }, batch: bytes.slice(at..) })
+        Ok((region, Epoch { version, members }, &bytes[at..]))
     }
 }
 
@@ -116,12 +117,30 @@ impl Writes<'_> {
     pub(super) fn offset(&self) -> usize {
         self.at
     }
-}
 
-impl Iterator for Writes<'_> {
-    type Item = Result<Write, Malformed>;
+    /// The next write, if it is a put of under 128 bytes in the usual encoding. Most writes are, and
+    /// they need no varint.
+    #[inline]
+    fn short_put(&mut self) -> Option<Write> {
+        const FIELD_1: u8 = 1 << 3 | 2;
+        const FIELD_2: u8 = 2 << 3 | 2;
 
-    fn next(&mut self) -> Option<Self::Item> {
+        let [FIELD_1, length @ ..0x80, rest @ ..] = &self.batch[self.at..] else { return None };
+        let [FIELD_1, key_bytes, rest @ ..] = rest.get(..usize::from(*length))? else {
+            return None;
+        };
+        let key_bytes = usize::from(*key_bytes);
+        let [FIELD_2, value_bytes, value @ ..] = rest.get(key_bytes..)? else { return None };
+        if usize::from(*value_bytes) != value.len() {
+            return None;
+        }
+        let key = self.at + 4..self.at + 4 + key_bytes;
+        self.at += 2 + usize::from(*length);
+        Some(Write { key, value: Some(self.at - value.len()..self.at), update: None })
+    }
+
+    #[inline(never)]
+    fn any_write(&mut self) -> Option<Result<Write, Malformed>> {
         while self.at < self.batch.len() {
             let found = match field(self.batch, &mut self.at) {
                 Ok((1, Some(write))) => parse_write(self.batch, write),
@@ -135,6 +154,18 @@ impl Iterator for Writes<'_> {
             return Some(found);
         }
         None
+    }
+}
+
+impl Iterator for Writes<'_> {
+    type Item = Result<Write, Malformed>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.at == self.batch.len() {
+            return None;
+        }
+        self.short_put().map(Ok).or_else(|| self.any_write())
     }
 }
 

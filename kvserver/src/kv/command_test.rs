@@ -82,6 +82,31 @@ fn rubbish_never_panics_and_agrees_with_the_generated_code() {
     }
 }
 
+/// Replicas of different releases must read a command alike, also a malformed one.
+#[test]
+fn a_short_put_is_read_as_any_write_is() {
+    let mut taken = 0;
+    for (key, value) in [(0, 0), (1, 0), (3, 4), (16, 107), (16, 108), (123, 0), (124, 0)] {
+        let intact = [one(key, value), one(2, 2)].concat();
+        for (at, byte) in (0..intact.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+            let mut batch = intact.clone();
+            batch[at] = byte;
+            for batch in [&batch[..], &batch[..=at]] {
+                let (mut short, mut any) = (writes(batch), writes(batch));
+                if let Some(write) = short.short_put() {
+                    assert_eq!(
+                        (Some(Ok(write)), short.at),
+                        (any.any_write(), any.at),
+                        "{batch:x?}"
+                    );
+                    taken += 1;
+                }
+            }
+        }
+    }
+    assert!(taken > 10_000, "{taken}");
+}
+
 #[test]
 fn commands_survive_encoding() {
     let batch = Bytes::from(one(3, 4));

@@ -251,6 +251,7 @@ fn answer(
         return broken(format!("{} answers for {expected} commands", answers.len()));
     }
     let failed = callers.split_off(reached);
+    done.replies.reserve(answers.len());
     let mut answers = answers.into_iter();
     for (entry, callers) in entries.iter().zip(callers) {
         let mut own = answers.by_ref().take(entry.commands.len());
