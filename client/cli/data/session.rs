@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use flotilla_client::escape::escape;
 use flotilla_client::json::{Call, Reply, SessionName, session_name};
 use flotilla_client::{Error, KeyRange, KvError, SessionInfo};
 use serde_json::json;
@@ -56,7 +57,7 @@ pub enum SessionCommand {
     /// End a session and delete its records. This also succeeds if it has expired
     #[command(after_help = "Example:\n  kv session end $id")]
     End(Session),
-    /// List the sessions, with their remaining time and their number of records
+    /// List the sessions, with their remaining time, their number of records and their owner
     #[command(after_help = "Example:\n  kv session list --prefix workers/")]
     List {
         /// Only the sessions that are valid for a key with this prefix
@@ -113,9 +114,10 @@ impl SessionCommand {
 
 async fn list(cx: &mut Context<'_>, range: KeyRange, with_ttls: bool) -> Result<(), Failure> {
     let mut rows =
-        table(&["session", "kind", "ttl", "remaining", "records", "regions", "from key"]);
+        table(&["session", "kind", "ttl", "remaining", "records", "regions", "from key", "owner"]);
     for session in cx.client().await?.list_sessions(range, with_ttls).await? {
-        let SessionInfo { id, ttl, remaining, records, regions, start, is_ttl, .. } = session;
+        let SessionInfo { id, ttl, remaining, records, regions, start, is_ttl, owner, .. } =
+            session;
         let kind = if is_ttl { "ttl" } else { "session" };
         if cx.common.json {
             cx.out.object(&json!({
@@ -126,12 +128,15 @@ async fn list(cx: &mut Context<'_>, range: KeyRange, with_ttls: bool) -> Result<
                 "records": records,
                 "regions": regions,
                 "start": cx.out.show(&start),
+                "owner": owner,
             }))?;
             continue;
         }
         let [ttl, remaining] = [ttl, remaining].map(|time| format!("{:.1}s", time.as_secs_f64()));
         let [id, records, regions] = [id, records, regions].map(|number| number.to_string());
-        rows.add_row([id, kind.to_owned(), ttl, remaining, records, regions, cx.out.show(&start)]);
+        let (start, owner) =
+            (cx.out.show(&start), escape(owner.as_deref().unwrap_or("-").as_bytes()));
+        rows.add_row([id, kind.to_owned(), ttl, remaining, records, regions, start, owner]);
     }
     if cx.common.json { Ok(()) } else { cx.out.table(&rows) }
 }

@@ -335,7 +335,8 @@ impl<'a> RegionView<'a> {
         );
         let range = range.ok_or(ReadError::Refused(Refusal::KeyNotInRegion(0)))?;
         let (view, leases, group) = (&*self.view, self.leases, self.meta.group);
-        let list = |list| session::describe::page(view, leases, group, &range, list);
+        let actor = &renewing.actor;
+        let list = |list| session::describe::page(view, leases, group, &range, list, actor);
         let (mut missing, mut described) = (Vec::new(), renew.list.as_ref().map(list).transpose()?);
         for (at, id) in renew.sessions.iter().enumerate() {
             let holds = |state: &session::SessionState| match renew.tickets.get(at) {
@@ -343,9 +344,9 @@ impl<'a> RegionView<'a> {
                 None => state.holds_in(&range),
             };
             let state = session::table::read(view, group, *id)?;
-            match state.filter(|state| renewing.actor.may_use(&state.holder)).filter(holds) {
+            match state.filter(|state| actor.may_use(&state.holder)).filter(holds) {
                 Some(state) if renew.describe => {
-                    let info = session::describe::info(leases, group, *id, &state);
+                    let info = session::describe::info(leases, group, *id, &state, actor);
                     described.get_or_insert_default().sessions.push(info);
                 }
                 Some(_) => {}

@@ -25,6 +25,9 @@ pub struct SessionInfo {
     pub start: bytes::Bytes,
     /// It only gives records a time to live.
     pub is_ttl: bool,
+    /// The user that it belongs to, or `#node` for a server. Only that user and administrators get
+    /// it. `None` without roles, and from stores of version 0.4.
+    pub owner: Option<String>,
 }
 
 impl Client {
@@ -58,6 +61,7 @@ impl Client {
                             .map(|held| held.start.clone())
                             .unwrap_or_default(),
                         is_ttl: session.transient,
+                        owner: (!session.owner.is_empty()).then(|| session.owner.clone()),
                     });
                     listed.remaining = listed.remaining.min(remaining);
                     listed.records += session.records;
@@ -77,7 +81,7 @@ impl Client {
     ) -> KvResult<(Vec<pb::SessionInfo>, bytes::Bytes)> {
         let (mut sessions, mut first, mut region_end) = (Vec::new(), 0, bytes::Bytes::new());
         loop {
-            let list = Some(pb::ListSessions { first, transient });
+            let list = Some(pb::ListSessions { first, transient, only_first: false });
             let request = pb::Renew { list, ..Default::default() };
             let answer = self.renew_first_region(request, range).await?;
             let Some(page) = answer.described else {

@@ -46,6 +46,14 @@ impl Actor {
         !self.restricted || owner == 0 || owner == fingerprint(&self.user)
     }
 
+    /// The name of the owner, if the session has one and the sender may use the session. Else empty.
+    pub(super) fn visible_owner(&self, holder: &[u8]) -> String {
+        match is_owner(holder) && self.may_use(holder) {
+            true => String::from_utf8_lossy(holder).into_owned(),
+            false => String::new(),
+        }
+    }
+
     /// Its connection as a holder. Empty if the connection is unknown.
     pub(super) fn connection_holder(&self) -> Bytes {
         match self.connection {

@@ -2,7 +2,7 @@
 
 use super::shares::SHARES_ID;
 use super::table::{self, PREFIX_BYTES, SESSION_KEY_BYTES};
-use super::{Leases, REGION_SPLIT_BYTES, SessionState};
+use super::{Actor, Leases, REGION_SPLIT_BYTES, SessionState};
 use crate::engine::{Column, KeyRange, View};
 use crate::kv::{keys, overlay};
 use bytes::Bytes;
@@ -21,8 +21,10 @@ pub(crate) fn info(
     group: GroupId,
     id: u64,
     state: &SessionState,
+    actor: &Actor,
 ) -> pb::SessionInfo {
-    state.describe(id, leases.remaining_ms(group, id).unwrap_or(state.ttl_ms))
+    let remaining_ms = leases.remaining_ms(group, id).unwrap_or(state.ttl_ms);
+    state.describe(id, remaining_ms, actor.visible_owner(&state.holder))
 }
 
 /// A page of the sessions that hold for a key of `range`.
@@ -32,9 +34,14 @@ pub(crate) fn page(
     group: GroupId,
     range: &KeyRange,
     list: &pb::ListSessions,
+    actor: &Actor,
 ) -> Result<pb::SessionPage, Fatal> {
-    let (start, end) =
-        (table::key(group, list.first.max(SHARES_ID + 1), b""), keys::sessions(group).1);
+    let start = table::key(group, list.first.max(SHARES_ID + 1), b"");
+    let end = match list.only_first {
+        true if list.first == SHARES_ID => return Ok(pb::SessionPage::default()),
+        true => table::key(group, list.first, &[0]),
+        false => keys::sessions(group).1,
+    };
     let (mut page, mut bytes) = (pb::SessionPage::default(), 0);
     for (count, pair) in overlay::range(view, Column::System, &start, &end).enumerate() {
         let (key, value) = pair?;
@@ -46,7 +53,7 @@ pub(crate) fn page(
         }
         let state: SessionState = table::decode(value)?;
         if (list.transient || !state.transient) && state.holds_in(range) {
-            let info = info(leases, group, id, &state);
+            let info = info(leases, group, id, &state, actor);
             bytes += info.encoded_len();
             page.sessions.push(info);
         }

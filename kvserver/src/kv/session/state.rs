@@ -153,7 +153,7 @@ impl SessionState {
         }
     }
 
-    pub(super) fn describe(&self, id: u64, remaining_ms: u64) -> pb::SessionInfo {
+    pub(super) fn describe(&self, id: u64, remaining_ms: u64, owner: String) -> pb::SessionInfo {
         let spans = |spans: &[Span]| {
             let span =
                 |span: &Span| pb::KeySpan { start: span.start.clone(), end: span.end.clone() };
@@ -167,6 +167,7 @@ impl SessionState {
             transient: self.transient,
             held: spans(&self.spans),
             joined: spans(&self.joined),
+            owner,
         }
     }
 

@@ -27,6 +27,34 @@ impl Store {
         assert_eq!(renewed.missing.is_empty(), renewed.described.is_some());
         result.error.is_none()
     }
+
+    /// The id and the owner of each session that `actor` gets for `list`.
+    fn owners_listed_for(&self, actor: &Actor, list: pb::ListSessions) -> Vec<String> {
+        let meta = self.region(b"");
+        let (renewing, _) =
+            self.machine.renew_as(actor.clone(), meta.group, meta.epoch.version, &[]);
+        let renew = pb::Renew { list: Some(list), ..Default::default() };
+        let reader = Reader::new(Arc::clone(&self.machine));
+        let renewed = reader.open(meta.region).unwrap().renewed(meta.epoch, &renew, &renewing);
+        let sessions = renewed.unwrap().described.unwrap().sessions;
+        sessions.iter().map(|session| format!("{}:{}", session.id, session.owner)).collect()
+    }
+}
+
+#[test]
+fn a_list_names_the_owner_only_to_that_user_and_to_administrators() {
+    let (store, ann) = (leader(), user("ann"));
+    store.run_as(&ann, joined(7, 10, "a", false));
+    store.run_as(&user("bob"), joined(8, 10, "b", false));
+    let all = pb::ListSessions::default();
+    assert_eq!(store.owners_listed_for(&admin(), all), ["7:ann", "8:bob"]);
+    assert_eq!(store.owners_listed_for(&ann, all), ["7:ann", "8:"]);
+
+    let only = |first| pb::ListSessions { first, only_first: true, ..all };
+    assert_eq!(store.owners_listed_for(&admin(), only(7)), ["7:ann"]);
+    for absent in [0, 6, u64::MAX] {
+        assert!(store.owners_listed_for(&admin(), only(absent)).is_empty(), "{absent}");
+    }
 }
 
 #[test]
