@@ -1,6 +1,6 @@
 """Drives the console of a cluster that an e2e test has filled.
 
-usage: console.py pages ADDRESS HOSTILE_NAME | console.py large ADDRESS | console.py data ADDRESS TOKEN
+usage: console.py pages ADDRESS HOSTILE_NAME | console.py large ADDRESS | console.py data|admin-data ADDRESS TOKEN
 
 If CONSOLE_SCREENSHOTS names a directory, it gets two pictures of each page.
 """
@@ -176,7 +176,7 @@ def check_large_lists(browser: Browser) -> None:
     check_page(browser, "large-search")
 
 
-def check_data(browser: Browser, token: str) -> None:
+def open_data(browser: Browser, token: str) -> None:
     browser.follow("Data")
     browser.wait_for("#failure", "no identity")
     browser.click("#token")
@@ -184,6 +184,10 @@ def check_data(browser: Browser, token: str) -> None:
     first_row(browser, "keys", re.escape(r"app/<b>\xff&+<img"))
     errors = [error for error in browser.errors() if not re.search("status of (401|503)|SSL certificate", error)]
     assert not errors, errors
+
+
+def check_data(browser: Browser, token: str) -> None:
+    open_data(browser, token)
     check_page(browser, "keys")
     browser.click("#keys tbody a")
     browser.wait_for("#value", "^(<img src=x>){20}$")
@@ -196,24 +200,50 @@ def check_data(browser: Browser, token: str) -> None:
     search(browser, "other/")
     browser.wait_for("#keys .empty", "that you may read")
     browser.follow("Locks")
-    first_row(browser, "locks", "^app/jobworker-1")
+    first_row(browser, "locks", r"^app/jobworker-1\d")
     [session] = browser.texts("#locks td:nth-child(3)")
     check_page(browser, "locks")
     browser.follow("Sessions")
-    browser.wait_for("#sessions", f"{session}60 min")
+    browser.wait_for("#sessions", f"{session}unknown60 min")
     check_page(browser, "sessions")
     browser.follow("Backups")
     browser.wait_for("#backups tbody tr:nth-child(2)")
     check_page(browser, "backups")
 
 
+def check_data_of_administrator(browser: Browser, token: str) -> None:
+    open_data(browser, token)
+    browser.click("#keys [type=checkbox]")
+    first_row(browser, "keys", "^/flotilla-auth/")
+    browser.click("#keys [type=checkbox]")
+    first_row(browser, "keys", "^app/")
+    search(browser, "/flotilla-auth/")
+    first_row(browser, "keys", "^/flotilla-auth/")
+    search(browser, "other/")
+    first_row(browser, "keys", r"^other/asecret\d+ min left of 90 min\d")
+    check_page(browser, "keys-with-ttl")
+    browser.click("#keys tbody a")
+    browser.wait_for("#record", r"TTL\d+ min left of 90 minSession\d+Owner of the sessionroot$")
+    check_page(browser, "key-with-ttl")
+    browser.follow("Locks")
+    first_row(browser, "locks", "^app/jobworker-1owner: root")
+    [session] = browser.texts("#locks tbody tr:first-child td:nth-child(3)")
+    check_page(browser, "locks-with-owner")
+    browser.follow("Sessions")
+    browser.wait_for("#sessions", f"{session}root60 min")
+    check_page(browser, "sessions-with-owner")
+
+
 def main(case: str, address: str, argument: str = "") -> None:
-    url = f"https://{address}/" if case == "data" else f"http://{address}/"
+    url = f"https://{address}/" if case.endswith("data") else f"http://{address}/"
     with webdriver.start() as browser:
         browser.resize(*WINDOWS["desktop"])
         browser.post("url", url=url)
         if case == "data":
             check_data(browser, argument)
+            return
+        if case == "admin-data":
+            check_data_of_administrator(browser, argument)
             return
         if case == "large":
             check_large_lists(browser)

@@ -7,6 +7,8 @@
 use super::query::Query;
 use crate::client::channel;
 use bytes::Bytes;
+use flotilla_client::auth::RESERVED_PREFIXES;
+use flotilla_client::backup::restore::is_reserved;
 use flotilla_client::escape::escape;
 use flotilla_client::mq::{MqError, MqResult};
 use flotilla_client::pb::backup_client::BackupClient;
@@ -39,6 +41,57 @@ fn readable(query: &Query, caller: &Caller) -> Vec<KeyRange> {
     }
 }
 
+/// The parts of `range` outside the reserved prefixes, in ascending order.
+fn without_reserved(range: KeyRange) -> Vec<KeyRange> {
+    let reserved = RESERVED_PREFIXES.iter().map(|prefix| KeyRange::prefix(*prefix));
+    let mut bounds: Vec<Bytes> = reserved.flat_map(|it| [it.start, it.end]).collect();
+    bounds.retain(|bound| range.contains(bound));
+    bounds.push(range.start.clone());
+    bounds.sort();
+    bounds.dedup();
+    let ends = bounds.iter().skip(1).chain([&range.end]);
+    let parts = bounds.iter().zip(ends).filter(|(start, _)| !is_reserved(start));
+    parts.map(|(start, end)| KeyRange::new(start.clone(), end.clone())).collect()
+}
+
+/// The ranges of a list. `kind=user` leaves the reserved keys out, unless the prefix asks for them.
+fn selected(query: &Query, caller: &Caller) -> MqResult<Vec<KeyRange>> {
+    let ranges = readable(query, caller);
+    match query.kind.as_str() {
+        "user" if !is_reserved(&query.prefix) => {
+            Ok(ranges.into_iter().flat_map(without_reserved).collect())
+        }
+        "user" | "" => Ok(ranges),
+        _ => Err(MqError::invalid("kind: give user, or leave it out for all keys")),
+    }
+}
+
+/// As in the stores, only the owner and administrators get the name of a session's owner.
+fn visible_owner<'a>(caller: &Caller, owner: &'a str) -> Option<&'a str> {
+    let is_own = caller.user().is_some_and(|user| **user == *owner);
+    (!owner.is_empty() && (is_own || !caller.is_restricted())).then_some(owner)
+}
+
+/// The session of the record `key`, if it has one. This does not renew the session.
+async fn session_of(kv: &Client, key: Bytes, id: u64) -> MqResult<Option<pb::SessionInfo>> {
+    if id == 0 {
+        return Ok(None);
+    }
+    let list = Some(pb::ListSessions { first: id, transient: true, only_first: true });
+    let (renew, range) = (pb::Renew { list, ..Default::default() }, KeyRange::key(key));
+    let page = kv.renew_first_region(renew, &range).await?.described.unwrap_or_default();
+    Ok(page.sessions.into_iter().find(|session| session.id == id))
+}
+
+fn lease(session: &pb::SessionInfo, caller: &Caller) -> Value {
+    json!({
+        "kind": if session.transient { "ttl" } else { "session" },
+        "ttl_ms": session.ttl_ms,
+        "remaining_ms": session.remaining_ms,
+        "owner": visible_owner(caller, &session.owner),
+    })
+}
+
 /// A page of the keys that end with `suffix`, and the first key of the next page.
 async fn find(
     kv: &Client,
@@ -48,7 +101,7 @@ async fn find(
 ) -> MqResult<(Vec<Bytes>, Option<String>)> {
     let mut left = if suffix.is_empty() { query.rows_max() } else { SEARCHED_KEYS_MAX };
     let mut found = Vec::new();
-    for KeyRange { start, end } in readable(query, caller) {
+    for KeyRange { start, end } in selected(query, caller)? {
         wide::scan(caller, &start, &end);
         let mut scanner = kv.scanner(start, end).keys_only().limit(left + 1);
         while let Some(page) = scanner.page().await? {
@@ -64,8 +117,14 @@ async fn find(
     Ok((found, None))
 }
 
-async fn describe(kv: &Client, key: Bytes, value_bytes: usize) -> MqResult<Option<Value>> {
+async fn describe(
+    kv: &Client,
+    key: Bytes,
+    value_bytes: usize,
+    caller: &Caller,
+) -> MqResult<Option<Value>> {
     let Some(record) = kv.get_record(key).await? else { return Ok(None) };
+    let session = session_of(kv, record.key.clone(), record.session).await?;
     Ok(Some(json!({
         "key": escape(&record.key),
         "value": escape(&record.value[..record.value.len().min(value_bytes)]),
@@ -75,17 +134,20 @@ async fn describe(kv: &Client, key: Bytes, value_bytes: usize) -> MqResult<Optio
         "create_revision": record.create_revision.to_string(),
         "mod_revision": record.mod_revision.to_string(),
         "session": (record.session != 0).then(|| record.session.to_string()),
+        "lease": session.map(|session| lease(&session, caller)),
     })))
 }
 
-async fn describe_lock(kv: &Client, key: Bytes) -> MqResult<Option<Value>> {
+async fn describe_lock(kv: &Client, key: Bytes, caller: &Caller) -> MqResult<Option<Value>> {
     let name = key.slice(..key.len() - LOCK.len());
     let Some(holder) = kv.lock_holder(name.clone()).await? else { return Ok(None) };
+    let session = session_of(kv, key, holder.session).await?;
     Ok(Some(json!({
         "name": escape(&name),
         "session": holder.session.to_string(),
         "token": holder.token.to_string(),
         "context": escape(&holder.context[..holder.context.len().min(PREVIEW_BYTES)]),
+        "lease": session.map(|session| lease(&session, caller)),
     })))
 }
 
@@ -100,13 +162,13 @@ async fn page(
 
 pub(super) async fn keys(kv: &Client, query: &Query, caller: &Caller) -> MqResult<Value> {
     let (keys, next) = find(kv, query, caller, b"").await?;
-    let reads = keys.into_iter().map(|key| describe(kv, key, PREVIEW_BYTES)).collect();
+    let reads = keys.into_iter().map(|key| describe(kv, key, PREVIEW_BYTES, caller)).collect();
     page(reads, next).await
 }
 
 pub(super) async fn locks(kv: &Client, query: &Query, caller: &Caller) -> MqResult<Value> {
     let (keys, next) = find(kv, query, caller, LOCK).await?;
-    let reads = keys.into_iter().map(|key| describe_lock(kv, key)).collect();
+    let reads = keys.into_iter().map(|key| describe_lock(kv, key, caller)).collect();
     page(reads, next).await
 }
 
@@ -115,13 +177,13 @@ pub(super) async fn key(kv: &Client, query: &Query, caller: &Caller) -> MqResult
         return Err(MqError::invalid("key: give the key of a record"));
     }
     caller.check(|grants| grants.key(Access::Read, &query.key))?;
-    let record = describe(kv, query.key.clone(), VALUE_BYTES_MAX).await?;
+    let record = describe(kv, query.key.clone(), VALUE_BYTES_MAX, caller).await?;
     record.ok_or_else(|| MqError::not_found("there is no record with this key"))
 }
 
 pub(super) async fn sessions(kv: &Client, query: &Query, caller: &Caller) -> MqResult<Value> {
     let mut found = BTreeMap::new();
-    for range in readable(query, caller) {
+    for range in selected(query, caller)? {
         let listed = kv.list_sessions(range, false).await?.into_iter();
         let listed = listed.filter(|session| session.id >= query.id.unwrap_or(0));
         found.extend(listed.take(query.rows_max() + 1).map(|session| (session.id, session)));
@@ -132,6 +194,7 @@ pub(super) async fn sessions(kv: &Client, query: &Query, caller: &Caller) -> MqR
             "session": session.id.to_string(),
             "ttl_ms": session.ttl.as_millis() as u64,
             "remaining_ms": session.remaining.as_millis() as u64,
+            "owner": visible_owner(caller, session.owner.as_deref().unwrap_or_default()),
         })
     });
     Ok(json!({"rows": Value::from_iter(rows), "next": next}))
@@ -157,4 +220,26 @@ async fn backups_of(kv: &Client, address: String) -> Option<Vec<u64>> {
     let mut store = BackupClient::new(channel(&address).ok()?);
     let answer = tokio::time::timeout(STORE_TIMEOUT, store.list_recent(request)).await;
     Some(answer.ok()?.ok()?.into_inner().unix_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_users_are_those_between_the_reserved_prefixes() {
+        let parts =
+            |start: &'static str, end: &'static str| without_reserved(KeyRange::new(start, end));
+        let all = [
+            ("", "/flotilla-auth/"),
+            ("/flotilla-auth0", "/mq-"),
+            ("/mq.", "/mq/"),
+            ("/mq0", "/oxia/"),
+            ("/oxia0", ""),
+        ];
+        assert_eq!(parts("", ""), all.map(|(start, end)| KeyRange::new(start, end)));
+        assert_eq!(parts("/oxia/7/", "b"), [KeyRange::new("/oxia0", "b")]);
+        assert_eq!(parts("app/", "app0"), [KeyRange::prefix("app/")]);
+        assert!(parts("/mq/", "/mq0").is_empty());
+    }
 }

@@ -7,9 +7,12 @@ import { showTable } from './tables.js';
 
 /** @typedef {import('./api.js').View} View */
 /** @template Row @typedef {import('./tables.js').Column<Row>} Column */
+/** @typedef {{kind: 'ttl' | 'session', ttl_ms: number, remaining_ms: number, owner: string | null}} Lease */
 /**
  * @typedef {{key: string, value: string, truncated: boolean, bytes: number, version: number,
- *   create_revision: string, mod_revision: string, session: string | null}} StoredRecord
+ *   create_revision: string, mod_revision: string, session: string | null, lease?: Lease | null}} StoredRecord
+ * @typedef {{name: string, session: string, token: string, context: string, lease?: Lease | null}} HeldLock
+ * @typedef {{session: string, ttl_ms: number, remaining_ms: number, owner?: string | null}} Session
  */
 
 const TYPING_PAUSE_MS = 200;
@@ -42,11 +45,14 @@ function prefixView(title, cursor, columns) {
       if (search.isConnected) location.replace(hrefWith({ prefix: search.value, from: '' }));
     }, TYPING_PAUSE_MS);
   };
-  list.append(search, table, pager);
+  const internal = Object.assign(element('input', ''), { type: 'checkbox' });
+  internal.onchange = () => location.replace(hrefWith({ internal: internal.checked ? 'yes' : '', from: '' }));
+  list.append(element('div', 'filters', search, element('label', '', internal, 'Show internal records')), table, pager);
 
   function url() {
     if (param('prefix') !== shownPrefix) search.value = shownPrefix = param('prefix');
-    return withQuery(`api/${report}`, { prefix: param('prefix'), [cursor]: param('from') });
+    internal.checked = Boolean(param('internal'));
+    return withQuery(`api/${report}`, { kind: internal.checked ? '' : 'user', prefix: param('prefix'), [cursor]: param('from') });
   }
 
   /** @param {{rows: Row[], next: string | null}} page */
@@ -63,22 +69,43 @@ function prefixView(title, cursor, columns) {
 /** @param {StoredRecord} record */
 const value = (record) => [name(record.value), record.truncated && faint(' …')];
 
+/**
+ * A server of version 0.4 reports no lease.
+ * @param {StoredRecord} record
+ */
+function timeToLive({ session, lease }) {
+  if (!lease) return faint(session ? 'unknown' : 'none');
+  const kind = lease.kind === 'session' ? ', in a session' : '';
+  return [`${duration(lease.remaining_ms)} left `, faint(`of ${duration(lease.ttl_ms)}${kind}`)];
+}
+
+/** @param {string | null | undefined} user */
+const owner = (user) => (user === '#node' ? faint('a server') : user ? name(user) : faint('unknown'));
+
+/** @param {HeldLock} lock */
+function holder({ context, lease }) {
+  if (!context) return owner(lease?.owner);
+  return [name(context), lease?.owner && element('small', 'about', 'owner: ', owner(lease.owner))];
+}
+
 export const keysView = () => prefixView('Keys', 'key', /** @type {Column<StoredRecord>[]} */ ([
   { title: 'Key', cell: (one) => link('key', { name: one.key }, name(one.key)) },
   { title: 'Value', cell: value },
+  { title: 'TTL', cell: (one) => one.session && timeToLive(one) },
   { title: 'Size', style: 'number minor', cell: (one) => size(one.bytes) },
   { title: 'Revision', style: 'number minor', cell: (one) => one.mod_revision },
 ]));
 
-export const locksView = () => prefixView('Locks', 'key', /** @type {Column<{name: string, session: string, token: string, context: string}>[]} */ ([
+export const locksView = () => prefixView('Locks', 'key', /** @type {Column<HeldLock>[]} */ ([
   { title: 'Lock or election', cell: (one) => name(one.name) },
-  { title: 'Holder', cell: (one) => name(one.context) },
+  { title: 'Holder', cell: holder },
   { title: 'Session', style: 'minor', cell: (one) => name(one.session) },
   { title: 'Fencing token', style: 'number minor', cell: (one) => one.token },
 ]));
 
-export const sessionsView = () => prefixView('Sessions', 'id', /** @type {Column<{session: string, ttl_ms: number, remaining_ms: number}>[]} */ ([
+export const sessionsView = () => prefixView('Sessions', 'id', /** @type {Column<Session>[]} */ ([
   { title: 'Session', cell: (one) => name(one.session) },
+  { title: 'Owner', cell: (one) => owner(one.owner) },
   { title: 'TTL', style: 'number', cell: (one) => duration(one.ttl_ms) },
   { title: 'Left', style: 'number', cell: (one) => duration(one.remaining_ms) },
 ]));
@@ -94,7 +121,9 @@ export function keyView() {
       ['Version', count(record.version)],
       ['Created at revision', record.create_revision],
       ['Changed at revision', record.mod_revision],
+      ['TTL', timeToLive(record)],
       ['Session', record.session ?? faint('none')],
+      ['Owner of the session', record.session ? owner(record.lease?.owner) : faint('none')],
     ]));
     update(content, value(record));
   }
