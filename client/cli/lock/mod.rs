@@ -14,9 +14,10 @@ use std::ffi::OsString;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use clap::Args;
 use flotilla_client::json::Call;
-use flotilla_client::{KvError, Lock, LockGuard};
+use flotilla_client::{Holder, KvError, Lock, LockGuard};
 use rustix::process::Signal;
 use serde_json::json;
 use supervisor::Supervisor;
@@ -26,6 +27,7 @@ use tokio::time::timeout;
 use crate::common::{parse_time, parse_ttl};
 use crate::data::Context;
 use crate::failure::{Failure, print_note};
+use crate::output::Output;
 use crate::progress::Progress;
 use crate::signals::{STOP, Signals, exit_code};
 
@@ -40,7 +42,7 @@ The exit code is that of COMMAND. It is 3 if the lock was not acquired, 4 if the
 
 Examples:
   kv lock migration -- ./migrate.sh --all
-  kv lock nightly --wait 0 --context \"$(hostname)\" -- make report
+  kv lock nightly --wait 0 --context 'the nightly report' -- make report
   kv lock nightly --holder";
 
 const TOKEN_VARIABLE: &str = "FLOTILLA_LOCK_TOKEN";
@@ -50,6 +52,9 @@ const SESSIONS_VARIABLE: &str = "FLOTILLA_LOCK_SESSIONS";
 const GRACE_MAX: Duration = Duration::from_secs(10);
 /// How long an interrupted waiter tries to leave the queue.
 const LEAVE_TIME: Duration = Duration::from_secs(2);
+/// A message shows at most so much of a holder's context.
+const CONTEXT_BYTES_MAX: usize = 200;
+const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 const PASSED_ON: [Signal; 6] =
     [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 
@@ -66,7 +71,7 @@ pub struct LockArgs {
     /// Give up after waiting this long for the lock. 0 means do not wait [default: no limit]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     wait: Option<Duration>,
-    /// A text about this holder that others can read
+    /// A text about this holder that others can read [default: the host name and the process id]
     #[arg(long, value_name = "TEXT")]
     context: Option<String>,
     /// Only print who holds the lock; exit code 1 if nobody does
@@ -85,11 +90,14 @@ impl LockArgs {
         {
             return Err(Failure::Usage("COMMAND is missing behind --".to_owned()));
         }
-        let context = cx.common.bound(self.context.as_deref())?;
+        let context = match &self.context {
+            Some(text) => cx.common.bytes(text)?,
+            None => default_context(),
+        };
         let lock = cx.client().await?.lock(name).lease(self.ttl).context(context);
         let mut signals =
             Signals::listen(if self.command.is_empty() { &STOP } else { &PASSED_ON })?;
-        let guard = match lock.try_acquire().await {
+        let acquired = match lock.try_acquire().await {
             Err(KvError::LockHeld { holder, .. }) if self.runs_under(holder.session) => {
                 let token = [(TOKEN_VARIABLE, holder.token.to_string())];
                 return Err(supervisor::replace_this_process(
@@ -100,13 +108,12 @@ impl LockArgs {
             }
             Err(KvError::LockHeld { holder, message, .. }) if self.wait != Some(Duration::ZERO) => {
                 let progress = Progress::new(cx.common.json);
-                progress.show(
-                    format!("waiting: {message} {}", cx.out.show(&holder.context)).trim_end(),
-                );
-                self.wait_for(&lock, &mut signals).await?
+                progress.show(&format!("waiting: {message}{}", naming(&holder, cx.out)));
+                self.wait_for(&lock, &mut signals).await
             }
-            other => other?,
+            other => other.map_err(Failure::from),
         };
+        let guard = acquired.map_err(|failure| with_holder(failure, cx.out))?;
         let result = match self.command.is_empty() {
             true => self.hold(cx, &guard, &mut signals).await,
             false => self.supervise(&guard, &mut signals, cx.common.json).await,
@@ -203,4 +210,32 @@ impl LockArgs {
             self.name
         ))
     }
+}
+
+/// Tells an administrator where the holder runs.
+fn default_context() -> Bytes {
+    let process = format!("pid {}", std::process::id());
+    match std::fs::read_to_string(HOST_NAME_FILE) {
+        Ok(host) => format!("{process} on {}", host.trim()).into(),
+        Err(_) => process.into(),
+    }
+}
+
+/// The end of a message about a lock that is held. Empty if the holder has no context.
+fn naming(holder: &Holder, out: &Output) -> String {
+    match &holder.context[..holder.context.len().min(CONTEXT_BYTES_MAX)] {
+        [] => String::new(),
+        context => format!(": '{}'", out.show(context)),
+    }
+}
+
+/// Adds the holder's context to a refusal. An error object has the context in a field.
+fn with_holder(mut failure: Failure, out: &Output) -> Failure {
+    if !out.json
+        && let Failure::Operation(error) = &mut failure
+        && let KvError::LockHeld { holder, message, .. } = &mut **error
+    {
+        message.push_str(&naming(holder, out));
+    }
+    failure
 }

@@ -63,10 +63,16 @@ async fn holders_take_turns() {
     assert!(user.ok("kv lock job/owner --holder").ends_with("context=me"));
     user.fails("kv lock job/owner --wait 0 --json -- true", 3, r#""context":"me""#);
     user.fails("kv lock job/owner --wait 50ms -- true", 3, "lock_held");
+    for wait in ["0", "1s"] {
+        let refused = user.fails(&format!("kv lock job/owner --wait {wait} -- true"), 3, "");
+        assert!(refused.err.contains(": 'me' (nothing was applied"), "{refused:?}");
+    }
     let next = user.spawn("kv lock job/owner --ttl 5m --json > next");
     holder.signal(Signal::TERM);
     assert_eq!(holder.code(), 7);
     user.wait_for("next", "token");
+    let context = format!("context=pid {} on {}", next.0.pid(), user.ok("uname -n"));
+    assert!(user.ok("kv lock job/owner --holder").ends_with(&context), "{context}");
     next.signal(Signal::TERM);
     assert_eq!(next.code(), 0);
     user.fails("kv lock job/owner --holder", 1, "");
