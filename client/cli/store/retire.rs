@@ -31,7 +31,10 @@ pub async fn run(client: &Client, target: &str, out: &mut Output) -> Result<(), 
     staying.dedup();
 
     if state != "lost" {
-        begin_drain(client, store, staying.len() as u32, out.json).await?;
+        let begun = begin_drain(client, store, staying.len() as u32, out.json).await;
+        let remedy =
+            format!("to overrule this, first run `kv store drain {store} --force --no-wait`");
+        begun.map_err(|failure| replace_force_hint(failure, &remedy))?;
         wait_until_drained(client, store, out.json).await?;
     }
     // If a newer store has the address, the member there is that store's.
@@ -45,12 +48,22 @@ pub async fn run(client: &Client, target: &str, out: &mut Output) -> Result<(), 
         client = builder.connect(&staying).await.unwrap_or(client);
         client.admin().remove_placement_member(member).await?;
     }
-    client.scheduling().submit(Order::RemoveStore(store)).await?;
+    let removed = client.scheduling().submit(Order::RemoveStore(store)).await;
+    let remedy = format!("to overrule this, run `kv store remove {store} --force`");
+    removed.map_err(|error| replace_force_hint(error.into(), &remedy))?;
     let line = match member {
         Some(_) => format!("the peer at {address} is removed: take it out of --peers on all peers"),
         None => format!("store {store} at {address} is removed"),
     };
     out.result(&json!({"store": store, "address": address, "member": member}), &line)
+}
+
+/// The client's refusals suggest `--force`, which this command does not have.
+fn replace_force_hint(mut failure: Failure, remedy: &str) -> Failure {
+    if let Failure::Client(Error::NotApplied { message, .. }) = &mut failure {
+        *message = message.replace("--force overrules this", remedy);
+    }
+    failure
 }
 
 /// Lowers the rule `peers` first, if the `remaining` stores are too few for it.

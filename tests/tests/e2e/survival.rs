@@ -50,7 +50,9 @@ async fn a_grown_cluster_gets_advice_and_keeps_its_number_when_a_peer_is_replace
     let retired = cluster.store_address(old);
     let retire = format!("store retire {retired}");
     wait_for(&cluster, "schedulers off drain", |run| run.code == 0);
-    wait_for(&cluster, &retire, |run| run.code == 3);
+    let refused =
+        wait_for(&cluster, &retire, |run| run.code == 3 && run.err.contains("turned off"));
+    assert!(refused.err.contains("first run `kv store drain "), "{refused:?}");
     let rules = wait_for(&cluster, "--json rules", |run| run.code == 0);
     assert_eq!(rules.json()[0]["replicas"], 5, "a refusal leaves the rule as it was");
     wait_for(&cluster, "schedulers on drain", |run| run.code == 0);
