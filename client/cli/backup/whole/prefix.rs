@@ -1,7 +1,8 @@
 //! `restore --prefix`: writes the absent keys of one prefix into a running cluster.
 //!
 //! Each record is one transaction with the condition that its key is absent. So the command never
-//! replaces a client's write, and it can be repeated.
+//! replaces a client's write, and it can be repeated. The only change to a present record is an
+//! addition to a sequence that is behind the backup.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,9 +141,15 @@ impl PrefixRestore {
             && let Some(live) = result.record(0).and_then(|it| numbers::sequence(key, &it.value))
             && live < saved
         {
+            // An addition cannot set the sequence back, whatever clients have taken since the read.
+            let distance = saved.saturating_add(self.sequence_margin).saturating_sub(live);
+            if !self.dry_run {
+                client.txn(Op::add(key.clone(), distance)).await?;
+            }
+            let verb = if self.dry_run { "would move" } else { "has moved" };
             let note = format!(
-                "the sequence '{}' is at {live}, but at {saved} in the backup, so it repeats numbers: \
-                 move it ahead with `kv seq skip --by N`",
+                "the sequence '{}' is at {live}, but at {saved} in the backup, so it has repeated \
+                 numbers: it {verb} ahead by {distance}",
                 key.escape_ascii()
             );
             print_note(json, &note);

@@ -48,6 +48,8 @@ records of sessions are not restored. A record with a time to live gets the time
 With --prefix, --group, --topic, --cluster or --namespace, the cluster keeps serving, and only
 absent records are written. Locks, expired records and users are left out. Records below /mq/ and
 /oxia/ go through their services, and to followed brokers. The command first prints their plan.
+A sequence that is behind the backup moves ahead. On a terminal, the command asks before it writes
+records from the backup of another cluster.
 
 Examples:
   kv restore /backup/before-upgrade

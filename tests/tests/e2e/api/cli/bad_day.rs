@@ -19,6 +19,8 @@ fn one_prefix_comes_back(user: &User) {
     );
     user.fails("kv get app/a", 1, "");
     user.fails("kv restore b --prefix app/", 0, "'app/low#seq' is at 1, but at 50");
+    let moved = user.json("kv seq latest app/low");
+    assert!(moved.as_u64() >= Some(1_000_050), "{moved}");
     user.ok("kv restore b --prefix /");
     assert_eq!(user.ok("kv get app/a && kv get app/b && kv get /own"), "old\nnew\nold");
     for key in ["other", "app/x#lock", "/mq-own"] {
@@ -27,6 +29,7 @@ fn one_prefix_comes_back(user: &User) {
     assert!(user.json("kv seq next app/ids").as_u64() >= Some(1_000_050));
     assert!(!user.json("kv get app/ttl --details --json")["session"].is_null());
     assert_eq!(user.json("kv restore b --prefix app/ --json")["restored"], 0);
+    assert_eq!(user.json("kv seq latest app/low"), moved, "a second run does not move it again");
     user.fails("kv restore b --prefix none/", 1, "has no key");
     for wrong in [
         "b --prefix ''",
