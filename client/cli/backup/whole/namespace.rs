@@ -13,9 +13,9 @@ use flotilla_client::mq::{MqClient, pb};
 use serde_json::json;
 
 use self::saved::{Namespace, Reader};
-use super::connect;
 use super::format::time_text;
 use super::verify::Archive;
+use super::{connect, foreign};
 use crate::data::Context;
 use crate::failure::{Failure, print_note};
 use crate::oxia::target::{self, LEDGERS_WARNING, SERVING, Target};
@@ -49,10 +49,8 @@ impl NamespaceRestore {
     pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
         let (mut reader, json) = (Reader::new(&self.archive), cx.common.json);
         let selected = self.select(reader.namespaces().await?)?;
-        let (client, source) = (connect(cx).await?, &self.archive.manifest.header.moment.cluster);
-        if source != client.cluster_id() {
-            print_note(json, &format!("the backup is of another cluster, {source}"));
-        }
+        let client = connect(cx).await?;
+        foreign::confirm(&self.archive, client.cluster_id(), self.dry_run, json).await?;
         let mq =
             MqClient::of(client).await?.with_timeout(cx.common.timeout.max(CHANGE_TIMEOUT_MIN));
         // The accident may have hit only one of them. The others must not get their deleted records back.

@@ -17,7 +17,7 @@ use serde_json::json;
 use super::format::Record;
 use super::meter::Meter;
 use super::verify::Archive;
-use super::{browse, connect, in_thread};
+use super::{browse, connect, foreign, in_thread};
 use crate::backup::numbers;
 use crate::data::Context;
 use crate::failure::{Failure, print_note};
@@ -57,10 +57,8 @@ impl PrefixRestore {
                 "the backup has no key that begins with '{prefix}'"
             )));
         }
-        let (client, source) = (&connect(cx).await?, &self.archive.manifest.header.moment.cluster);
-        if source != client.cluster_id() {
-            print_note(json, &format!("the backup is of another cluster, {source}"));
-        }
+        let client = &connect(cx).await?;
+        foreign::confirm(&self.archive, client.cluster_id(), self.dry_run, json).await?;
         let mut meter = Meter::new("restoring", "files", parts.len(), json || self.dry_run);
         let (mut written, mut present, mut left_out, mut sequences) = (0u64, 0u64, 0u64, 0u64);
         for (done, part) in parts.enumerate() {

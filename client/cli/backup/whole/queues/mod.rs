@@ -18,10 +18,10 @@ use flotilla_client::rocketmq::keys;
 use flotilla_client::{Addresses, KeyRange};
 
 use super::format::{Record, time_text};
-use super::in_thread;
 use super::verify::Archive;
+use super::{foreign, in_thread};
 use crate::data::Context;
-use crate::failure::{Failure, print_note};
+use crate::failure::Failure;
 use crate::mq::{BROKERS_TIMEOUT, mq_client};
 use crate::output::Output;
 use selection::{Key, Phase};
@@ -60,10 +60,8 @@ impl QueueRestore<'_> {
         let (clusters, sources) = (self.clusters().await?, &self.sources().await?);
         let mq = mq_client(cx.common, cx.connector, self.servers).await?;
         let moment = &self.archive.manifest.header.moment;
-        if mq.describe_server(pb::DescribeServerRequest {}).await?.cluster_id != moment.cluster {
-            let note = format!("the backup is of another cluster, {}", moment.cluster);
-            print_note(cx.out.json, &note);
-        }
+        let target = mq.describe_server(pb::DescribeServerRequest {}).await?.cluster_id;
+        foreign::confirm(&self.archive, &target, self.dry_run, cx.out.json).await?;
         if !cx.out.json {
             cx.out.line(&format!("plan, from the backup of {}:", time_text(moment.unix_ms)))?;
         }

@@ -79,6 +79,25 @@ async fn deleted_records_come_back_and_live_ones_stay() {
 }
 
 #[tokio::test]
+async fn a_terminal_is_asked_before_the_backup_of_another_cluster_is_written() {
+    const ON_TERMINAL: &str = "python3 -c 'import os, pty, sys
+sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))'";
+    let (_first, source) = start(1).await;
+    source.ok("kv put --many a/1 saved b/1 saved && kv backup b");
+    let (_second, other) = start(1).await;
+    let other = User { dir: source.dir.clone(), ..other };
+    let restore = |answer: &str| format!("echo {answer} | {ON_TERMINAL} kv restore b --prefix a/");
+    source.ok(&restore("no"));
+    other.ok(&format!("{} --dry-run", restore("no")));
+    let refused = other.run(&restore("no"));
+    assert!(refused.code == 3 && refused.out.contains("nothing was restored"), "{refused:?}");
+    other.fails("kv get a/1", 1, "");
+    other.ok(&restore("yes"));
+    other.fails("kv restore b --prefix b/", 0, "another cluster");
+    assert_eq!(other.ok("kv get a/1 && kv get b/1"), "saved\nsaved");
+}
+
+#[tokio::test]
 async fn a_backup_leaves_a_store_its_reserve() {
     let settings = "[server]\ndisk_reserve_mib = 1000000000";
     let mut cluster =
