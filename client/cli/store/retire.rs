@@ -81,7 +81,9 @@ async fn begin_drain(
     let from_replicas = before.lowered.map_or(before.replicas(), |it| it.from_replicas);
     let lowered = Some(pb::LoweredReplicas { from_replicas, store });
     let rule = pb::Rule { replicas: Some(remaining), lowered, ..before.clone() };
-    client.scheduling().submit(Order::SetRule(rule)).await?;
+    let remedy = format!("to overrule this, first run `{} --force`", rule_command(&rule));
+    let set = client.scheduling().submit(Order::SetRule(rule)).await;
+    set.map_err(|error| replace_force_hint(error.into(), &remedy))?;
     if let Err(error) = client.scheduling().drain(store).await {
         if matches!(error, Error::NotApplied { .. }) {
             client.scheduling().force(true).submit(Order::SetRule(before)).await?;
