@@ -10,6 +10,7 @@
 //! DIR/peers          TOML: last known addresses of the other stores
 //! DIR/endpoint       TOML: how to reach the running process
 //! DIR/recovering     exists while `kvserver recover-cluster` is unfinished
+//! DIR/recovery-audit the audit log of `kvserver recover-cluster`, if that has run on a terminal
 //! DIR/describe.json  the state of every replica, as of the last SIGUSR2
 //! DIR/watch-history  recent changes for watchers, from an orderly stop until the next start
 //! DIR/last-backup    TOML: the time of the last complete backup

@@ -29,8 +29,10 @@ use execute::Job;
 use local::Local;
 use rustix::process::{Signal, geteuid, getpid, kill_process};
 use std::error::Error;
+use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -41,6 +43,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(600);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause between two looks at the cluster.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
+/// In the data directory.
+const AUDIT_FILE: &str = "recovery-audit";
 
 /// Flags of `kvserver recover-cluster`.
 #[derive(Args, Debug)]
@@ -120,6 +124,7 @@ pub fn run(args: &RecoverClusterArgs, settings: Settings) -> Result<(), Recovery
     if !args.yes {
         confirm()?;
     }
+    divert_audit(&settings.dir);
     let settings = for_recovery(settings, folder.prepared());
     drop(folder);
     let has_begun = Arc::new(AtomicBool::new(false));
@@ -183,6 +188,19 @@ fn for_recovery(mut settings: Settings, level: u32) -> Settings {
         member.hold_feature_level = settings.hold_feature_level;
     }
     settings
+}
+
+/// On a terminal, the audit lines of each region would bury the command's output. A server without
+/// TLS has no audit log.
+fn divert_audit(dir: &Path) {
+    let path = dir.join(AUDIT_FILE);
+    if io::stderr().is_terminal()
+        && flotilla_server::tls::server().is_some()
+        && let Ok(file) = File::options().create(true).append(true).open(&path)
+    {
+        flotilla_server::process::log::divert_audit(file);
+        say(&format!("the audit log goes to {}", path.display()));
+    }
 }
 
 fn confirm() -> Result<(), RecoveryError> {

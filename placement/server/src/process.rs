@@ -77,7 +77,7 @@ pub fn start_logging(level: &str, format: LogFormat) -> Result<(), String> {
         LogFormat::Text => printable,
         LogFormat::Json => printable_json,
     };
-    let writer = move || log::LogWriter { escape };
+    let writer = log::LogWriter { escape, file: None };
     let (filter, handle) = reload::Layer::new(filter);
     LOG_FILTER.get_or_init(|| handle);
     let log = tracing_subscriber::registry().with(filter).with(RecentWarnings);

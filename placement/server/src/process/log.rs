@@ -11,10 +11,12 @@
 use flotilla_client::escape::printable_lines;
 use parking_lot::{Condvar, Mutex};
 use prometheus::IntCounter;
+use std::fs::File;
 use std::io::{self, Write};
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
+use tracing_subscriber::fmt::MakeWriter;
 
 /// Most bytes of queued lines.
 const BYTES_MAX: usize = 1 << 20;
@@ -25,6 +27,8 @@ const QUEUE_TIMEOUT: Duration = Duration::from_millis(20);
 /// The queue of this process.
 static QUEUE: LogQueue = LogQueue::new();
 
+static AUDIT_FILE: OnceLock<File> = OnceLock::new();
+
 static LOST: LazyLock<IntCounter> = LazyLock::new(|| {
     let help = "Log lines that could not be written to standard error";
     IntCounter::new("flotilla_log_lines_lost_total", help).expect("a valid metric name")
@@ -33,6 +37,12 @@ static LOST: LazyLock<IntCounter> = LazyLock::new(|| {
 /// The counter of lost lines.
 pub fn lost_lines() -> IntCounter {
     LOST.clone()
+}
+
+/// Writes the later lines of the audit log to `file`, or to standard error if that fails. These
+/// writes block, so this is for a command and not for a server. Only the first call has an effect.
+pub fn divert_audit(file: File) {
+    AUDIT_FILE.get_or_init(|| file);
 }
 
 /// Starts the thread, if it does not run yet.
@@ -61,15 +71,33 @@ pub(super) fn write_line(line: &str) {
 }
 
 /// Gets each line in one call, as `tracing` writes them.
+#[derive(Clone, Copy)]
 pub(super) struct LogWriter {
     /// Escapes a line in the way that the log's format allows.
     pub(super) escape: fn(&str) -> String,
+    /// Gets the line in place of standard error.
+    pub(super) file: Option<&'static File>,
+}
+
+impl<'a> MakeWriter<'a> for LogWriter {
+    type Writer = LogWriter;
+
+    fn make_writer(&'a self) -> LogWriter {
+        *self
+    }
+
+    fn make_writer_for(&'a self, event: &tracing::Metadata<'_>) -> LogWriter {
+        LogWriter { file: AUDIT_FILE.get().filter(|_| event.target() == "audit"), ..*self }
+    }
 }
 
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(line.strip_suffix(b"\n").unwrap_or(line));
-        QUEUE.push(((self.escape)(&text) + "\n").as_bytes());
+        let text = (self.escape)(&text) + "\n";
+        if self.file.is_none_or(|mut file| file.write_all(text.as_bytes()).is_err()) {
+            QUEUE.push(text.as_bytes());
+        }
         Ok(line.len())
     }
 

@@ -7,6 +7,7 @@ mod grants;
 mod incidents;
 mod locks;
 mod monitoring;
+mod recovery;
 mod relays;
 mod restores;
 mod revoked;
