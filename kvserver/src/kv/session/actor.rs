@@ -46,7 +46,7 @@ impl Actor {
         !self.restricted || owner == 0 || owner == fingerprint(&self.user)
     }
 
-    /// The name of the owner, if the session has one and the sender may use the session. Else empty.
+    /// The owner's name, if there is one and the sender may use the session. Else empty.
     pub(super) fn visible_owner(&self, holder: &[u8]) -> String {
         match is_owner(holder) && self.may_use(holder) {
             true => String::from_utf8_lossy(holder).into_owned(),

@@ -1,4 +1,4 @@
-//! The console's views of data, in a real browser and for a user who has one prefix and for an administrator.
+//! The console's views of data, in a real browser: for a user with one prefix, and an administrator.
 
 use super::{Person, Site, page};
 use crate::console::run_in_browser;
