@@ -1,7 +1,8 @@
 //! `restore --prefix`: writes the absent keys of one prefix into a running cluster.
 //!
 //! Each record is one transaction with the condition that its key is absent. So the command never
-//! replaces a client's write, and it can be repeated.
+//! replaces a client's write, and it can be repeated. The only change to a present record is an
+//! addition to a sequence that is behind the backup.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use serde_json::json;
 use super::format::Record;
 use super::meter::Meter;
 use super::verify::Archive;
-use super::{browse, connect, in_thread};
+use super::{browse, connect, foreign, in_thread};
 use crate::backup::numbers;
 use crate::data::Context;
 use crate::failure::{Failure, print_note};
@@ -56,10 +57,8 @@ impl PrefixRestore {
                 "the backup has no key that begins with '{prefix}'"
             )));
         }
-        let (client, source) = (&connect(cx).await?, &self.archive.manifest.header.moment.cluster);
-        if source != client.cluster_id() {
-            print_note(json, &format!("the backup is of another cluster, {source}"));
-        }
+        let client = &connect(cx).await?;
+        foreign::confirm(&self.archive, client.cluster_id(), self.dry_run, json).await?;
         let mut meter = Meter::new("restoring", "files", parts.len(), json || self.dry_run);
         let (mut written, mut present, mut left_out, mut sequences) = (0u64, 0u64, 0u64, 0u64);
         for (done, part) in parts.enumerate() {
@@ -140,9 +139,15 @@ impl PrefixRestore {
             && let Some(live) = result.record(0).and_then(|it| numbers::sequence(key, &it.value))
             && live < saved
         {
+            // An addition cannot set the sequence back, whatever clients have taken since the read.
+            let distance = saved.saturating_add(self.sequence_margin).saturating_sub(live);
+            if !self.dry_run {
+                client.txn(Op::add(key.clone(), distance)).await?;
+            }
+            let verb = if self.dry_run { "would move" } else { "has moved" };
             let note = format!(
-                "the sequence '{}' is at {live}, but at {saved} in the backup, so it repeats numbers: \
-                 move it ahead with `kv seq skip --by N`",
+                "the sequence '{}' is at {live}, but at {saved} in the backup, so it has repeated \
+                 numbers: it {verb} ahead by {distance}",
                 key.escape_ascii()
             );
             print_note(json, &note);

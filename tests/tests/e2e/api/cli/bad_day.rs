@@ -19,6 +19,8 @@ fn one_prefix_comes_back(user: &User) {
     );
     user.fails("kv get app/a", 1, "");
     user.fails("kv restore b --prefix app/", 0, "'app/low#seq' is at 1, but at 50");
+    let moved = user.json("kv seq latest app/low");
+    assert!(moved.as_u64() >= Some(1_000_050), "{moved}");
     user.ok("kv restore b --prefix /");
     assert_eq!(user.ok("kv get app/a && kv get app/b && kv get /own"), "old\nnew\nold");
     for key in ["other", "app/x#lock", "/mq-own"] {
@@ -27,6 +29,7 @@ fn one_prefix_comes_back(user: &User) {
     assert!(user.json("kv seq next app/ids").as_u64() >= Some(1_000_050));
     assert!(!user.json("kv get app/ttl --details --json")["session"].is_null());
     assert_eq!(user.json("kv restore b --prefix app/ --json")["restored"], 0);
+    assert_eq!(user.json("kv seq latest app/low"), moved, "a second run does not move it again");
     user.fails("kv restore b --prefix none/", 1, "has no key");
     for wrong in [
         "b --prefix ''",
@@ -73,6 +76,25 @@ async fn deleted_records_come_back_and_live_ones_stay() {
     assert_eq!(user.json("kv backup read b --keys-only | wc -l"), 9);
     user.write("line", "get a;".repeat(100_000));
     user.fails("kv txn --file line", 2, "words");
+}
+
+#[tokio::test]
+async fn a_terminal_is_asked_before_the_backup_of_another_cluster_is_written() {
+    const ON_TERMINAL: &str = "python3 -c 'import os, pty, sys
+sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))'";
+    let (_first, source) = start(1).await;
+    source.ok("kv put --many a/1 saved b/1 saved && kv backup b");
+    let (_second, other) = start(1).await;
+    let other = User { dir: source.dir.clone(), ..other };
+    let restore = |answer: &str| format!("echo {answer} | {ON_TERMINAL} kv restore b --prefix a/");
+    source.ok(&restore("no"));
+    other.ok(&format!("{} --dry-run", restore("no")));
+    let refused = other.run(&restore("no"));
+    assert!(refused.code == 3 && refused.out.contains("nothing was restored"), "{refused:?}");
+    other.fails("kv get a/1", 1, "");
+    other.ok(&restore("yes"));
+    other.fails("kv restore b --prefix b/", 0, "another cluster");
+    assert_eq!(other.ok("kv get a/1 && kv get b/1"), "saved\nsaved");
 }
 
 #[tokio::test]
