@@ -55,7 +55,7 @@ pub(super) async fn open(
 /// Decodes from one contiguous buffer, which is twice as fast as from tonic's.
 #[derive(Default)]
 struct ResponseDecoder {
-    /// The number of responses in the last frame, to allocate the next one in that size.
+    /// About the most responses in the last frames, to allocate the next one in that size.
     expected: usize,
 }
 
@@ -67,7 +67,7 @@ impl Decoder for ResponseDecoder {
         let mut frame = pb::ResponseFrame { responses: Vec::with_capacity(self.expected) };
         let bytes = buffer.copy_to_bytes(buffer.remaining());
         frame.merge(bytes).map_err(|error| Status::internal(error.to_string()))?;
-        self.expected = frame.responses.len();
+        self.expected = frame.responses.len().max(self.expected * 7 / 8);
         Ok(Some(frame))
     }
 }

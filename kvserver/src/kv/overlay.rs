@@ -20,7 +20,7 @@ const PAGE_RECORDS_MAX: usize = 1_024;
 const PAGE_BYTES: usize = 1 << 20;
 /// How many changes there will be is guessed from the bytes of the commands.
 const WRITE_BYTES_SMALL: usize = 32;
-const CHANGES_EXPECTED_MAX: usize = 128;
+const CHANGES_EXPECTED_MAX: usize = 512;
 
 /// What a group has changed since the engine's view.
 #[derive(Default)]

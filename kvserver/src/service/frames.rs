@@ -38,7 +38,7 @@ pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> 
 pub(super) struct RequestFrames {
     intake: Intake,
     heavy: Option<Box<HeavyFrame>>,
-    /// The number of requests in the last list, to allocate the next one in that size.
+    /// About the longest of the last lists, to allocate the next one in that size.
     expected: usize,
 }
 
@@ -70,7 +70,7 @@ impl RequestFrames {
                 next = self.intake.take_small(SMALL_FRAME_BYTES);
             }
         }
-        self.expected = frame.requests.len().min(JOINED_REQUESTS);
+        self.expected = frame.requests.len().max(self.expected * 7 / 8).min(JOINED_REQUESTS);
         Ok(frame)
     }
 }
