@@ -21,6 +21,15 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 PACKAGE = "flotilla/proto"
 KV_PROTOS = ["kv.proto", "scheduling.proto", "watch.proto"]
+# Generated modules reject every library that is older than their generator, although they call
+# nothing new. An older generator has no wheels for the newest Python.
+VERSION_CHECKS = {
+    "_pb2.py": [
+        r"^from google.protobuf import runtime_version .*\n",
+        r"^_runtime_version.ValidateProtobufRuntimeVersion\([^)]*\)\n",
+    ],
+    "_pb2_grpc.py": [r"^_version_not_supported = False\n(?s:.*?)^    \)\n"],
+}
 
 
 class Generate(BuildHookInterface[Any]):
@@ -51,11 +60,27 @@ class Generate(BuildHookInterface[Any]):
             described = Path(folder, "mq.descriptors")
             run(mq_protos, ["python", "mypy"], f"-o{described}", "--include_source_info")
             files = FileDescriptorSet.FromString(described.read_bytes())
+            for name in [*KV_PROTOS, *mq_protos]:
+                remove_version_checks(root / "src" / PACKAGE / name)
         for path, parts in [
             (f"{PACKAGE}/mq_pb2_methods.py", mq_methods(files)),
             ("flotilla/aio/_mq_pb2_methods.py", aio_methods(files)),
         ]:
             (root / "src" / path).write_text("".join(parts), "utf-8")
+
+
+def remove_version_checks(proto: Path) -> None:
+    """Lets the modules of one proto file run with all versions that pyproject.toml allows."""
+    for suffix, patterns in VERSION_CHECKS.items():
+        module = proto.with_name(proto.stem + suffix)
+        if not module.exists():
+            continue
+        text = module.read_text("utf-8")
+        for pattern in patterns:
+            text, count = re.subn(pattern, "", text, flags=re.MULTILINE)
+            if count != 1:
+                raise RuntimeError(f"{module} has an unknown version check: adapt VERSION_CHECKS")
+        module.write_text(text, "utf-8")
 
 
 MQ_HEAD = '''"""Generated from mq.proto by hatch_build.py."""

@@ -152,6 +152,31 @@ def test_a_missing_program_is_explained(monkeypatch: pytest.MonkeyPatch, tmp_pat
         TestCluster.start()
 
 
+def test_the_program_of_the_wheel_comes_after_the_variable_and_before_path(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    for name in ("variable", "wheel", "path"):
+        (tmp_path / name).mkdir()
+        script(tmp_path / name, f"echo ready placement={name}:1; exec cat")
+    installed = tmp_path / "site/flotilla_server-1.dist-info"
+    installed.mkdir(parents=True)
+    (installed / "METADATA").write_text("Name: flotilla-server\nVersion: 1\n")
+    (installed / "RECORD").write_text("../wheel/kvserver,,\n")
+    monkeypatch.syspath_prepend(installed.parent)
+    monkeypatch.setenv("PATH", str(tmp_path / "path"), prepend=os.pathsep)
+    monkeypatch.setenv("FLOTILLA_KVSERVER", str(tmp_path / "variable/kvserver"))
+
+    def address() -> str:
+        with TestCluster.start() as it:
+            return it.address
+
+    assert address() == "variable:1"
+    monkeypatch.delenv("FLOTILLA_KVSERVER")
+    assert address() == "wheel:1"
+    (tmp_path / "wheel/kvserver").unlink()
+    assert address() == "path:1"
+
+
 def test_a_failed_start_shows_the_output() -> None:
     with pytest.raises(StartError, match=r"(?s)exited with code 2.*invalid value 'floppy'"):
         TestCluster.start("--storage=floppy", program=program("kvserver"))

@@ -82,9 +82,10 @@ class Method(Generic[_R]):
 
     def encode(self, fields: Mapping[str, object]) -> bytes:
         """The bytes that all attempts of a call send."""
+        described = self.request.DESCRIPTOR.fields_by_name
         for name, value in fields.items():
-            # protobuf would take each letter for an element.
-            if isinstance(value, str) and self.request.DESCRIPTOR.fields_by_name[name].is_repeated:
+            # protobuf would take each letter for an element. Before version 6 it lacks is_repeated.
+            if isinstance(value, str) and described[name].default_value == []:
                 raise TypeError(f"{name}: a str, must be a list")
         try:
             encoded = self.request(**fields).SerializeToString()

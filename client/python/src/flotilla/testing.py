@@ -11,6 +11,7 @@ import time
 import uuid
 import weakref
 from collections.abc import Sequence
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from .errors import DeniedError, FlotillaError, UnavailableError
 __all__ = ["StartError", "TestCluster"]
 
 _PROGRAM = "FLOTILLA_KVSERVER"
+_SERVER_PACKAGE = "flotilla-server"
 _RUNNING = "FLOTILLA_TEST_CLUSTER"
 # Variables give the defaults, so that the caller's flags override them.
 _DEFAULTS = {"FLOTILLA_BASE_PORT": "0", "FLOTILLA_STORES": "1", "FLOTILLA_PARENT_PIPE": "1"}
@@ -73,7 +75,8 @@ class TestCluster:
 
         Args:
             *flags: Flags of `kvserver playground`. Without `--stores` it has one store.
-            program: The path of kvserver. By default $FLOTILLA_KVSERVER, or else from $PATH.
+            program: The path of kvserver. By default $FLOTILLA_KVSERVER, or else that of the
+                installed package flotilla-server, or else from $PATH.
             timeout: Seconds until it raises StartError.
         """
         playground = _Playground(_find(program), flags)
@@ -139,14 +142,24 @@ def _variable(name: str) -> str:
     return os.environ.get(name, "").strip()
 
 
+def _packaged_program() -> str | None:
+    """The kvserver of the server's wheel. PATH lacks it unless the environment is activated."""
+    try:
+        files = metadata.files(_SERVER_PACKAGE) or []
+    except metadata.PackageNotFoundError:
+        return None
+    paths = (os.path.normpath(file.locate()) for file in files if file.name == "kvserver")
+    return next(filter(shutil.which, paths), None)
+
+
 def _find(program: str | os.PathLike[str] | None) -> str:
-    name = os.fspath(program or _variable(_PROGRAM) or "kvserver")
+    name = os.fspath(program or _variable(_PROGRAM) or _packaged_program() or "kvserver")
     if found := shutil.which(name):
         return found
     raise StartError(
-        f"cannot find the program {name}: add the directory of kvserver to PATH, or set {_PROGRAM} "
-        f"to its path. It needs Linux. On other systems, set {_RUNNING} to the HOST:PORT of a "
-        "running cluster"
+        f"cannot find the program {name}: install the wheel {_SERVER_PACKAGE} of a release, add "
+        f"the directory of kvserver to PATH, or set {_PROGRAM} to its path. It needs Linux. On "
+        f"other systems, set {_RUNNING} to the HOST:PORT of a running cluster"
     )
 
 
