@@ -6,6 +6,19 @@
   <version>0.5.0</version>
   <packaging>pom</packaging>
 
+  <!-- `make release` adds the URLs, and sets the group, from the workspace's Cargo.toml. -->
+  <name>Flotilla for Java</name>
+  <description>The Java modules of Flotilla, a replicated key-value store for the metadata of message queues.</description>
+  <licenses>
+    <license>
+      <name>Apache-2.0</name>
+      <url>https://www.apache.org/licenses/LICENSE-2.0.txt</url>
+    </license>
+  </licenses>
+  <developers>
+    <developer><name>The Flotilla authors</name></developer>
+  </developers>
+
   <modules>
     <module>client</module>
     <module>rocketmq-auth</module>
@@ -111,4 +124,29 @@
       </plugins>
     </pluginManagement>
   </build>
+
+  <profiles>
+    <!-- Maven Central requires the sources and the Javadoc of each jar. -->
+    <profile>
+      <id>release</id>
+      <build>
+        <plugins>
+          <plugin>
+            <artifactId>maven-source-plugin</artifactId>
+            <version>3.3.1</version>
+            <executions>
+              <execution><goals><goal>jar-no-fork</goal></goals></execution>
+            </executions>
+          </plugin>
+          <plugin>
+            <artifactId>maven-javadoc-plugin</artifactId>
+          </plugin>
+          <plugin>
+            <artifactId>maven-deploy-plugin</artifactId>
+            <version>3.1.2</version>
+          </plugin>
+        </plugins>
+      </build>
+    </profile>
+  </profiles>
 </project>

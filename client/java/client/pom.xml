@@ -7,6 +7,8 @@
     <version>0.5.0</version>
   </parent>
   <artifactId>flotilla-client</artifactId>
+  <name>Flotilla client</name>
+  <description>The Java client of the Flotilla key-value store.</description>
 
   <!-- Optional, so that the other modules of a build see only the relocated copies. -->
   <dependencies>

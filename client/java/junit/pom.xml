@@ -7,6 +7,8 @@
     <version>0.5.0</version>
   </parent>
   <artifactId>flotilla-junit</artifactId>
+  <name>Flotilla for JUnit</name>
+  <description>A Flotilla cluster for tests, with an extension for JUnit 5.</description>
 
   <dependencies>
     <dependency>

@@ -7,6 +7,8 @@
     <version>0.5.0</version>
   </parent>
   <artifactId>flotilla-rheakv</artifactId>
+  <name>Flotilla for RheaKV</name>
+  <description>RheaKV's client interface on a Flotilla cluster.</description>
 
   <dependencies>
     <dependency>

@@ -7,6 +7,8 @@
     <version>0.5.0</version>
   </parent>
   <artifactId>flotilla-rocketmq-auth</artifactId>
+  <name>Flotilla for RocketMQ</name>
+  <description>The plug-in with which RocketMQ's broker and Proxy ask Flotilla for credentials.</description>
 
   <dependencies>
     <dependency>
