@@ -36,6 +36,8 @@ export RUSTC_WORKSPACE_WRAPPER = $(shell [ ! -e '$(WRAPPER)' ] || echo '$(WRAPPE
 unexport QUICK_BUILD
 # jemalloc would compile with full debug information.
 export CFLAGS ?= -g0
+# jemalloc aborts if the kernel's pages are larger than those of its build. On arm64 they can have 64 KiB.
+export AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE ?= 16
 DEV_BIN := $(CARGO_TARGET_DIR)/debug
 ## FLOTILLA_DEV: FLOTILLA_DEV=yes, the system tests use the programs of `make test`, and skip rustdoc and the lints of single crates
 BIN := $(if $(FLOTILLA_DEV),$(DEV_BIN),$(CARGO_TARGET_DIR)/release)
@@ -66,7 +68,7 @@ TEST_SLOTS ?= $(shell nproc)
 PREFIX ?= $(or $(CARGO_HOME),$(HOME)/.cargo)
 ## PGO: for dist and package: PGO=yes, also optimise kvserver with a profile of the benchmarks; needs llvm-profdata
 PGO ?= no
-## RELEASE: for released and bench-compare: RELEASE=0.1, the earlier version
+## RELEASE: for released, semver and bench-compare: RELEASE=0.1, the earlier version
 RELEASE ?= 0.4
 ## ROCKSDB: ROCKSDB=source, compile RocksDB even if a prebuilt library is available
 ROCKSDB ?= auto

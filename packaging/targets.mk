@@ -1,4 +1,4 @@
-# The packages and their test. The Makefile includes this file.
+# The packages, the release, and their tests. The Makefile includes this file.
 
 ## PACKAGE_OUT: for package and test-packages: the directory of the packages
 PACKAGE_OUT ?= dist
@@ -19,3 +19,57 @@ test-packages: released ## test the output of `make package`: units, Helm chart,
 	@rm -rf '$(UNPACKED)' && mkdir '$(UNPACKED)'
 	@tar -xf '$(PACKAGE_OUT)'/flotilla-[0-9]*.tar.gz -C '$(UNPACKED)' --strip-components=1
 	FLOTILLA_BIN='$(UNPACKED)/bin' FLOTILLA_RELEASED='$(CARGO_TARGET_DIR)/released' $(E2E) upgrade::from_0_4
+
+# ---- The release: see docs/internals/release.md
+
+## RELEASE_OUT: for release and release-check: the directory of the release
+RELEASE_OUT ?= dist/release
+## RELEASE_PROGRAMS: for release: a directory with finished programs, in place of those of `make dist`
+RELEASE_PROGRAMS ?=
+## WITHOUT: for release and release-check: WITHOUT="image jars", parts to leave out; also chart, crates
+WITHOUT ?=
+## TRIAL: for release: TRIAL=yes, allow uncommitted changes, and programs of another commit or a newer glibc
+TRIAL ?= no
+## CHECKS: for release-artifacts-check: CHECKS=wheel, only checks whose names contain this
+CHECKS ?=
+
+PACKAGING_SCRIPTS += packaging/release/checks/put-and-get
+
+RELEASE_TOOLS := $(CARGO_TARGET_DIR)/release-tools
+# `$(call NEED,TOOL...)` installs tools, and `$(WITH_TOOLS) COMMAND` runs with them.
+NEED = scripts/deps-release '$(RELEASE_TOOLS)' $(1)
+WITH_TOOLS = PATH='$(RELEASE_TOOLS)/venv/bin:$(RELEASE_TOOLS)/bin':"$$PATH" PYTHONDONTWRITEBYTECODE=1
+# `$(call FOR_PART,PART,TEXT)` is empty if the part is left out.
+FOR_PART = $(if $(filter $(1),$(WITHOUT)),,$(2))
+BUILD_RELEASE = $(WITH_TOOLS) python packaging/release/build.py --without='$(WITHOUT)' --trial='$(TRIAL)' \
+  '$(or $(RELEASE_PROGRAMS),$(DIST))' '$(RELEASE_OUT)'
+
+.PHONY: release release-inputs release-check release-artifacts-check semver advisories lint-workflows
+
+release-inputs:
+	@$(call NEED,python $(call FOR_PART,chart,helm))
+	@$(BUILD_RELEASE) --only-check
+
+release: release-inputs $(if $(RELEASE_PROGRAMS),,dist) ## write all artifacts of a release into dist/release; uploads nothing
+	@$(BUILD_RELEASE)
+
+release-check: lint-workflows release-artifacts-check $(call FOR_PART,crates,semver) ## check the output of `make release`, the API and the workflows
+
+release-artifacts-check: $(call FOR_PART,crates,prepare-source) ## install each artifact outside the checkout, and run put and get
+	@$(call NEED,python $(call FOR_PART,chart,helm) $(call FOR_PART,crates,oldest-rust))
+	@$(WITH_TOOLS) RELEASE_OUT='$(RELEASE_OUT)' OLDEST_RUST='$(RELEASE_TOOLS)/oldest-rust' \
+	  CHECK_TARGET_DIR='$(CARGO_TARGET_DIR)/release-check' \
+	  pytest packaging/release/checks -k '$(or $(CHECKS),test)$(foreach part,$(WITHOUT), and not test_$(part))'
+
+semver: prepare ## compare the API of the client, raftstore and mq with that of the version RELEASE
+	@$(call NEED,cargo-semver-checks)
+	$(WITH_TOOLS) RUSTC_WORKSPACE_WRAPPER= cargo-semver-checks semver-checks --release-type minor \
+	  --baseline-rev "$$(scripts/released $(RELEASE) --commit)" $(addprefix --package flotilla-,client raftstore mq)
+
+advisories: ## look for known vulnerabilities in the Rust dependencies; downloads RustSec's database
+	@$(call NEED,cargo-deny)
+	@$(WITH_TOOLS) cargo-deny --locked check advisories
+
+lint-workflows: ## lint .github/workflows
+	@$(call NEED,actionlint)
+	@$(WITH_TOOLS) actionlint .github/workflows/*.yml
