@@ -27,6 +27,8 @@ _HANDSHAKE_ERRORS = [
     ("certificate is not yet valid", "the server's certificate is not valid yet: check the clocks"),
     ("CERTIFICATE_VERIFY_FAILED", "the server's certificate is not from a CA in {ca}"),
     ("Hostname Verification Check failed", "the server's certificate lacks the name {name}"),
+    # The same in older versions of grpcio.
+    ("is not in peer certificate", "the server's certificate lacks the name {name}"),
 ]
 
 
