@@ -38,7 +38,7 @@ Object = dict[str, Any]
 def build_image() -> Path:
     """Builds the Containerfile, and returns the image's file system.
 
-    The test downloads no image. Its base has only three programs and libraries of this machine.
+    The test downloads no image. Its base has only four programs and libraries of this machine.
     """
     buildah: list[Word] = ["buildah", "--storage-driver=vfs", f"--root={new_directory()}"]
     buildah += [f"--runroot={new_directory()}"]
@@ -50,7 +50,7 @@ def build_image() -> Path:
     container, base = mount("scratch")
     # apt-get needs the same libraries for C and C++ as the programs.
     libraries = re.findall(r"/\S+", run("ldd", "/usr/bin/install") + run("ldd", "/usr/bin/apt-get"))
-    programs = ["/usr/bin/install", "/usr/bin/env", "/bin/sh"]
+    programs = ["/usr/bin/install", "/usr/bin/ln", "/usr/bin/env", "/bin/sh"]
     run("cp", "--parents", "--dereference", *programs, *set(libraries), base)
     run(*buildah, "commit", "--quiet", container, "base")
     flags = ["--pull-never", "--isolation=chroot", "--build-arg=BASE=localhost/base"]
@@ -89,8 +89,8 @@ class ApiServer:
 
         eventually(probe)
 
-    def start_controllers(self) -> Process:
-        """Starts the controllers of StatefulSets and of disruption budgets."""
+    def kubeconfig(self) -> Path:
+        """Writes a file with this server's address and credentials."""
         cluster = {"server": self.URL, "certificate-authority": str(self.ca)}
         config = {
             "current-context": "test",
@@ -100,8 +100,13 @@ class ApiServer:
         }
         file = new_directory() / "kubeconfig"
         file.write_text(json.dumps(config))
-        flags = ["--controllers=statefulset,disruption", "--leader-elect=false", "--secure-port=0"]
-        return Process(["kube-controller-manager", f"--kubeconfig={file}", *flags])
+        return file
+
+    def start_controllers(self) -> Process:
+        """Starts the controllers of StatefulSets, of disruption budgets and of deleted owners."""
+        flags = ["--controllers=statefulset,disruption,garbagecollector"]
+        flags += [f"--kubeconfig={self.kubeconfig()}", "--leader-elect=false", "--secure-port=0"]
+        return Process(["kube-controller-manager", *flags])
 
     def call(self, path: str, body: Object | None = None, method: str | None = None) -> Object:
         """Sends a request. Without a method, it reads an object or creates one."""

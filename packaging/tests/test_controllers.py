@@ -3,6 +3,7 @@
 No pod runs here. The tests set the status of the pods, as a kubelet would.
 """
 
+import re
 import shutil
 import signal
 import unittest
@@ -10,7 +11,7 @@ import urllib.error
 from pathlib import Path
 
 from kubernetes import CHART, ApiServer, Object, Release
-from sandbox import PACKAGING, eventually, new_directory
+from sandbox import PACKAGING, eventually, new_directory, run
 
 RELEASED = PACKAGING.parent / "tests/fixtures/0.3"
 YEAR_SECONDS = 365 * 86_400
@@ -104,6 +105,48 @@ class Controllers(unittest.TestCase):
         self.api.call(f"{pods.path}3/status", {"status": {"containerStatuses": [retired]}}, "PATCH")
         release.apply(replicas=3)
         pods.wait_terminating(3)
+
+    def test_the_printed_steps_enlarge_the_volumes_and_restart_no_peer(self) -> None:
+        release = Release(self.api, new_directory(), "larger")
+        growing = {"provisioner": "test", "allowVolumeExpansion": True, "metadata": {"name": "ssd"}}
+        self.api.call("/apis/storage.k8s.io/v1/storageclasses", growing)
+        release.apply(storage={"className": "ssd", "size": "20Gi"})
+        pods, claims = Pods(release), "/api/v1/namespaces/larger/persistentvolumeclaims"
+        for number in range(3):
+            pods.report(number, ready=True)
+            bound = {"status": {"phase": "Bound"}}
+            self.api.call(f"{claims}/data-flotilla-{number}/status", bound, "PATCH")
+        before = [pods.get(number)["metadata"]["uid"] for number in range(3)]
+
+        larger = {"className": "ssd", "size": "30Gi"}
+        with self.assertRaisesRegex(AssertionError, "from 20Gi to 30Gi") as refusal:
+            release.apply(storage=larger)
+        steps = "\n".join(re.findall(r"(?m)^ +kubectl .*", str(refusal.exception)))
+        run("env", f"KUBECONFIG={self.api.kubeconfig()}", "sh", "-ec", steps)
+        release.apply(storage=larger)
+
+        def check_adopted() -> None:
+            status = release.get("statefulsets", group="apis/apps/v1")["status"]
+            assert status.get("updatedReplicas") == status.get("readyReplicas") == 3, status
+
+        eventually(check_adopted)
+        assert [pods.get(number)["metadata"]["uid"] for number in range(3)] == before
+        release.apply(storage=larger, replicas=4)
+        pods.get(3)
+        requests = [it["spec"]["resources"]["requests"] for it in self.api.call(claims)["items"]]
+        assert requests == [{"storage": "30Gi"}] * 4
+
+    def test_an_upgrade_names_the_storage_value_that_cannot_change(self) -> None:
+        # Kubernetes stores these sizes as 1536Mi, 1181116006400m and 2G.
+        for number, size in enumerate(["1.5Gi", "1.1Gi", "2000M"]):
+            release = Release(self.api, new_directory(), f"same-{number}")
+            flags = [f"--namespace=same-{number}", f"--set=image.repository=a,storage.size={size}"]
+            for command in ("install", "upgrade"):
+                self.api.helm(command, "flotilla", CHART, *flags)
+        with self.assertRaisesRegex(AssertionError, "shrink to 1Gi: set storage.size to 2G"):
+            release.apply(storage={"size": "1Gi"})
+        with self.assertRaisesRegex(AssertionError, 'set storage.className to ""'):
+            release.apply(storage={"size": "2G", "className": "ssd"})
 
     def test_a_deleted_survivor_gets_the_dry_run_and_then_the_recovery(self) -> None:
         release, pods = self.install("survivor")

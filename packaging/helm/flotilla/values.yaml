@@ -21,11 +21,12 @@ holdFeatureLevel: 0
 # The DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
 
-# The volume of each peer. Kubernetes does not let an upgrade change these values.
+# The volume of each peer.
 storage:
   # At least 1Gi, because a peer keeps 512 MiB free.
+  # To enlarge the volumes, upgrade with a larger size. Helm then changes nothing, and prints the steps.
   size: 20Gi
-  # The default is the Kubernetes cluster's default class. Choose one with SSDs.
+  # The default is the Kubernetes cluster's default class. Choose one with SSDs. An upgrade cannot change it.
   className: ""
 
 # A peer uses a quarter of its memory limit as its memory budget.
@@ -63,7 +64,8 @@ oxia:
 secretsKey:
   secretName: ""
 
-# More host names for the console and the JSON API without TLS, such as that of an Ingress.
+# More host names for the console and /status without TLS, such as that of an Ingress.
+# The probes, the metrics, the JSON API and gRPC work under any name.
 allowedHosts: []
 
 # The text of the settings file, in TOML. A change restarts the peers one at a time.

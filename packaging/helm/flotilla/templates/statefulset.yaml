@@ -1,6 +1,7 @@
 {{- if and (ne .Values.tls.mode "require") (not .Values.tls.secretName) }}
 {{- fail "tls.mode has no effect without a certificate: set tls.secretName" }}
 {{- end }}
+{{- include "flotilla.checkStorage" . }}
 {{- $name := include "flotilla.name" . }}
 {{- /* A retired peer exits with 4, so any other that runs still belongs to the cluster. */}}
 {{- range $number := untilStep (int .Values.replicas) 9 1 }}
