@@ -12,7 +12,7 @@ import string
 from collections import defaultdict
 from pathlib import Path
 
-from sandbox import PATIENCE, Host, Process, Word, bind, new_directory, run
+from sandbox import PATIENCE, Host, Process, Word, bind, new_directory, overlay, run
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -38,9 +38,7 @@ class Machine(Host):
 
     def __init__(self) -> None:
         super().__init__()
-        self.root = new_directory()
-        layers = f"lowerdir=/,upperdir={new_directory()},workdir={new_directory()}"
-        run("mount", "--types", "overlay", "--options", layers, "overlay", self.root)
+        self.root = overlay(Path("/"))
         for directory in ("dev", "run", "tmp"):
             run("mount", "--types", "tmpfs", "tmpfs", self.root / directory)
         for device in ("null", "urandom"):

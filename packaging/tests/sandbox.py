@@ -66,6 +66,14 @@ def bind(source: Word, target: Path, *, writable: bool = False) -> None:
     run("mount", "--bind", "--options", "rw" if writable else "ro", source, target)
 
 
+def overlay(base: Path) -> Path:
+    """A writable view of a directory. No change reaches that directory."""
+    view = new_directory()
+    layers = f"lowerdir={base},upperdir={new_directory()},workdir={new_directory()}"
+    run("mount", "--types", "overlay", "--options", layers, "overlay", view)
+    return view
+
+
 class Process:
     """A server, with its output in a file."""
 
@@ -113,7 +121,7 @@ class Host:
 
 def main() -> None:
     if os.getpid() != 1:
-        sys.exit("start the tests with `make test-packages`")
+        sys.exit("start the tests with `make test-packages` or `make test-shipped`")
     for directory in (os.environ["TMPDIR"], "/run"):
         run("mount", "--no-mtab", "--types", "tmpfs", "--options", "mode=755", "tmpfs", directory)
     # Host names come only from a hosts file of the test.
