@@ -1,15 +1,16 @@
 # The packages, the release, and their tests. The Makefile includes this file.
 
-## PACKAGE_OUT: for package and test-packages: the directory of the packages
+## PACKAGE_OUT: for package, test-packages and test-shipped: the directory of the packages
 PACKAGE_OUT ?= dist
 
 # The tarball's files, for the rolling upgrade.
 UNPACKED := $(CARGO_TARGET_DIR)/unpacked
 
 # For `make lint-scripts`.
-PACKAGING_SCRIPTS := packaging/build packaging/tests/run packaging/settings/before-stop $(wildcard packaging/debian/p*)
+PACKAGING_SCRIPTS := packaging/build packaging/image packaging/tests/base packaging/tests/run \
+  packaging/settings/before-stop packaging/release/checks/put-and-get $(wildcard packaging/debian/p*)
 
-.PHONY: package test-packages
+.PHONY: package test-packages test-shipped
 
 package: dist ## build a tarball and a .deb from the programs of `make dist`, into dist/
 	@packaging/build '$(DIST)' '$(PACKAGE_OUT)'
@@ -19,6 +20,9 @@ test-packages: released ## test the output of `make package`: units, Helm chart,
 	@rm -rf '$(UNPACKED)' && mkdir '$(UNPACKED)'
 	@tar -xf '$(PACKAGE_OUT)'/flotilla-[0-9]*.tar.gz -C '$(UNPACKED)' --strip-components=1
 	FLOTILLA_BIN='$(UNPACKED)/bin' FLOTILLA_RELEASED='$(CARGO_TARGET_DIR)/released' $(E2E) upgrade::from_0_4
+
+test-shipped: ## restart peers of PACKAGE_OUT under load: the .deb under systemd, the image under podman; needs root
+	@packaging/tests/run --shipped '$(PACKAGE_OUT)' '$(CARGO_TARGET_DIR)/shipped'
 
 # ---- The release: see docs/internals/release.md
 
@@ -32,8 +36,6 @@ WITHOUT ?=
 TRIAL ?= no
 ## CHECKS: for release-artifacts-check: CHECKS=wheel, only checks whose names contain this
 CHECKS ?=
-
-PACKAGING_SCRIPTS += packaging/release/checks/put-and-get
 
 RELEASE_TOOLS := $(CARGO_TARGET_DIR)/release-tools
 # `$(call NEED,TOOL...)` installs tools, and `$(WITH_TOOLS) COMMAND` runs with them.
