@@ -28,7 +28,7 @@ fn elected() -> Voter {
 
 fn read(voter: &mut Voter, mode: ReadMode) -> (Vec<Message>, mpsc::Receiver<Outcome>) {
     let (sender, outcome) = mpsc::channel();
-    let reply = OnceCompletion::reply(move |outcome| sender.send(outcome).unwrap());
+    let reply = OnceCompletion::reply(move |outcome| drop(sender.send(outcome)));
     let read = Request::ReadBarrier { group: GROUP, mode, reply };
     (voter.work(vec![ShardMessage::Requests(vec![read])]), outcome)
 }
