@@ -64,6 +64,7 @@ mod stale_replicas;
 mod stops;
 mod store_start;
 mod store_waiting;
+mod stream_reports;
 mod survival;
 mod unnoticed;
 mod upgrade;
