@@ -46,7 +46,7 @@ bench: build ## measure throughput, latency and failover, beside the published f
 	$(BIN)/throughput table --out $(BENCH_OUT)/short $(BENCH_FLAGS)
 	$(BIN)/bench failover $(KILLED_CASE) $(FAILOVER_FLAGS)
 
-bench-full: dist ## every row three times, with the programs of dist: median, page and plots (about 45 minutes, after dist)
+bench-full: dist ## every row three times, with the programs of dist: median, page and plots (about 50 minutes, after dist)
 	$(DIST)/bench throughput table --suite full --repeats 3 --seconds 6 --warmup 2 --out $(BENCH_OUT)/full $(BENCH_FLAGS)
 	$(DIST)/bench api --rows metadata | tee $(BENCH_OUT)/full/metadata.md
 

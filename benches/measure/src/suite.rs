@@ -241,20 +241,19 @@ fn with_lease_rows(kinds: impl IntoIterator<Item = RowSpec>) -> Vec<RowSpec> {
     kinds.into_iter().flat_map(with_twin).collect()
 }
 
-/// A published row's higher loads follow it on the same cluster.
-fn with_curves(kinds: Vec<RowSpec>) -> Vec<RowSpec> {
-    let with_loads = |kind: RowSpec| {
+/// The published rows under their higher loads.
+fn curve_rows() -> Vec<RowSpec> {
+    let higher_loads = |kind: RowSpec| {
         let curve = CURVES.iter().filter(move |names| names[0] == kind.name && kind.keys == SPREAD);
-        let loads = curve.flatten().enumerate().skip(1).map(move |(doublings, name)| RowSpec {
+        curve.flatten().enumerate().skip(1).map(move |(doublings, name)| RowSpec {
             name,
             section: "curve",
             published: None,
             in_flight: kind.in_flight << doublings,
             ..kind
-        });
-        std::iter::once(kind).chain(loads)
+        })
     };
-    kinds.into_iter().flat_map(with_loads).collect()
+    published_rows().into_iter().flat_map(higher_loads).collect()
 }
 
 fn gets_512() -> RowSpec {
@@ -284,7 +283,9 @@ pub fn full() -> Vec<RowSpec> {
     rows.extend(group_rows());
     rows.extend(many_keys_rows());
     rows.extend(storage_rows());
-    with_curves(with_lease_rows(rows))
+    // These come last, because their compactions would slow down the rows behind them.
+    rows.extend(curve_rows());
+    with_lease_rows(rows)
 }
 
 /// The row with this name; of two, the one with spread keys.
@@ -543,6 +544,13 @@ mod tests {
             let loads = names.map(|name| find(name).unwrap().in_flight / first.in_flight);
             assert_eq!(loads, [1, 2, 4, 8]);
         }
+    }
+
+    #[test]
+    fn no_other_row_follows_a_higher_load() {
+        let rest = full().into_iter().skip_while(|kind| kind.section != "curve");
+        let higher = CURVES.iter().flat_map(|names| &names[1..]).copied();
+        assert!(rest.map(|kind| kind.name).eq(higher));
     }
 
     #[test]

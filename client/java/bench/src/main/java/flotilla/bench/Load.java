@@ -110,12 +110,16 @@ public final class Load {
             throw new IllegalStateException("no operation has succeeded", lastFailure);
         }
         long failed = failures.sum();
-        return String.format(Locale.ROOT, "%,.0f | %,d | %s | %d s%s: %s", rate, failed, best(rate, seconds), warmed,
+        return String.format(Locale.ROOT, "%,.0f | %,d | %s | %d s%s: %s", rate, failed, curve(rate, seconds), warmed,
             isFlat(rates) ? "" : ", not flat yet", rates);
     }
 
-    /** The best rate at which under 1 % of the operations are slow or fail. The row's own load has just given ownRate. */
-    private String best(double ownRate, int seconds) throws InterruptedException {
+    /**
+     * Two cells: the rates under the higher loads, and the best rate at which under 1 % of the operations are slow or fail.
+     * The row's own load has just given ownRate.
+     */
+    private String curve(double ownRate, int seconds) throws InterruptedException {
+        List<String> higher = new ArrayList<>();
         String best = "none";
         double bestRate = 0;
         double rate = ownRate;
@@ -126,12 +130,13 @@ public final class Load {
                 best = String.format(Locale.ROOT, "%,.0f at %,d in flight", rate, inFlight);
             }
             if (doublings == DOUBLINGS) {
-                return best;
+                return String.join("; ", higher) + " | " + best;
             }
             slotsOfClients.forEach(slots -> slots.release(inFlight / row.clients));
             TimeUnit.SECONDS.sleep(SETTLE_SECONDS);
             slowOrFailed.reset();
             rate = rate(seconds);
+            higher.add(String.format(Locale.ROOT, "%,.0f", rate));
         }
     }
 

@@ -48,8 +48,9 @@ public final class Table {
 
     public static void main(String[] arguments) throws Exception {
         Table table = new Table(arguments);
-        System.out.println("| load | system | successful ops/s | failed | best with a p99 under 100 ms | warm-up |");
-        System.out.println("|---|---|--:|--:|--:|---|");
+        System.out.println("| load | system | successful ops/s | failed | at 2, 4 and 8 times the load "
+            + "| best with a p99 under 100 ms | warm-up |");
+        System.out.println("|---|---|--:|--:|--:|--:|---|");
         for (String name : table.flags.get("--rows").split(",")) {
             Row row = Row.valueOf(name.toUpperCase(Locale.ROOT));
             for (String system : table.flags.get("--systems").split(",")) {
@@ -71,7 +72,7 @@ public final class Table {
         } catch (IOException | AssertionError error) {
             error.printStackTrace();
             failed = true;
-            return "not measured | | |";
+            return "not measured | | | |";
         }
     }
 
