@@ -383,7 +383,7 @@ include packaging/targets.mk
 
 .PHONY: help help-all
 
-MAIN_TARGETS := demo test check test-system test-long hunt build install bench demo-rocketmq demo-pulsar help-all
+MAIN_TARGETS := demo build check test test-system test-long faults hunt configuration bench install demo-rocketmq demo-pulsar help-all
 DESCRIPTIONS = awk -F ':.*$(HASHES) ' '/^[a-z-]+:.*$(HASHES) /{printf "make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 HASHES := \#\#
 

@@ -3,7 +3,6 @@
 import os
 import shutil
 import signal
-import unittest
 from abc import ABC, abstractmethod
 from pathlib import Path
 
@@ -18,11 +17,11 @@ CGROUPS = Path("/sys/fs/cgroup")
 
 
 def require(tool: str, *command: Word) -> None:
-    """Skips the tests if this machine refuses a command that uses no file of Flotilla."""
+    """Names the machine as the cause if it refuses a command that uses no file of Flotilla."""
     try:
         run(*command)
     except AssertionError as error:
-        raise unittest.SkipTest(f"not run: {tool} does not work here: {error}") from error
+        raise AssertionError(f"not run: {tool} does not work here: {error}") from error
 
 
 def finish(process: Process) -> None:
@@ -35,7 +34,7 @@ class Peer(Host, ABC):
 
     @classmethod
     def prepare(cls) -> None:
-        """Prepares the supervisor. Skips the tests if it cannot run on this machine."""
+        """Prepares the supervisor. Fails if it cannot run on this machine."""
         # The script `run` has created a cgroup namespace, so this shows only the tests' cgroups.
         if not (CGROUPS / "cgroup.procs").exists():
             require("cgroup2", "mount", "--types", "cgroup2", "cgroup2", CGROUPS)

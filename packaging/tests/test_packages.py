@@ -76,7 +76,10 @@ def back_up(machine: Machine) -> str:
 class Files(unittest.TestCase):
     def test_the_checksums_cover_all_files(self) -> None:
         checked = run("env", "--chdir", PACKAGES, "sha256sum", "--check", "SHA256SUMS")
-        assert checked.count(": OK\n") == 4, checked
+        files = {str(path.relative_to(PACKAGES)) for path in PACKAGES.rglob("*") if path.is_file()}
+        # packaging/image can add its archive later. `make release` then writes the sums again.
+        unchecked = files - set(re.findall(r"(?m)^(.*): OK$", checked)) - {"SHA256SUMS"}
+        assert all(name.startswith("flotilla-image-") for name in unchecked), unchecked
 
     def test_lintian_accepts_the_deb(self) -> None:
         # The default address of the maintainer is a placeholder.
