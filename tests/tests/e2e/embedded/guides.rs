@@ -13,7 +13,7 @@ fn read(path: &str) -> String {
 fn the_pages_show_the_code_that_is_built() {
     let manifest = read("tests/guides/embed/Cargo.toml");
     let dependencies = manifest[manifest.find("[dependencies]").unwrap()..]
-        .replace(r#"path = "../../../kvserver""#, r#"git = "REPOSITORY""#);
+        .replace(r#"path = "../../../kvserver""#, r#"path = "../flotilla/kvserver""#);
     for (page, language, code) in [
         ("docs/guides/embed.md", "toml", dependencies),
         ("docs/guides/embed.md", "rust", read("tests/guides/embed/src/main.rs")),
