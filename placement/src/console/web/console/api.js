@@ -1,4 +1,4 @@
-// Fetches the server's reports. docs/reference/http.md describes them.
+// Fetches the server's reports. docs/reference/http.md has their parameters.
 
 /**
  * A report that a view shows.
