@@ -99,7 +99,7 @@ fn replica(group: u64, store: u64) -> ReplicaId {
     ReplicaId(group * 10 + store)
 }
 
-/// Lets the first store win all elections, and transfer its share of the groups to each other store.
+/// Lets each group elect a leader, and transfers it to the store that is to lead the group.
 async fn elect(nodes: &[Node]) {
     for _ in 0..ELECTION_TICKS_MAX {
         let mut is_settled = true;
@@ -116,7 +116,8 @@ async fn elect(nodes: &[Node]) {
             }
         }
         if !is_settled {
-            nodes[0].store.tick();
+            // A leader without ticks sends no heartbeats, and a follower with ticks would forget it.
+            nodes.iter().for_each(|node| node.store.tick());
         }
         for _ in 0..PASSES_PER_TICK {
             tokio::task::yield_now().await;
