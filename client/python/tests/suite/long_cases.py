@@ -33,7 +33,10 @@ def test_a_watch_continues_after_two_minutes_of_silence(
             assert {each.attempt("poll").outcome for each in workers} <= {"ok", "not_applied"}
     revision = write(kv, key, "1")
     for worker in workers:
-        assert worker.events(1) == [Row(key, "1", revision)]
+        # The last of those timeouts can end while the regions elect their leaders.
+        first = worker.attempt("poll")
+        assert first.outcome in ("ok", "not_applied"), worker.language
+        assert (first.rows or worker.events(1)) == [Row(key, "1", revision)]
 
 
 def test_a_watcher_that_never_reads_has_bounded_memory(
