@@ -8,6 +8,7 @@
 //! 4. If a cluster does not start, only its rows are missing.
 //! 5. Before the first row that needs records, the cluster is filled.
 //! 6. After a load that writes much, the next row waits for the end of the compactions.
+//! 7. Before a row of gets that follows writes, batched gets fill the caches.
 
 use crate::error::Error;
 use crate::keys::{KeyMode, Keys};
@@ -121,6 +122,7 @@ impl Pass {
         let at = [playground.placement().to_owned()];
         // The set of keys most of which exist.
         let mut filled = None;
+        let mut follows_gets = false;
         for kind in kinds {
             if kind.share.is_some() && self.maximum.is_none() {
                 let missing = format!("the row {MAXIMUM} with spread keys gave no rate to take of");
@@ -139,6 +141,17 @@ impl Pass {
                 filled = Some(workload.keys);
                 wait_quiet(playground).await;
             }
+            let only_gets = workload.write_percent == 0;
+            if only_gets && !follows_gets {
+                let name = format!("{}: its caches", kind.name);
+                let gets = Workload { write_percent: 0, ..workload.filling() };
+                let running = |row: &str, progress| observer.running(row, progress);
+                if let Err(error) = run_row(&name, &gets, &at, running).await {
+                    observer.failed(kind.name, &error);
+                    continue;
+                }
+            }
+            follows_gets = only_gets;
             match run_on_own_cluster(kind.name, &workload, &at, observer).await {
                 Ok(mut row) => {
                     row.invalid = row.invalid.take().or_else(|| wrong_servers(kind, &row));
