@@ -3,6 +3,7 @@
 `make test-shipped` runs this module. `make test-packages` does not find it, because of its name.
 """
 
+import re
 import time
 import unittest
 from collections.abc import Iterator
@@ -11,7 +12,17 @@ from functools import partial
 
 from clients import http_get
 from load import Load
-from sandbox import Process, Word, eventually, new_directory, package, run
+from sandbox import (
+    PACKAGES,
+    PACKAGING,
+    Host,
+    Process,
+    Word,
+    eventually,
+    new_directory,
+    package,
+    run,
+)
 from supervisors import PORT, UNIT, ImagePeer, Peer, SystemdPeer, finish
 
 # In seconds. A hook ends a pointless wait after 60 s. By default, systemd ends a stop after 90 s.
@@ -139,6 +150,49 @@ class Image(Scenarios, unittest.TestCase):
         cls.cluster = Cluster(peers)
 
 
+class Guide(unittest.TestCase):
+    def test_the_podman_commands_keep_the_data_in_the_volume(self) -> None:
+        ImagePeer.prepare()
+        host, tree, files = Host(), new_directory(), new_directory() / "cluster"
+        run("dpkg-deb", "--extract", package("flotilla_*.deb"), tree)
+        kv = tree / "usr/bin/kv"
+        others = [ImagePeer(), ImagePeer()]
+        run(kv, "init", files, "--hosts", ",".join([host.address, *(it.host for it in others)]))
+        for peer in others:
+            self.addCleanup(peer.destroy)
+            peer.install(files / "nodes" / peer.host)
+        admin: list[Word] = ["sh", "-c", '. "$0" && exec "$@"', files / "admin.env", kv]
+
+        guide = (PACKAGING / "../docs/guides/deploy.md").read_text()
+        # The commands get the test's files, address and limits.
+        for old, new in [
+            ("--input flotilla-image-VERSION", f"--input {PACKAGES}/flotilla-image-VERSION"),
+            ("VERSION", ImagePeer.image.rpartition(":")[2]),
+            ("10001 /etc/flotilla", f"10001 {files}/nodes/{host.address}"),
+            ("--volume /etc/flotilla", f"--volume {files}/nodes/{host.address}"),
+            ("10.0.0.1", host.address),
+            ("podman run", f"podman run {' '.join(ImagePeer.LIMITS)}"),
+        ]:
+            assert old in guide, old
+            guide = guide.replace(old, new)
+        start, stop = re.findall(r"(?s)```sh\n(podman .*?)```", guide)
+        remove = [*ImagePeer.PODMAN, "rm", "--force", "--ignore", "--time=0", "flotilla"]
+        self.addCleanup(run, *remove)
+
+        run(*host.enter, "sh", "-ec", start)
+        run(kv, "init", files, "--create", "--wait=2m")
+        run(*admin, "put", "greeting", "hello")
+        run(*host.enter, "sh", "-ec", stop)
+        state = "--format={{.State.Status}} {{.State.ExitCode}}"
+        assert run(*ImagePeer.PODMAN, "container", "inspect", state, "flotilla") == "exited 0\n"
+        run(*remove)
+        volume = run(*ImagePeer.PODMAN, "volume", "inspect", "--format={{.Mountpoint}}", "flotilla")
+        run("test", "-s", f"{volume.strip()}/store/identity")
+        run(*host.enter, "sh", "-ec", start)
+        eventually(partial(http_get, host.address, PORT, "/readyz?caught-up"))
+        assert run(*admin, "get", "greeting") == "hello\n"
+
+
 class Deb(Scenarios, unittest.TestCase):
     machines: list[SystemdPeer]
 
@@ -178,11 +232,38 @@ class Deb(Scenarios, unittest.TestCase):
             wait_until_held(removed, removal)
             down.start()
             finish(removal)
+            assert "still runs" not in removal.log.read_text()
             assert not (removed.disk / "usr/bin/kvserver").exists()
             load.wait_for_writes()
             removed.install_package(package("flotilla_*.deb"))
             removed.start()
         assert load.down_max == 1
+
+    def test_a_removal_after_an_unfinished_upgrade_names_the_running_server(self) -> None:
+        machine = self.machines[2]
+        with self.cluster.load() as load:
+            pid = machine.show("MainPID")
+            # An unanswered question about a settings file leaves the package in this state too.
+            machine.run("dpkg", "--unpack", "/var/tmp/flotilla.deb")
+            printed = machine.run("apt-get", "remove", "--yes", "flotilla")
+            machine.install_package(package("flotilla_*.deb"))
+            assert machine.show("MainPID") == pid
+            finish(machine.begin_restart())
+        assert re.findall(r"(\S+) still runs", printed) == [UNIT], printed
+        assert load.down_max == 1
+
+    def test_a_store_does_not_start_without_its_disk(self) -> None:
+        machine, data = self.machines[1], "/var/lib/flotilla/store"
+        with self.cluster.load():
+            finish(machine.begin_stop())
+            (machine.disk / "etc/fstab").write_text(f"none {data} no-such-type nofail 0 0\n")
+            machine.run("systemctl", "daemon-reload")
+            with self.assertRaisesRegex(AssertionError, "dependency"):
+                machine.start()
+            (machine.disk / "etc/fstab").write_text("")
+            machine.run("systemctl", "daemon-reload")
+            machine.run("systemctl", "reset-failed")
+            machine.start()
 
     def test_a_shutdown_waits_for_the_quorum_and_the_peer_starts_at_boot(self) -> None:
         rebooted, _, down = self.machines
