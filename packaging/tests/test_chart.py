@@ -95,9 +95,18 @@ class Values(unittest.TestCase):
         for part in (r'"a \"$$(HOME)\"\nb"', "image: tools:1", 'Ref: {name: "s"', "FailJob"):
             assert text.count(part) == 1, (part, text)
 
+    def test_large_numbers_get_no_exponent(self) -> None:
+        # Helm reads the numbers of JSON and of a values file as floats.
+        names = ["minReadySeconds", "stopWaitSeconds", "podSecurityContext.runAsUser"]
+        numbers = [f"--set-json={name}=2000000" for name in names]
+        text = run("helm", "template", CHART, "--set=image.repository=a", *numbers)
+        assert re.findall(r".*\de\+\d.*", text) == []
+
     def test_wrong_values_are_named(self) -> None:
         for name, values, message in [
             ("flotilla", "image.repository=", "set image.repository"),
+            ("flotilla", "image.tag=20300131", "tag"),
+            ("flotilla", "recovery.name=20300131", "want string"),
             ("flotilla", "replicas=10", "replicas"),
             ("flotilla", "tls.enabled=true", "enabled"),
             ("flotilla", "tls.mode=off", "mode"),

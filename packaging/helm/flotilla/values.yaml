@@ -86,7 +86,7 @@ stopWaitSeconds: 31536000
 recovery:
   # Only print what may be lost, in the log of the survivor's container `recover`. It needs no name.
   dryRun: false
-  # Any new name, such as today's date. The recovery runs once for each name.
+  # Any new name, such as 2030-01-31, but no number. The recovery runs once for each name.
   name: ""
   # A pod that still has its volume, such as flotilla-0.
   survivor: ""

@@ -30,7 +30,7 @@ spec:
   replicas: {{ .Values.replicas }}
   # A new cluster starts only when all peers are running.
   podManagementPolicy: Parallel
-  minReadySeconds: {{ .Values.minReadySeconds }}
+  minReadySeconds: {{ .Values.minReadySeconds | int }}
   selector:
     matchLabels:
       {{- include "flotilla.selector" . | nindent 6 }}
