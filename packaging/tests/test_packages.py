@@ -81,6 +81,11 @@ class Files(unittest.TestCase):
         unchecked = files - set(re.findall(r"(?m)^(.*): OK$", checked)) - {"SHA256SUMS"}
         assert all(name.startswith("flotilla-image-") for name in unchecked), unchecked
 
+    def test_only_root_can_change_the_unpacked_files(self) -> None:
+        for tarball in PACKAGES.glob("flotilla*.tar.gz"):
+            for line in run("tar", "--numeric-owner", "-tvf", tarball).splitlines():
+                assert re.match(r"(-rw-r--r--|[-d]rwxr-xr-x) 0/0 ", line), line
+
     def test_lintian_accepts_the_deb(self) -> None:
         # The default address of the maintainer is a placeholder.
         ignored = "--suppress-tags=bogus-mail-host,bogus-mail-host-in-debian-changelog"
@@ -187,6 +192,14 @@ class Upgrades(unittest.TestCase):
         (stopped,) = re.findall(r"\bstop (.*)", dpkg("--remove", "flotilla"))
         assert set(stopped.split()) == {*UNITS, "flotilla-backup.timer"}
         assert "10.1.2.3" in (settings / "store.toml").read_text()
+
+    def test_only_a_purge_disables_the_units(self) -> None:
+        machine = with_deb()
+        machine.run("systemctl", "enable", *UNITS[:3], "flotilla-backup.timer")
+        for action, count in [("--remove", 4), ("--purge", 0)]:
+            machine.run("dpkg", "--no-triggers", action, "flotilla")
+            links = machine.run("find", "/etc/systemd", "-name", "flotilla-*").split()
+            assert len(links) == count, links
 
     def test_needrestart_restarts_no_server(self) -> None:
         # needrestart evaluates the file, and compares each unit with the patterns of override_rc.

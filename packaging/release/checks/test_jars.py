@@ -53,6 +53,14 @@ def test_jars_in_a_maven_project(programs: Path, tmp_path: Path) -> None:
     assert "Tests run: 2, Failures: 0, Errors: 0, Skipped: 0" in printed
 
 
+def test_jars_on_the_module_path(playground: str) -> None:
+    # The jar for RocketMQ contains the client, so it cannot be a module next to it.
+    path = ":".join(str(file_of(name, ".jar")) for name in JARS if "rocketmq" not in name)
+    run("java", "--module-path", path, "--validate-modules")
+    flags = ["--module-path", path, "--add-modules=flotilla.client"]
+    assert run("java", *flags, CHECKS / "user/Hello.java", playground) == "hello\n"
+
+
 @pytest.mark.parametrize("name", ["flotilla-client", "flotilla-rocketmq-auth"])
 def test_jars_that_need_no_other_jar(name: str, playground: str) -> None:
     source = CHECKS / "user/Hello.java"
