@@ -41,3 +41,9 @@ def test_client_wheel_with_the_fixtures(libraries: str) -> None:
     shutil.copy(CHECKS / "user/python_client.py", "test_user.py")
     printed = run(programs / "pytest", "--quiet", "-Werror", PATH="")
     assert "4 passed in" in printed
+
+
+def test_client_wheel_finds_the_server_in_a_target_directory() -> None:
+    programs = install("--target=libraries", artifact(CLIENT), artifact(SERVER))
+    script = "from flotilla.testing import TestCluster\nwith TestCluster.start(): print('started')"
+    assert run(programs / "python", "-c", script, PYTHONPATH="libraries", PATH="") == "started\n"

@@ -145,11 +145,13 @@ def _variable(name: str) -> str:
 def _packaged_program() -> str | None:
     """The kvserver of the server's wheel. PATH lacks it unless the environment is activated."""
     try:
-        files = metadata.files(_SERVER_PACKAGE) or []
+        package = metadata.distribution(_SERVER_PACKAGE)
     except metadata.PackageNotFoundError:
         return None
-    paths = (os.path.normpath(file.locate()) for file in files if file.name == "kvserver")
-    return next(filter(shutil.which, paths), None)
+    listed = [file for file in package.files or [] if file.name == "kvserver"]
+    # `pip install --target` moves the programs after it has listed them.
+    files = map(package.locate_file, ["bin/kvserver", *listed])
+    return next(filter(shutil.which, (os.path.normpath(str(file)) for file in files)), None)
 
 
 def _find(program: str | os.PathLike[str] | None) -> str:
