@@ -57,6 +57,7 @@ fn main() -> ExitCode {
     if std::env::args_os().next().is_some_and(|name| name == supervisor::PROGRAM) {
         return complete(supervisor::run(), false);
     }
+    signals::make_stoppable();
     match Cli::try_parse() {
         Ok(cli) => complete(run(&cli), cli.common.json),
         Err(error) => {

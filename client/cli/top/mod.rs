@@ -10,11 +10,12 @@ use flotilla_client::escape::printable;
 use flotilla_client::{Client, json, pb};
 use futures::StreamExt;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
+use rustix::process::Signal;
 use screen::Screen;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::signals::Signals;
 use crate::tables;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,12 +38,11 @@ pub async fn run(client: &Client, args: &TopArgs, out: &mut Output) -> Result<()
     if args.once || !io::stdout().is_terminal() {
         return print(&overview, out);
     }
-    let watched = watch(client, overview).await;
+    let watched = watch(client, overview, Signals::listen(&[Signal::TERM])?).await;
     Ok(watched.and(ratatui::try_restore())?)
 }
 
-async fn watch(client: &Client, overview: pb::Overview) -> io::Result<()> {
-    let mut terminate = signal(SignalKind::terminate())?;
+async fn watch(client: &Client, overview: pb::Overview, mut stops: Signals) -> io::Result<()> {
     let mut terminal = ratatui::try_init()?;
     // The thread is not joined; it ends with the program.
     let (sender, mut events) = tokio::sync::mpsc::channel(1);
@@ -58,7 +58,7 @@ async fn watch(client: &Client, overview: pb::Overview) -> io::Result<()> {
     loop {
         terminal.draw(|frame| screen.draw(frame))?;
         tokio::select! {
-            _ = terminate.recv() => return Ok(()),
+            _ = stops.next() => return Ok(()),
             Some(news) = overviews.next() => match news {
                 Ok(overview) => {
                     (screen.overview, screen.failure, fetched) = (overview, None, Instant::now());

@@ -25,6 +25,7 @@ mod examples;
 mod failover;
 mod failover_reports;
 mod faults;
+mod first_process;
 mod full_disk;
 mod isolation_reports;
 mod kills;
