@@ -63,6 +63,12 @@ impl Init {
         if plan.survives == 0 {
             print_note(out.json, "this cluster survives no failure: production needs 3 hosts");
         }
+        if self.shape.lacks_broker_grants() {
+            let note = "RocketMQ's port refuses brokers without a certificate: to accept them, set \
+                        mq.rocketmq_network_grants in each store.toml, for example to \
+                        \"10.1.0.0/16=mq-broker:prod\"";
+            print_note(out.json, note);
+        }
         if self.shape.backup_copy_command.is_none() {
             let note = "the backups stay on their machine: to copy them away, set \
                         FLOTILLA_BACKUP_COPY_COMMAND in backup.env";

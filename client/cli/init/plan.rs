@@ -51,6 +51,13 @@ pub struct Shape {
     pub in_place: bool,
 }
 
+impl Shape {
+    /// Whether RocketMQ's port is on, and accepts only brokers with a certificate.
+    pub fn lacks_broker_grants(&self) -> bool {
+        self.rocketmq && self.rocketmq_network_grants.is_none()
+    }
+}
+
 pub struct Plan<'a> {
     shape: &'a Shape,
     /// An absolute path.

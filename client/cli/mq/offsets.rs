@@ -256,9 +256,11 @@ impl Selection {
         )
         .await?;
         match self.group {
-            Some(group) if offsets.is_empty() => {
-                Err(Failure::Missing(format!("group {group} has no such offsets")))
-            }
+            Some(group) if offsets.is_empty() => Err(Failure::Missing(format!(
+                "group {group} has no such offsets in the queue cluster {}: check the names, and \
+                 --cluster",
+                cx.cluster()
+            ))),
             _ => Ok(offsets),
         }
     }

@@ -241,7 +241,8 @@ fn turn_away(
     connection: Option<&ConnectionHandle>,
 ) -> Option<HttpResponse> {
     if connection.is_some_and(|connection| connection.lacks_tls(request.uri().path())) {
-        let why = "this server requires TLS: connect with the cluster's CA (--tls-dir or --tls-ca)";
+        let why = "this server requires TLS: connect with the cluster's CA (--tls-dir or --tls-ca, \
+                   or the TLS options of your client library)";
         return Some(match is_grpc(request.headers()) {
             true => flotilla_client::tls_required_status(why).into_http(),
             false => {

@@ -58,7 +58,7 @@ fn one_backup_undoes_two_deletes(site: &Site) {
         site.expect("mq offset delete --prefix bill", 0, "");
         site.expect("restore b --group bill", 0, "none → 120");
         site.expect("mq offset list bill", 0, "120");
-        site.expect("mq offset list billing", 1, "no such offsets");
+        site.expect("mq offset list billing", 1, "no such offsets in the queue cluster default");
     }
 }
 

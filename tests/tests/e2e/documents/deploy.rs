@@ -175,6 +175,17 @@ fn init_writes_everything_or_nothing_and_replaces_no_file() {
 }
 
 #[test]
+fn init_says_if_no_broker_could_register() {
+    let mut site = Site::new();
+    let note = "refuses brokers without a certificate";
+    assert!(site.ok("kv init a --hosts a --rocketmq 2>&1").contains(note));
+    let grants = "--rocketmq --rocketmq-network-grants 127.0.0.0/8=mq-broker:prod";
+    for (dir, flags) in [("b", ""), ("c", grants)] {
+        assert!(!site.ok(&format!("kv init {dir} --hosts a {flags} 2>&1")).contains(note));
+    }
+}
+
+#[test]
 fn check_names_the_source_of_each_setting_and_prints_no_secret() {
     let mut site = Site::new();
     site.ok("kv init c --hosts db1 --oxia --rocketmq --rocketmq-network-grants 127.0.0.0/8=admin
