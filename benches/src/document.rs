@@ -148,13 +148,13 @@ fn section(row: &Row) -> Option<&'static str> {
     suite::find(&row.name).map(|kind| kind.section)
 }
 
-/// Renews the short table and the sentences on the peers in the file at `path`.
+/// Renews the short table in the file at `path`.
 pub fn write_readme(rows: &[Row], path: &Path) -> Result<(), Error> {
     let text = std::fs::read_to_string(path)
         .map_err(Error::system(format!("cannot read --readme {}", path.display())))?;
     let repeated = median::of(rows);
-    let (beside, ours) = split(&repeated);
-    let parts = [("table", short(&ours)), ("peers", peers::sentences(&beside))];
+    let (_, ours) = split(&repeated);
+    let parts = [("table", short(&ours))];
     let text = summary::renew(&text, &parts).ok_or_else(|| {
         let [from, to] = summary::marks("table");
         Error::Invalid(format!("--readme {}: no `{from}` with `{to}` below it", path.display()))
@@ -462,8 +462,11 @@ mod tests {
         let table = vec![median::row("one-put", 1.0, false)];
         let mut peers = vec![median::row("peer-a", 1.0, false); 2];
         (peers[1].system, peers[1].sent.write_percent) = (Some("other 1".to_owned()), 100);
-        for (part, rows) in [("table", table), ("peers", peers)] {
-            for file in ["../README.md", "../docs/internals/performance.md"] {
+        let page = "../docs/internals/performance.md";
+        for (part, rows, files) in
+            [("table", table, &["../README.md", page][..]), ("peers", peers, &[page])]
+        {
+            for file in files {
                 let dir = tempfile::tempdir().unwrap();
                 let (path, old) = (dir.path().join(PAGE), std::fs::read_to_string(file).unwrap());
                 std::fs::write(&path, &old).unwrap();

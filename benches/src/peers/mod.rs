@@ -134,37 +134,6 @@ pub fn compare(rows: &[&Repeated]) -> String {
     if text.is_empty() { text } else { summary::origin(rows) + &text + &summary::by_rate(&fixed) }
 }
 
-/// A sentence for each peer, with the range of the ratios for each kind of work.
-#[must_use]
-pub fn sentences(rows: &[&Repeated]) -> String {
-    let mut text = String::new();
-    for (system, theirs) in by_peer(rows) {
-        let claim = |kind: &str| {
-            let of_kind = theirs.iter().filter(|theirs| work(&theirs.row) == kind);
-            let ratios = of_kind.filter_map(|theirs| ratio(rows, &theirs.row));
-            let low = rounded(ratios.clone().reduce(f64::min)?);
-            let high = rounded(ratios.reduce(f64::max)?);
-            let range = if low == high { low } else { format!("{low} to {high}") };
-            Some(format!("{range} times for {kind}"))
-        };
-        let claims: Vec<String> = ["puts", "puts of 16 KiB", "gets", "batched puts", "ReadIndex"]
-            .into_iter()
-            .filter_map(claim)
-            .collect();
-        // Without the date and commit of a version that has no tag.
-        let name = system.split(".0.0-").next().unwrap_or(system);
-        let inside = if theirs[0].row.sent.rpc == "none" { " (both without clients)" } else { "" };
-        if !claims.is_empty() {
-            let _ = writeln!(
-                text,
-                "- Flotilla's throughput compared with {name}{inside}: {}.",
-                claims.join(", ")
-            );
-        }
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -190,13 +159,10 @@ mod tests {
             row("peer-d", Some("Dragonboat 4.0.0-1-a"), "none", 2e3),
         ]);
         let rows: Vec<&Repeated> = rows.iter().collect();
-        assert_eq!(
-            sentences(&rows),
-            "- Flotilla's throughput compared with etcd 3: 2.0 to 3.0 times for puts.\n\
-             - Flotilla's throughput compared with Dragonboat 4 (both without clients): \
-             0.50 times for puts.\n"
-        );
         let text = compare(&rows);
+        let ratios = text.lines().filter(|line| line.starts_with("| puts"));
+        let ratios: Vec<_> = ratios.filter_map(|line| line.rsplit('|').nth(1)).collect();
+        assert_eq!(ratios, [" 2.0 ", " 3.0 ", " – ", " 0.50 "]);
         assert!(
             text.contains("| puts, 1 | – | 3.0 k (0.00/0.00) | invalid: uneven | – |"),
             "{text}"

@@ -135,8 +135,7 @@ pub struct ReportArgs {
     /// the manual, only the parts are renewed that the files have rows for.
     #[arg(long, value_name = "DIR", default_value = "docs/internals")]
     pub out: PathBuf,
-    /// Write the short table and the sentences on the peers into this file instead, between the
-    /// lines that mark them there.
+    /// Write the short table into this file instead, between the lines that mark it there.
     #[arg(long, value_name = "FILE", conflicts_with = "out")]
     pub readme: Option<PathBuf>,
 }
