@@ -66,8 +66,8 @@ T ?=
 TEST_SLOTS ?= $(shell nproc)
 ## PREFIX: for install: the programs go into PREFIX/bin
 PREFIX ?= $(or $(CARGO_HOME),$(HOME)/.cargo)
-## PGO: for dist and package: PGO=yes, also optimise kvserver with a profile of the benchmarks; needs llvm-profdata
-PGO ?= no
+## PGO: for dist and package: PGO=yes, also optimise kvserver with a profile of the benchmarks; needs llvm-profdata. The default of release and bench-full
+PGO ?= $(if $(filter release bench-full,$(MAKECMDGOALS)),yes,no)
 ## RELEASE: for released, semver and bench-compare: RELEASE=0.1, the earlier version
 RELEASE ?= 0.4
 ## ROCKSDB: ROCKSDB=source, compile RocksDB even if a prebuilt library is available
@@ -129,6 +129,7 @@ install: prepare-source ## install kvserver, placement, kv and mqgate into PREFI
 dist: export CARGO_PROFILE_RELEASE_DEBUG := line-tables-only
 dist: prepare-source ## build the programs to deploy, with link-time optimisation: up to a tenth faster
 	@[[ '$(PGO)' =~ ^(yes|no)$$ ]] || { echo 'dist: PGO must be yes or no' >&2; exit 2; }
+	@[ '$(PGO)' = no ] || scripts/pgo --tools
 	@scripts/dist '$(DIST)'
 	@[ '$(PGO)' = no ] || scripts/pgo '$(DIST)'
 

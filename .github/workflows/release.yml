@@ -32,6 +32,7 @@ jobs:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: apt-get update && apt-get install -y --no-install-recommends buildah default-jdk-headless maven python3-venv shellcheck
+      - run: rustup component add llvm-tools
       - run: make advisories release release-check
       - uses: actions/upload-artifact@v7
         with:
