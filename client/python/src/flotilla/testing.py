@@ -148,7 +148,7 @@ def _packaged_program() -> str | None:
         package = metadata.distribution(_SERVER_PACKAGE)
     except metadata.PackageNotFoundError:
         return None
-    listed = [file for file in package.files or [] if file.name == "kvserver"]
+    listed = [str(file) for file in package.files or [] if file.name == "kvserver"]
     # `pip install --target` moves the programs after it has listed them.
     files = map(package.locate_file, ["bin/kvserver", *listed])
     return next(filter(shutil.which, (os.path.normpath(str(file)) for file in files)), None)
