@@ -76,7 +76,13 @@ pub fn write_atomically(path: &Path, contents: &[u8]) -> io::Result<()> {
 /// Gives `file` the mode of the file that it replaces, and its group and owner where that is allowed.
 pub fn copy_access(before: &fs::Metadata, file: &File) -> io::Result<()> {
     // Only a member of the group may set the group, and only root may set the owner.
-    let _ = fchown(file, None, Some(before.gid()));
-    let _ = fchown(file, Some(before.uid()), None);
+    // The backup's unit forbids the system call, so it is made only for a change.
+    let now = file.metadata()?;
+    if now.gid() != before.gid() {
+        let _ = fchown(file, None, Some(before.gid()));
+    }
+    if now.uid() != before.uid() {
+        let _ = fchown(file, Some(before.uid()), None);
+    }
     file.set_permissions(before.permissions())
 }
