@@ -564,8 +564,11 @@ fn entries_that_a_state_machine_needs_are_not_truncated() {
             matches!(cut, ReadLogError::Cut { from: 5, first: 50.., .. }).then_some(())
         });
     }
-    let first = cluster.stores[0].describe()[0].first_index;
-    assert!((2..=5).contains(&first), "{first}: what is not needed goes");
+    // Each store truncates its log at a time of its own.
+    let first = until("what is not needed goes", || {
+        Some(cluster.stores[0].describe()[0].first_index).filter(|first| *first > 1)
+    });
+    assert!(first <= 5, "{first}: what is needed stays");
     assert_eq!(cluster.stores[0].read_log(group, 5, 0).unwrap()[0].position.index, 5);
     *cluster.journals[0].log_needed.lock().unwrap() = None;
     until("cut", || {
