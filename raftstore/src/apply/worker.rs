@@ -6,19 +6,21 @@ use super::mailboxes::Mailboxes;
 use super::task::ApplyTask;
 use super::{StateMachine, turn::ApplyDone};
 use crate::error::Fatal;
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The bookkeeping around [`StateMachine::apply`]: waiting callers, notified roles, failed groups.
 pub struct ApplyWorker {
     callbacks: Callbacks,
-    mailboxes: Mailboxes,
+    /// Never locked. The mutex keeps this type `Sync`, which released programs can rely on.
+    mailboxes: Mutex<Mailboxes>,
 }
 
 impl ApplyWorker {
     /// A worker for `state_machine`.
     #[must_use]
     pub fn new(state_machine: Arc<dyn StateMachine>) -> Self {
-        let mailboxes = Mailboxes::new(1, Arc::default());
+        let mailboxes = Mutex::new(Mailboxes::new(1, Arc::default()));
         ApplyWorker { callbacks: Callbacks::new(state_machine), mailboxes }
     }
 
@@ -31,13 +33,14 @@ impl ApplyWorker {
     /// Applies `tasks` in order as one batch. The caller destroys the states of removed replicas.
     /// An error ends the process: an entry is never skipped.
     pub fn run_once(&mut self, tasks: Vec<ApplyTask>) -> Result<ApplyDone, Fatal> {
-        self.mailboxes.push(tasks);
-        let Some(mut turn) = self.mailboxes.take_all(Lane::Short) else {
+        let mailboxes = self.mailboxes.get_mut();
+        mailboxes.push(tasks);
+        let Some(mut turn) = mailboxes.take_all(Lane::Short) else {
             return Ok(ApplyDone::default());
         };
         turn.apply_whole(&self.callbacks)?;
         let (done, end) = turn.finish(&self.callbacks, drop)?;
-        let _no_waits = self.mailboxes.finish(end);
+        let _no_waits = mailboxes.finish(end);
         Ok(done)
     }
 }
