@@ -46,6 +46,13 @@ fn follows(masters: &Option<Box<dyn Masters>>, broker: &str) -> bool {
     masters.as_ref().is_some_and(|masters| masters.follows(broker))
 }
 
+fn no_offsets(cluster: &Cluster, group: &str) -> MqError {
+    MqError::not_found(format!(
+        "group {group} has no such offsets in the queue cluster {}: check the names, and --cluster",
+        cluster.name
+    ))
+}
+
 impl Offsets {
     pub(super) async fn reset(
         self: Arc<Self>,
@@ -78,7 +85,7 @@ impl Offsets {
         after.sort_by(|a, b| queue_of(a).cmp(&queue_of(b)));
         after.dedup_by(|a, b| queue_of(a) == queue_of(b));
         if after.is_empty() {
-            return Err(MqError::not_found(format!("group {group} has no such offsets")));
+            return Err(no_offsets(&cluster, group));
         }
         let (followed, mut after): (Vec<_>, Vec<_>) =
             after.into_iter().partition(|at| follows(&masters, &at.broker));
@@ -159,7 +166,7 @@ impl Offsets {
         // In RocketMQ's files a negative one stands for none.
         after.retain(|offset| offset.offset >= 0);
         if after.is_empty() {
-            return Err(MqError::not_found(format!("group {source} has no such offsets")));
+            return Err(no_offsets(&cluster, source));
         }
         let target = format!("those of {source}");
         let (masters, to, action) = (self.catalog.masters(&cluster).await?, None, "clone");

@@ -46,10 +46,18 @@ fn restores_and_copies_report_what_has_happened() {
     ] {
         wait::until(WAIT_MAX, || run_within(site.kv(line), WAIT_MAX).status.success()).expect(line);
     }
+    a_wrong_queue_cluster_is_named(&site);
     one_backup_undoes_two_deletes(&site);
     a_recreated_topic_keeps_its_configuration(&site);
     a_truncated_backup_replaces_no_namespace(&site);
     a_failure_inside_a_pipeline_is_no_copy(&site);
+}
+
+fn a_wrong_queue_cluster_is_named(site: &Site) {
+    let error = "group bill has no such offsets in the queue cluster prod: check the names";
+    for command in ["list bill", "lag bill", "reset bill --to 0", "clone bill copy"] {
+        site.expect(&format!("mq offset {command} --cluster prod"), 1, error);
+    }
 }
 
 /// <https://github.com/itadventurer/kafka-backup/issues/23>
