@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
+use toml::{Table, Value};
 
 /// The smallest budget is a quarter of the smallest memory.
 const MEMORY_MIB: RangeInclusive<u64> = 512..=1 << 20;
@@ -26,7 +27,7 @@ pub struct NodeBuilder {
     placement: Vec<String>,
     tls_dir: Option<PathBuf>,
     memory_mib: u64,
-    config: String,
+    configs: Vec<String>,
     pub(super) start_timeout: Duration,
     pub(super) stop_timeout: Duration,
     pub(super) partition: Option<Arc<Partition>>,
@@ -42,7 +43,7 @@ impl NodeBuilder {
             placement: Vec::new(),
             tls_dir: None,
             memory_mib: 1_024,
-            config: String::new(),
+            configs: Vec::new(),
             start_timeout: Duration::from_secs(60),
             stop_timeout: Duration::from_secs(10),
             partition: None,
@@ -81,8 +82,11 @@ impl NodeBuilder {
     }
 
     /// Any other settings, as the text of a `--config` file. The other methods override it.
-    pub fn config(self, toml: impl Into<String>) -> Self {
-        NodeBuilder { config: toml.into(), ..self }
+    ///
+    /// Each call adds to the earlier ones. If two calls have the same setting, the later one counts.
+    pub fn config(mut self, toml: impl Into<String>) -> Self {
+        self.configs.push(toml.into());
+        self
     }
 
     /// How long [`start`](Self::start) waits until the node serves: 60 s by default.
@@ -97,7 +101,7 @@ impl NodeBuilder {
 
     pub(super) fn settings(&self) -> Result<Settings, Error> {
         let invalid = |text: &str| Err(Error::Invalid(text.to_owned()));
-        let mut file = config::parse(&self.config)
+        let mut file = parse_all(&self.configs)
             .map_err(|reason| Error::Invalid(format!("config: {reason}")))?;
         if self.dir.as_os_str().is_empty() {
             return invalid("the data directory has an empty name: give a path");
@@ -123,11 +127,12 @@ impl NodeBuilder {
             file.placement = parse("placement", &self.placement.join(","))?;
         }
         let address = |name, text: &Option<String>| text.as_ref().map(|text| parse(name, text));
+        let peers = (!self.peers.is_empty()).then(|| parse("peers", &self.peers.join(",")));
         let args = RunArgs {
             dir: Some(absolute(&self.dir)?),
             addr: address("addr", &self.addr).transpose()?,
             advertise_addr: address("advertise_addr", &self.advertise_addr).transpose()?,
-            peers: self.peers.iter().map(|text| parse("peers", text)).collect::<Result<_, _>>()?,
+            peers: Vec::from_iter(peers.transpose()?),
             ..RunArgs::default()
         };
         Settings::merge(args, file).map_err(|error| Error::Invalid(error.to_string()))
@@ -138,6 +143,25 @@ fn parse<T: FromStr<Err: Display>>(name: &str, text: &str) -> Result<T, Error> {
     text.parse().map_err(|error| Error::Invalid(format!("{name}: {error}")))
 }
 
+fn parse_all(configs: &[String]) -> Result<File, String> {
+    let mut all = Table::new();
+    for text in configs {
+        // Alone first, so that an error has the line's number in this text.
+        config::parse(text)?;
+        merge(&mut all, text.parse().map_err(|error: toml::de::Error| error.to_string())?);
+    }
+    config::parse(&all.to_string())
+}
+
+fn merge(all: &mut Table, later: Table) {
+    for (name, value) in later {
+        match (all.get_mut(&name), value) {
+            (Some(Value::Table(earlier)), Value::Table(later)) => merge(earlier, later),
+            (_, value) => drop(all.insert(name, value)),
+        }
+    }
+}
+
 /// A process divides the memory of its machine. A node gets `mib`, and no part more than its share.
 fn divide_memory(file: &mut File, mib: u64) -> Result<(), Error> {
     if !MEMORY_MIB.contains(&mib) {
@@ -145,6 +169,9 @@ fn divide_memory(file: &mut File, mib: u64) -> Result<(), Error> {
         return Err(Error::Invalid(format!("memory_mib = {mib}: must be from {least} to {most}")));
     }
     let share = |divisor: u64| usize::try_from((mib << 20) / divisor).unwrap_or(usize::MAX);
+    if let Some(wanted) = file.memory_budget_mib.filter(|wanted| *wanted > mib / 4) {
+        tracing::warn!(wanted, used = mib / 4, "memory_budget_mib is lowered: raise memory_mib");
+    }
     file.memory_budget_mib = Some(file.memory_budget_mib.unwrap_or(u64::MAX).min(mib / 4));
     file.kv.cache_bytes_max = Some(file.kv.cache_bytes_max.unwrap_or(usize::MAX).min(share(4)));
     for (bytes, divisor) in [
@@ -182,6 +209,22 @@ mod tests {
     }
 
     #[test]
+    fn later_configs_add_to_earlier_ones() {
+        let first = "[raft]\nproposal_bytes_max = '2 MiB'\nentry_cache_bytes_max = '3 MiB'";
+        let second = "memory_budget_mib = 200\nraft.entry_cache_bytes_max = '4 MiB'";
+        let Settings { memory_budget_mib, raft, .. } =
+            alone().config(first).config(second).settings().unwrap();
+        assert_eq!(memory_budget_mib, Some(200));
+        assert_eq!((raft.proposal_bytes_max, raft.entry_cache_bytes_max), (2 << 20, 4 << 20));
+    }
+
+    #[test]
+    fn a_list_of_peers_may_end_with_a_comma() {
+        let settings = alone().peers("127.0.0.1:7001,".split(',')).settings().unwrap();
+        assert_eq!(settings.placement_member.unwrap().members.len(), 1);
+    }
+
+    #[test]
     fn a_wrong_setting_is_named() {
         for (builder, named) in [
             (NodeBuilder::new("data".into()), "call addr"),
@@ -190,6 +233,7 @@ mod tests {
             (alone().peers(["127.0.0.1:7003"]), "this store is 127.0.0.1:7001"),
             (alone().addr("nowhere"), "addr: "),
             (alone().placement(["127.0.0.1:7100"]), "peers have their own"),
+            (alone().config("speed = 1").config(""), "config: line 1: unknown field `speed`"),
             (alone().memory_mib(1), "memory_mib = 1: must be from 512"),
             (alone().config("\n[raft]\nspeed = 1"), "config: line 3: unknown field `speed`"),
         ] {

@@ -5,6 +5,7 @@ use flotilla_client::watch::Keys;
 use flotilla_harness::process::free_address;
 use flotilla_harness::{http, oxia, wait};
 use flotilla_kvserver::embed::Error;
+use std::time::Duration;
 
 #[tokio::test]
 async fn data_survives_a_stop_and_a_drop() {
@@ -71,6 +72,18 @@ async fn a_wrong_setting_touches_nothing() {
     let error = builder().tls_dir(peers.root.path().join("no-tls")).start().await.unwrap_err();
     assert!(error.to_string().contains("no-tls"), "{error}");
     assert!(!peers.dir(0).exists());
+}
+
+#[tokio::test]
+async fn a_second_config_keeps_the_safety_settings_of_the_first() {
+    let peers = Peers::new(1);
+    let with = |first| peers.builder(0).config(first).config("slow_request_ms = 100");
+    let error = with("roles_from_start = true").start().await.unwrap_err();
+    assert!(matches!(&error, Error::Invalid(text) if text.contains("roles_from_start")), "{error}");
+
+    let never = with("bootstrap = 'never'").start_timeout(Duration::from_secs(5));
+    let error = never.start().await.unwrap_err();
+    assert!(matches!(error, Error::StartTimeout { .. }), "{error}");
 }
 
 #[tokio::test]
