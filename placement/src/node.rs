@@ -11,7 +11,7 @@ use crate::config::{Address, Settings};
 use crate::driver::Driver;
 use crate::folder::{Folder, Identity, LockedFolder, REBUILD, UNFINISHED};
 use crate::members::founding::FoundingService;
-use crate::members::join::Newcomer;
+use crate::members::join::{List, Newcomer};
 use crate::members::peers::{Peers, newcomer_greeting};
 use crate::members::{GROUP, store_of};
 use crate::metrics::Metrics;
@@ -159,7 +159,9 @@ impl Node {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let health = Health::new(&[PLACEMENT_SERVICE, KV_SERVICE]);
         let locked = LockedFolder::new(&settings.dir)?;
-        let newcomer = Arc::new(Newcomer::new(newcomer_greeting(settings), settings.bootstrap));
+        let list = if settings.in_stores { List::Peers } else { List::Members };
+        let newcomer = Newcomer::new(newcomer_greeting(settings), settings.bootstrap, list);
+        let newcomer = Arc::new(newcomer);
         let witness = Witness::load(locked.files())?;
         let mut early = Routes::from(health.pages()).add_service(witness.service());
         if locked.identity().is_none() {

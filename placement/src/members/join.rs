@@ -30,18 +30,59 @@ const PERMISSION_LIFETIME: Duration = Duration::from_secs(3);
 /// An address, and who is there.
 type Answer = (String, Result<Greeting, String>);
 
+/// The flag by which the operator has listed the members. Messages use its name and its addresses.
+#[derive(Clone, Copy)]
+pub(crate) enum List {
+    Members,
+    /// It has the addresses of the stores. Each member has the port after that of its store.
+    Peers,
+}
+
+impl List {
+    fn flag(self) -> &'static str {
+        match self {
+            List::Members => "--members",
+            List::Peers => "--peers",
+        }
+    }
+
+    /// What the list has for the member at `address`.
+    fn entry(self, address: &str) -> String {
+        let of_store = || {
+            let (host, port) = address.rsplit_once(':')?;
+            Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_sub(1)?))
+        };
+        match self {
+            List::Members => address.to_owned(),
+            List::Peers => of_store().unwrap_or_else(|| address.to_owned()),
+        }
+    }
+
+    /// For a failed call. A firewall may block only the member's port, so the text keeps that.
+    fn port(self, address: &str) -> String {
+        match self {
+            List::Members => address.to_owned(),
+            List::Peers => {
+                format!("{address}, the second port of the peer {}", self.entry(address))
+            }
+        }
+    }
+}
+
 /// A process with an empty folder.
 pub(crate) struct Newcomer {
     own: Greeting,
     bootstrap: Bootstrap,
+    list: List,
     permitted_at: Mutex<Option<Instant>>,
     /// The address of the last member that expected another one here.
     expected_by: Mutex<Option<(Instant, String)>>,
 }
 
 impl Newcomer {
-    pub(crate) fn new(own: Greeting, bootstrap: Bootstrap) -> Newcomer {
-        Newcomer { own, bootstrap, permitted_at: Mutex::default(), expected_by: Mutex::default() }
+    pub(crate) fn new(own: Greeting, bootstrap: Bootstrap, list: List) -> Newcomer {
+        let (permitted_at, expected_by) = Default::default();
+        Newcomer { own, bootstrap, list, permitted_at, expected_by }
     }
 
     /// Suspends `--bootstrap never` for [`PERMISSION_LIFETIME`].
@@ -76,9 +117,9 @@ impl Newcomer {
         let caller = expected_by.filter(|(at, _)| at.elapsed() < DOWN_AFTER).map(|(_, from)| from);
         let answers = greet_all(&self.own, self.own.seeds.iter().chain(&caller)).await;
         if !self.may_found() {
-            expect_member(&answers)?;
+            expect_member(&answers, self.list)?;
         }
-        match choose(&self.own, &answers)? {
+        match choose(&self.own, &answers, self.list)? {
             None => Ok(None),
             Some(address) => {
                 self.join_at(address).await.map(Some).map_err(|why| format!("{address}: {why}"))
@@ -112,27 +153,35 @@ async fn greet_all(own: &Greeting, addresses: impl Iterator<Item = &String>) -> 
 }
 
 /// For a newcomer that must not found a cluster. The error says what to wait for.
-fn expect_member(answers: &[Answer]) -> Result<(), String> {
+fn expect_member(answers: &[Answer], list: List) -> Result<(), String> {
     if answers.iter().any(|(_, answer)| answer.as_ref().is_ok_and(|other| other.member != 0)) {
         return Ok(());
     }
-    let failure = |(at, answer): &Answer| Some(format!(" ({at}: {})", answer.as_ref().err()?));
+    let failure =
+        |(at, answer): &Answer| Some(format!(" ({}: {})", list.port(at), answer.as_ref().err()?));
     let failure = answers.iter().find_map(failure).unwrap_or_default();
     Err(format!(
         "no listed member answers with a cluster{failure}, and --bootstrap is never: start a \
-         member, or list a running one; a new cluster waits for `kv init DIR --create`"
+         member, or list a running one; a new cluster waits for `kv init DIR --create`, or needs \
+         --bootstrap auto for its first start"
     ))
 }
 
 /// The address at which to join; `None`: found the cluster. The error says what to wait for.
-fn choose<'a>(own: &Greeting, answers: &'a [Answer]) -> Result<Option<&'a str>, String> {
+fn choose<'a>(
+    own: &Greeting,
+    answers: &'a [Answer],
+    list: List,
+) -> Result<Option<&'a str>, String> {
+    let flag = list.flag();
     let heard = answers.iter().filter_map(|(at, answer)| Some((at, answer.as_ref().ok()?)));
     let mut members = heard.clone().filter(|(_, other)| other.member != 0);
     // The leader if it was heard: another member may be cut off from it.
     if let Some((at, best)) = members.clone().max_by_key(|(_, m)| (m.member_max, m.synced)) {
         if let Some((other, _)) = members.find(|(_, other)| other.lineage != best.lineage) {
+            let (at, other) = (list.entry(at), list.entry(other));
             return Err(format!(
-                "{at} and {other} are members of two placements: stop one, or take it out of --members"
+                "{at} and {other} are members of two placements: stop one, or take it out of {flag}"
             ));
         }
         if own.recovers && best.member_max == 0 {
@@ -142,22 +191,23 @@ fn choose<'a>(own: &Greeting, answers: &'a [Answer]) -> Result<Option<&'a str>, 
     }
     for (at, answer) in answers {
         let other = answer.as_ref().map_err(|why| {
-            format!("{at}: {why}; a new cluster begins once all of --members run")
+            format!("{}: {why}; a new cluster begins once all of {flag} run", list.port(at))
         })?;
-        if other.address != *at {
-            return Err(format!("{at} calls itself {}: write that in --members", other.address));
+        let (at, name) = (list.entry(at), list.entry(&other.address));
+        if name != at {
+            return Err(format!("{at} calls itself {name}: write that in {flag}"));
         }
         if other.seeds != own.seeds {
-            let seeds = other.seeds.join(",");
-            return Err(format!("{at} is new and has --members '{seeds}': give all the same list"));
+            let seeds = Vec::from_iter(other.seeds.iter().map(|seed| list.entry(seed))).join(",");
+            return Err(format!("{at} is new and has {flag} '{seeds}': give all the same list"));
         }
     }
     if !own.seeds.is_empty() && !own.seeds.contains(&own.address) {
-        return Err("no member runs yet, and --members does not name this one".to_owned());
+        return Err(format!("no member runs yet, and {flag} does not name this one"));
     }
     let rank = |newcomer: &Greeting| (!newcomer.recovers, newcomer.address.clone());
     match heard.map(|(_, other)| rank(other)).min().filter(|first| *first < rank(own)) {
-        Some((_, first)) => Err(format!("{first} founds the cluster")),
+        Some((_, first)) => Err(format!("{} founds the cluster", list.entry(&first))),
         None => Ok(None),
     }
 }
@@ -193,7 +243,7 @@ mod tests {
     /// What the newcomer at `a` does.
     fn choice(b: Greeting, c: Option<Greeting>) -> String {
         let answers = [("b".into(), Ok(b)), ("c".into(), c.ok_or("silent".into()))];
-        match choose(&newcomer("a"), &answers) {
+        match choose(&newcomer("a"), &answers, List::Members) {
             Ok(None) => "founds".into(),
             Ok(Some(at)) => format!("joins {at}"),
             Err(why) => why,
@@ -222,6 +272,7 @@ mod tests {
     #[test]
     fn a_newcomer_that_must_not_found_says_so_until_a_member_answers() {
         let beside_silent = |b| [("b".into(), Ok(b)), ("c".into(), Err("silent".into()))];
+        let expect_member = |answers: &[Answer]| expect_member(answers, List::Members);
         let why = expect_member(&beside_silent(newcomer("b"))).unwrap_err();
         assert!(why.contains("(c: silent), and --bootstrap is never"), "{why}");
         assert!(expect_member(&[]).is_err());
@@ -230,7 +281,7 @@ mod tests {
 
     #[test]
     fn a_permission_to_found_expires() {
-        let empty = Newcomer::new(newcomer("a"), Bootstrap::Never);
+        let empty = Newcomer::new(newcomer("a"), Bootstrap::Never, List::Members);
         assert!(!empty.may_found());
         empty.permit_founding();
         assert!(empty.may_found());
@@ -243,7 +294,7 @@ mod tests {
         let founds = |own: &str| {
             let others = ["a", "b", "c"].into_iter().filter(|at| *at != own);
             let answers: Vec<_> = others.map(|at| (at.to_owned(), Ok(newcomer(at)))).collect();
-            choose(&newcomer(own), &answers) == Ok(None)
+            choose(&newcomer(own), &answers, List::Members) == Ok(None)
         };
         assert_eq!(["0", "a", "b", "c"].map(founds), [false, true, false, false]);
     }
