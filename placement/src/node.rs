@@ -70,6 +70,15 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Called when the process must not go on.
 pub type OnFatal = Arc<dyn Fn(Fatal) + Send + Sync>;
 
+fn with_advice(error: &LogError) -> String {
+    let text = error.to_string();
+    match flotilla_base::remedy::of_system_error(&text) {
+        Some(remedy) if text.contains(remedy) => text,
+        Some(remedy) => format!("{text}; {remedy}"),
+        None => format!("{text}; where this is damage: {REBUILD}"),
+    }
+}
+
 /// Why a member does not start. Its data was not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
@@ -80,7 +89,7 @@ pub enum NodeError {
     #[error(transparent)]
     Dump(#[from] DumpError),
     /// The log cannot be used.
-    #[error("{0}; where this is damage: {REBUILD}")]
+    #[error("{}", with_advice(.0))]
     Log(#[from] LogError),
     /// The engine does not start.
     #[error(transparent)]

@@ -7,6 +7,7 @@
 //! A folder without its marker but with other things in it is somebody else's, and stays untouched.
 
 use flotilla_base::durable::{self, LOCK_FILE};
+use flotilla_base::remedy;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -148,11 +149,8 @@ impl DataFolder {
     /// The error for what the system refuses.
     pub fn failed(&self, doing: &str, file: &str) -> impl FnOnce(io::Error) -> FolderError {
         move |error| {
-            let remedy = match error.kind() {
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some space on its disk",
-                ErrorKind::ReadOnlyFilesystem => "mount its file system for writing",
-                _ => "check its owner and permissions or choose another --dir",
-            };
+            let remedy = remedy::of_system_error(&error.to_string())
+                .unwrap_or("check its owner and permissions or choose another --dir");
             let path = self.path.display();
             FolderError(format!(
                 "data directory {path} cannot be used: {doing} {file}: {error}; {remedy}"

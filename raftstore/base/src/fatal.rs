@@ -16,18 +16,13 @@ pub struct Fatal {
     pub damage: bool,
 }
 
-/// The text of `EMFILE`.
-const TOO_MANY_OPEN_FILES: &str = "Too many open files";
-const OPEN_FILES_ADVICE: &str = ": all file descriptors that the process may have are in use; raise its limit \
-    (ulimit -n, or LimitNOFILE in its systemd unit)";
-
 impl Fatal {
     /// A fatal error of operation `what` with its cause.
     pub fn new(what: impl Into<String>, reason: impl std::fmt::Display) -> Self {
         let mut reason = reason.to_string();
         // The disk is not the cause then, whatever the operation was.
-        if reason.contains(TOO_MANY_OPEN_FILES) && !reason.contains(OPEN_FILES_ADVICE) {
-            reason.push_str(OPEN_FILES_ADVICE);
+        if let Some(remedy) = crate::remedy::of_open_files(&reason) {
+            reason = format!("{reason}: {remedy}");
         }
         Fatal { what: what.into(), reason, damage: false }
     }

@@ -15,6 +15,7 @@ pub mod mutant;
 #[doc(hidden)]
 pub mod ports;
 pub mod private;
+pub mod remedy;
 pub mod scope;
 pub mod varint;
 pub mod version;

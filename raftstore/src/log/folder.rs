@@ -15,6 +15,7 @@
 
 use crate::durable::{self, LOCK_FILE};
 use crate::error::LogError;
+use flotilla_base::remedy;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -94,6 +95,15 @@ pub(super) fn in_use(dir: &Path) -> LogError {
         "the log directory {} is in use by another process: stop it, or choose another directory",
         dir.display()
     ))
+}
+
+/// For an engine that has answered `error` when it opened its files at `path`.
+pub(super) fn cannot_open(path: &Path, error: &str) -> LogError {
+    let advice = match remedy::of_system_error(error) {
+        Some(remedy) => remedy.to_owned(),
+        None => format!("if files of it are lost or damaged, {LOST_FILES_ADVICE}"),
+    };
+    LogError::Io(format!("cannot open {}: {error}; {advice}", path.display()))
 }
 
 #[derive(Clone, Copy, PartialEq)]

@@ -1,12 +1,15 @@
 //! Starts that must fail: each ends by itself with one clear line, and touches nothing.
 
-use flotilla_harness::child::{ChildProcess, tie_to_parent};
-use flotilla_harness::process::{command, free_address, free_ports};
+use flotilla_harness::child::{ChildProcess, clear_settings, tie_to_parent};
+use flotilla_harness::process::{command, free_address, free_ports, program};
 use flotilla_harness::wait;
+use std::fs::File;
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
+
+const PATIENCE: Duration = Duration::from_secs(30);
 
 fn kvserver() -> Command {
     command("kvserver")
@@ -37,7 +40,7 @@ fn refused(mut command: Command, code: i32, words: &[&str]) {
 
 /// Starts a store without placement, and waits until the store says so.
 fn start_waiting(mut command: Command, log: &Path) -> ChildProcess {
-    command.stderr(std::fs::File::create(log).unwrap());
+    command.stderr(File::create(log).unwrap());
     let mut store = ChildProcess::spawn("the store", &mut command).unwrap();
     let waiting = || {
         assert!(store.is_running(), "it exited");
@@ -98,6 +101,70 @@ fn unusable_folders_are_named() {
     let mut command = kvserver();
     command.args(["playground", "--dir"]).arg(dir.path());
     refused(command, 1, &["not empty", "no playground"]);
+}
+
+fn peer(dir: &Path, address: &str, peers: &str, open_files: u32) -> Command {
+    let mut command = Command::new("prlimit");
+    clear_settings(&mut command, "FLOTILLA_");
+    command.arg(format!("--nofile={open_files}")).arg(program("kvserver"));
+    command.args(["run", "--addr", address, "--peers", peers, "--dir"]).arg(dir);
+    command
+}
+
+fn peer_address() -> String {
+    format!("127.0.0.1:{}", free_ports(2))
+}
+
+#[test]
+fn a_healthy_peer_without_file_descriptors_is_not_told_to_start_empty() {
+    let (dir, address) = (tempfile::tempdir().unwrap(), peer_address());
+    let (data, log) = (dir.path().join("data"), dir.path().join("log"));
+    let start = |open_files| {
+        let mut command = peer(&data, &address, &address, open_files);
+        ChildProcess::spawn("the peer", command.stderr(File::create(&log).unwrap())).unwrap()
+    };
+    let kv = |words: &[&str]| {
+        let output = || command("kv").args(["--placement", &address]).args(words).output().unwrap();
+        wait::until(PATIENCE, || output().status.success()).unwrap();
+        text(&output())
+    };
+    let mut healthy = start(1_024);
+    kv(&["put", "kept", "1"]);
+    healthy.stop().unwrap();
+
+    // Each limit fails at another file.
+    let mut said = String::new();
+    for open_files in 16..=28 {
+        assert_eq!(start(open_files).wait(PATIENCE).unwrap().code(), Some(1));
+        said += &std::fs::read_to_string(&log).unwrap();
+    }
+    assert!(!said.contains("--dir") && said.contains("raise its limit"), "{said}");
+    let _healthy = start(1_024);
+    assert_eq!(kv(&["get", "kept"]), "1\n");
+}
+
+#[test]
+fn a_new_peer_names_the_others_as_its_list_does() {
+    let (dir, own, other) = (tempfile::tempdir().unwrap(), peer_address(), peer_address());
+    let log = dir.path().join("log");
+    let mut first = peer(&dir.path().join("a"), &own, &format!("{own},{other}"), 1_024);
+    let _first = ChildProcess::spawn("a", first.stderr(File::create(&log).unwrap())).unwrap();
+    let says = |wanted: String| {
+        let has_said = || {
+            let said = std::fs::read_to_string(&log).unwrap();
+            wait::require(said.contains(&wanted), said)
+        };
+        wait::until(PATIENCE, has_said).unwrap();
+    };
+    says(format!("the second port of the peer {other}"));
+    says("once all of --peers run".to_owned());
+
+    let mut list = [own.clone(), other.clone(), peer_address()];
+    list.sort();
+    let list = list.join(",");
+    let mut second = peer(&dir.path().join("b"), &other, &list, 1_024);
+    let _second = ChildProcess::spawn("b", second.stderr(Stdio::null())).unwrap();
+    says(format!("{other} is new and has --peers '{list}'"));
 }
 
 #[test]

@@ -31,7 +31,7 @@ use self::purge::Purger;
 use self::replay_cache::ReplayCache;
 use self::span::Span;
 use super::fence::Fenced;
-use super::folder::{Format, LOST_FILES_ADVICE, LockedFolder, io};
+use super::folder::{Format, LockedFolder, cannot_open, io};
 use super::groups::{Groups, Prepared};
 use super::{GroupLog, GroupWrite, LogEngine, LogStore};
 use crate::durable;
@@ -335,10 +335,7 @@ fn explain(path: &Path, files: &Files, error: &str) -> LogError {
     if text.contains("another instance") {
         return super::folder::in_use(path);
     }
-    LogError::Io(format!(
-        "cannot open {}: {text}; if files of it are lost or damaged, {LOST_FILES_ADVICE}",
-        path.display()
-    ))
+    cannot_open(path, text)
 }
 
 impl LogStore for RaftEngineLog {

@@ -149,6 +149,9 @@ fn parse(line: &str) -> Option<Span> {
 
 fn lost(error: &LogError) -> LogError {
     let LogError::Io(text) = error else { return error.clone() };
+    if let Some(remedy) = flotilla_base::remedy::of_system_error(text) {
+        return LogError::Io(format!("{text}; {remedy}"));
+    }
     LogError::Io(format!(
         "{text}: acknowledged entries may be lost; nothing was changed; {LOST_FILES_ADVICE}"
     ))

@@ -14,7 +14,7 @@
 use super::codec;
 use crate::error::LogError;
 use crate::log::LogEngine;
-use crate::log::folder::{Format, LOST_FILES_ADVICE, LockedFolder, in_use};
+use crate::log::folder::{Format, LockedFolder, cannot_open, in_use};
 use crate::log::wal;
 use crate::page_cache::sync_and_drop_database;
 use rocksdb::{BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, LogLevel, Options};
@@ -99,10 +99,7 @@ fn explain(path: &Path, error: rocksdb::Error) -> LogError {
     if text.contains("lock file") || text.contains("lock hold by current process") {
         return in_use(path);
     }
-    LogError::Io(format!(
-        "cannot open {}: {text}; if files of it are lost or damaged, {LOST_FILES_ADVICE}",
-        path.display()
-    ))
+    cannot_open(path, &text)
 }
 
 #[cfg(test)]
