@@ -82,7 +82,7 @@ def test_crates_raftstore_alone(workspace: Path) -> None:
 
 
 def test_crates_programs_and_embedded_node(workspace: Path) -> None:
-    cargo(workspace, "build", "--workspace", "--bins")
+    cargo(workspace, "build", "--workspace", "--bins", "--examples")
     put_and_get(TARGET / "debug")
     address = address_with_two_free_ports()
     assert run(TARGET / "debug/user-of-kvserver", ADDR=address, PEERS=address) == HELLO
