@@ -7,6 +7,7 @@ import io.oxia.client.api.exceptions.KeyAlreadyExistsException;
 import io.oxia.client.api.exceptions.UnexpectedVersionIdException;
 import io.oxia.client.api.options.ListOption;
 import io.oxia.client.api.options.PutOption;
+import io.oxia.client.grpc.OxiaStatusException;
 import java.time.Duration;
 import java.util.HashSet;
 import java.util.List;
@@ -93,8 +94,19 @@ public class Check {
     }
 
     private Void writeStream() throws Exception {
+        boolean hasRepeated = false;
         for (; !stopping; written++) {
-            writer.put(STREAM + written, VALUE, Set.of(ONE_SHARD));
+            try {
+                writer.put(STREAM + written, VALUE, Set.of(ONE_SHARD));
+            } catch (OxiaStatusException error) {
+                // gRPC can report the kill with the status UNKNOWN, and Oxia's client then does not repeat
+                // the write: https://github.com/grpc/grpc-java/issues/10120
+                if (hasRepeated || !"channel closed".equals(error.getMessage())) {
+                    throw error;
+                }
+                hasRepeated = true;
+                writer.put(STREAM + written, VALUE, Set.of(ONE_SHARD));
+            }
             Thread.sleep(10);
         }
         return null;
