@@ -88,10 +88,17 @@ fn reachability(facts: &Facts<'_>, findings: &mut Findings) {
             Err(_) if survey.has_left(name) => {}
             Err(reason) => {
                 let problem = format!("{name} at {} does not answer: {reason}", server.address);
+                // A server cannot be started while another one has its address.
+                let (if_needed, if_unused) = match survey.answered_at.get(&server.address) {
+                    Some(other) if *other != name => {
+                        (remedy::ADDRESS_TAKEN, remedy::STORE_REPLACED)
+                    }
+                    _ => (down, remedy::STORE_UNUSED),
+                };
                 if !facts.is_unused(name) {
-                    findings.add(Warning, down, problem);
+                    findings.add(Warning, if_needed, problem);
                 } else if name.is_store() && !survey.lost.contains(&name) {
-                    findings.add(Note, remedy::STORE_UNUSED, problem + "; it has no replica");
+                    findings.add(Note, if_unused, problem + "; it has no replica");
                 }
             }
             Ok(status) => {

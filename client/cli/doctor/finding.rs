@@ -86,6 +86,8 @@ remedies! {
     LOG_SYNC: "deploy.md", "Set `sync = true` in the table [log] of the settings file, and restart the store.";
     STORE_DOWN: "runbooks/store-down.md", "Start the store. If it runs, check the network between this machine and the store.";
     STORE_UNUSED: "runbooks/store-down.md", "Start the store, or remove it with `kv store remove`.";
+    STORE_REPLACED: "runbooks/store-down.md#a-stores-disk-is-lost", "The cluster no longer needs this store. `kv store remove` with its id ends this note.";
+    ADDRESS_TAKEN: "runbooks/store-down.md#a-stores-disk-is-lost", "If its disk is lost, wait until placement has replaced it. Otherwise check that the disk is mounted, and that `--dir` is right.";
     NOT_SERVING: "runbooks/store-down.md", "Wait until the server has started or stopped. If that does not end, read its log.";
     OLDER_COPY: "runbooks/damaged-data.md#a-data-directory-is-an-older-copy", "Find out which data directory of the store is the newest.";
     NETWORK: "runbooks/store-down.md#a-store-cannot-be-reached", "Check the firewall and the advertised addresses. Stop no server until this is repaired.";

@@ -404,3 +404,20 @@ fn in_an_outage_a_removed_store_is_missed_only_if_it_has_replicas() {
         &[(Warning, "store 1 at"), (Critical, "no leader answers")],
     );
 }
+
+#[test]
+fn doctor_does_not_advise_to_start_a_server_whose_address_another_one_has_taken() {
+    // Store 4 has no replica.
+    for name in [Name::Store(3), Name::Store(4), Name::Member(3)] {
+        let mut survey = peers();
+        let details = healthy_details(&survey);
+        let silent = Server { address: "host9:7110".into(), status: Err("refused".into()) };
+        survey.servers.insert(name, silent);
+        for (answering, advises_start) in [(name, true), (name.sibling(9), false)] {
+            survey.answered_at.insert("host9:7110".to_owned(), answering);
+            let found = checks::run(&survey, &details, Duration::from_secs(DAY));
+            let finding = found.iter().find(|it| it.problem.contains("host9:7110")).unwrap();
+            assert_eq!(finding.advice.starts_with("Start"), advises_start, "{finding:?}");
+        }
+    }
+}
