@@ -147,6 +147,15 @@ def test_the_summary_has_every_skipped_test_and_no_old_result(machine: Machine) 
     assert "may skip no test" in output
 
 
+def test_a_release_can_require_that_the_packages_are_tested(machine: Machine) -> None:
+    (machine.root / "SHA256SUMS").touch()
+    write_program(machine.root / "not-root/id", "#!/bin/sh\necho 1000\n")
+    path = f"{machine.root / 'not-root'}:{os.environ['PATH']}"
+    command = ["env", f"PATH={path}", "packaging/tests/run", str(machine.root), str(machine.target)]
+    assert "needs root" in machine.run(ROOT, *command)
+    assert "needs root" in machine.run(ROOT, *command, fails=True, FLOTILLA_SKIPS="fail")
+
+
 def test_make_test_runs_clippy_only_in_ci(machine: Machine) -> None:
     tree = machine.unpack("clone")
     assert "cargo clippy" not in machine.run(tree, "make", "--dry-run", "test")
