@@ -133,7 +133,8 @@ mod tests {
             let path = format!("{client}/../{file}");
             let page = std::fs::read_to_string(path).unwrap_or_default().to_lowercase();
             let heading = format!("# {}", anchor.replace('-', " "));
-            assert!(page.contains(&heading), "{runbook}");
+            // An anchor omits the apostrophes of its heading.
+            assert!(page.replace('\'', "").contains(&heading), "{runbook}");
         }
     }
 }
