@@ -22,6 +22,8 @@ pub struct ApplyDone {
     /// The message for each shard, to be sent when [`StateMachine::destroy`] has returned for the
     /// group. Destroying takes long, so it must not delay applies of other groups. The shard sends
     /// nothing more for such a group until it gets the message.
+    ///
+    /// [`StateMachine::destroy`]: super::StateMachine::destroy
     pub destroys: Vec<(usize, Applied)>,
 }
 
