@@ -3,7 +3,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>flotilla</groupId>
   <artifactId>flotilla-parent</artifactId>
-  <version>0.5.0</version>
+  <version>0.6.0</version>
   <packaging>pom</packaging>
 
   <!-- `make release` adds the URLs, and sets the group, from the workspace's Cargo.toml. -->

@@ -19,11 +19,12 @@
 //! | 4 | early elections, and Raft messages that ask for no promise |
 //! | 5 | every record and message that is new in version 0.4 |
 //! | 6 | every record and message that is new in version 0.5 |
+//! | 7 | every record and message that is new in version 0.6 |
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The feature level of this program.
-pub const FEATURE_LEVEL: u32 = 6;
+pub const FEATURE_LEVEL: u32 = 7;
 
 /// The feature level of the cluster as known here; it never decreases. Shared by all code that
 /// sends, proposes or stores data that depends on it.

@@ -16,7 +16,7 @@ use super::survey::Survey;
 const CLOCK_OFFSET_MAX_S: f64 = 2.0;
 const FREE_PERCENT_MIN: f64 = 10.0;
 /// The feature level of each version's programs.
-const LEVELS: [(&str, u32); 4] = [("0.2.", 3), ("0.3.", 4), ("0.4.", 5), ("0.5.", 6)];
+const LEVELS: [(&str, u32); 5] = [("0.2.", 3), ("0.3.", 4), ("0.4.", 5), ("0.5.", 6), ("0.6.", 7)];
 const BACKUP_LEVEL: u32 = 4;
 
 type Check = fn(&Facts<'_>, &mut Findings);

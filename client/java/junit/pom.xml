@@ -4,7 +4,7 @@
   <parent>
     <groupId>flotilla</groupId>
     <artifactId>flotilla-parent</artifactId>
-    <version>0.5.0</version>
+    <version>0.6.0</version>
   </parent>
   <artifactId>flotilla-junit</artifactId>
   <name>Flotilla for JUnit</name>

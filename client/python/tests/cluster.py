@@ -23,7 +23,7 @@ from flotilla.proto.kv_pb2 import RoutesRequest
 
 # Only a test that fails waits so long.
 PATIENCE = 60.0
-FEATURE_LEVEL = 6
+FEATURE_LEVEL = 7
 # The same blocks of ports as in raftstore/base/src/ports.rs, so that both can run together.
 BLOCK_PORTS = 100
 BLOCK_STARTS = range(10_000, 32_000, BLOCK_PORTS)

@@ -201,7 +201,7 @@ async fn a_stopped_store_is_recovered_without_the_others() {
     assert!(nothing.status.code() == Some(1) && text.contains("holds no store"), "{nothing:?}");
 
     let starts = cluster.store_dir(0).join("starts");
-    let knows_level = || fs::read_to_string(&starts).is_ok_and(|text| text.contains("level = 6"));
+    let knows_level = || fs::read_to_string(&starts).is_ok_and(|text| text.contains("level = 7"));
     wait::until(WAIT_MAX, knows_level).unwrap();
     // This write is lost, and clients keep its revision.
     cluster.kill_store(0);

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 /// The feature level of this build's programs.
-const FEATURE_LEVEL: u64 = 6;
+const FEATURE_LEVEL: u64 = 7;
 
 impl Cluster {
     /// Waits until a write into every region succeeds, and every store that was started listens.

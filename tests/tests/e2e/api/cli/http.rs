@@ -44,7 +44,7 @@ async fn every_server_serves_every_operation() {
     let (mut cluster, user) = start_with(Options::separate()).await;
     // A leader may move to a store that has not heard of the feature level yet.
     for address in cluster.store_indexes().map(|index| cluster.store_address(index)) {
-        until(|| http_get(&address, "/status").1.replace(' ', "").contains(r#""feature_level":6"#));
+        until(|| http_get(&address, "/status").1.replace(' ', "").contains(r#""feature_level":7"#));
     }
     let (store, placement) =
         (Server(cluster.store_address(2)), Server(cluster.placement_address()));
