@@ -4,6 +4,7 @@ Placement and the cases run in a further namespace, which has only the bridge be
 """
 
 import itertools
+import os
 import subprocess
 import sys
 import traceback
@@ -131,6 +132,7 @@ def case_runner(folder: Path) -> Iterator[Callable[[Case], str]]:
 
 def serve(folder: str, descriptor: str) -> None:
     """Runs inside the namespace, until the connection is closed."""
+    os.environ.update(FLOTILLA_INSECURE="true", FLOTILLA_BOOTSTRAP="auto")
     with ExitStack() as cleanup, Connection(int(descriptor)) as parent, suppress(EOFError):
         machines = Machines(Path(folder), cleanup)
         cleanup.enter_context(machines.running())

@@ -187,10 +187,10 @@ def test_a_linked_build_directory_may_move(machine: Machine, workspace: Path) ->
 
 def test_released_programs_run_in_a_moved_directory(machine: Machine, workspace: Path) -> None:
     machine.commit(workspace)
-    machine.run(workspace, "git", "tag", "dd5e8b1")
-    command = ["make", "released", "RELEASE=0.4"]
+    machine.run(workspace, "git", "tag", "2df39d8")
+    command = ["make", "released", "RELEASE=0.5"]
     machine.run(workspace, *command)
     assert "building" not in machine.run(workspace, *command)
     moved = machine.target.rename(machine.root / "moved")
     machine.run(workspace, *command, CARGO_TARGET_DIR=str(moved))
-    assert output_of(machine, "moved/released/0.4/kvserver") == "prebuilt"
+    assert output_of(machine, "moved/released/0.5/kvserver") == "prebuilt"

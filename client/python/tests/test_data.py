@@ -15,6 +15,7 @@ from flotilla import (
     ConflictError,
     CrossRegionError,
     InvalidError,
+    ProtectedError,
     Range,
     Record,
     RefusedError,
@@ -189,3 +190,16 @@ def test_prefixes_that_end_in_the_last_byte() -> None:
 def test_bad_input_is_named(kv: Client, message: str, call: Callable[[Client], object]) -> None:
     with pytest.raises(InvalidError, match=message):
         call(kv)
+
+
+def test_only_the_word_all_deletes_everything(kv: Client) -> None:
+    for everything in (prefix(""), Range()):
+        with pytest.raises(InvalidError, match="delete_all"):
+            op.delete(everything)
+    kv.next_sequence("all/ids")
+    with pytest.raises(ProtectedError):
+        kv.delete_all()
+    with pytest.raises(ProtectedError) as raised:
+        kv.txn(then=[op.delete(prefix("all/"))])
+    assert raised.value.key == b"all/ids#seq"
+    assert kv.txn(then=[op.delete(prefix("all/"), include_sequences=True)]).results[0].deleted == 1

@@ -61,5 +61,5 @@ def test_a_delete_can_keep_locks_and_sequences(kv: Client) -> None:
         for key in ("keep/a", "keep/id#seq", "keep/z"):
             kv.put(key, "1")
         assert kv.delete_range(prefix("keep/"), keep_locks=True, keep_sequences=True) == 2
-        assert kv.delete_range(prefix("keep/"), keep_locks=True) == 1
+        assert kv.delete_range(prefix("keep/"), keep_locks=True, include_sequences=True) == 1
         assert [record.key for record in kv.scan(prefix("keep/"))] == [b"keep/job#lock"]

@@ -143,7 +143,7 @@ def test_only_what_is_safe_is_repeated(network: Network, mq: MqClient) -> None:
     network.lose_next_mq_answer("SetLogRetention")
     with pytest.raises(UnknownOutcomeError):
         mq.set_log_retention(log="lost", retention=pb.LogRetention(entries=5))
-    network.lose_next_mq_answer("AppendLog", lambda: mq.delete_log(log="lost"))
+    network.lose_next_mq_answer("AppendLog", lambda: mq.delete_log(log="lost", force=True))
     with pytest.raises(UnknownOutcomeError, match="and then"):
         mq.log_appender("lost").append("applied, though its repeat is refused")
 
@@ -169,7 +169,7 @@ def test_a_reader_ends_with_the_log(mq: MqClient) -> None:
     with mq.log_reader("short", 600, follow=True) as reader:
         assert [entry.body for entry in reader.poll(PATIENCE)] == [b"last"]
         assert reader.poll(0.05) == []
-        mq.delete_log(log="short")
+        mq.delete_log(log="short", force=True)
         with pytest.raises(NotFoundError):
             next(reader)
 

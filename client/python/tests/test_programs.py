@@ -134,7 +134,7 @@ def upgrade_and_go_back(tmp_path: Path, port: int, version: str, level: int) -> 
 def test_the_latest_release_opens_an_upgraded_cluster_only_at_its_own_feature_level(
     tmp_path: Path, port: int
 ) -> None:
-    upgrade_and_go_back(tmp_path, port, "0.4", level=5)
+    upgrade_and_go_back(tmp_path, port, "0.5", level=6)
 
 
 def test_a_key_file_is_private_under_any_umask_and_keeps_its_keys(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import ssl
 import subprocess
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -156,7 +157,7 @@ def test_changed_files_are_used_and_invalid_ones_are_not(
     secure: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("flotilla._credentials._RELOAD_SECONDS", 0.0)
-    secure.add_user("auditor", "read:")
+    secure.add_user("auditor", "read:*")
     run_kv("cert", "user", secure.authority, "auditor")
     shutil.copytree(secure.authority / "users/auditor", tmp_path, dirs_exist_ok=True)
     with Client(secure.address, tls_dir=tmp_path, timeout=PATIENCE) as kv:
@@ -169,6 +170,55 @@ def test_changed_files_are_used_and_invalid_ones_are_not(
             write(kv, "reloaded", "as root")
             assert watch.poll(PATIENCE)
         assert in_child(lambda: read(kv, "reloaded")) == b"as root"
+
+
+def test_a_server_that_is_revoked_later_loses_its_connections(
+    secure: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flotilla._credentials._RELOAD_SECONDS", 0.0)
+    shutil.copytree(secure.root, tmp_path, dirs_exist_ok=True)
+    revoked = tmp_path / "revoked.pem"
+    nodes = "".join(file.read_text() for file in secure.authority.glob("nodes/*/cert.pem"))
+    for text in ("garbage", nodes[:-100], nodes + nodes[:100]):
+        revoked.write_text(text)
+        with pytest.raises(InvalidError, match=r"revoked\.pem"):
+            Client(secure.address, tls_dir=tmp_path)
+    revoked.write_text("\n")
+
+    def is_refused() -> bool:
+        with pytest.raises(UnavailableError) as raised:
+            kv.get("revoked", timeout=1)
+        return "is revoked" in str(raised.value)
+
+    with (
+        Client(secure.address, tls_dir=secure.root, timeout=PATIENCE) as other,
+        Client(secure.address, tls_dir=tmp_path, timeout=PATIENCE) as kv,
+        kv.watch("revoked") as watch,
+    ):
+        revoked.write_text(nodes)
+        until(is_refused)
+        write(other, "revoked")
+        assert not watch.poll(1)
+        shutil.copy(secure.root / "cert.pem", revoked)
+        assert watch.poll(PATIENCE)
+        assert in_child(lambda: read(kv, "revoked")) == b""
+
+
+def test_a_server_cannot_pass_the_check_with_one_certificate_and_serve_with_another(
+    secure: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.copytree(secure.root, tmp_path, dirs_exist_ok=True)
+    shutil.copy(next(secure.authority.glob("nodes/*/cert.pem")), tmp_path / "revoked.pem")
+    shown = ssl.PEM_cert_to_DER_cert((secure.root / "cert.pem").read_text())
+    monkeypatch.setattr(ssl.SSLSocket, "getpeercert", lambda *_, **__: shown)
+
+    def fails_the_handshake() -> bool:
+        with pytest.raises(UnavailableError) as raised:
+            kv.get("revoked", timeout=1)
+        return "CERTIFICATE_VERIFY_FAILED" in str(raised.value)
+
+    with Client(secure.address, tls_dir=tmp_path) as kv:
+        until(fails_the_handshake)
 
 
 def test_a_failed_handshake_says_which_side_is_wrong(

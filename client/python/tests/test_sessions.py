@@ -104,7 +104,9 @@ def test_a_holder_that_is_cut_off_is_told_and_fenced(kv: Client, network: Networ
     first = kv.lock("fenced", ttl=3)
     assert first.acquire()
     network.loses_request = lambda request: request.HasField("renew")
-    with kv.lock("fenced", ttl=3600) as second:
+    second = kv.lock("fenced", ttl=3600)
+    assert second.acquire(timeout=PATIENCE)
+    with second:
         assert first.lost.wait(PATIENCE)
         assert not kv.txn([first.fence], [op.put("fenced/by", "first")])
         with pytest.raises(LockLostError):

@@ -1,17 +1,20 @@
 """The blocking client in thread pools, with green threads, and in threads that wait."""
 
+import asyncio
 import contextvars
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.pool import ThreadPool
 from types import SimpleNamespace
 
 import pytest
 from cluster import PATIENCE, Cluster, until
 from network import Network
 
-from flotilla import Client, InvalidError, UnavailableError
+from flotilla import Client, InvalidError, Lock, UnavailableError, aio
 
 
 def test_a_lock_moves_between_the_threads_of_pools(kv: Client) -> None:
@@ -37,13 +40,91 @@ def test_no_job_releases_the_lock_of_a_running_job(kv: Client) -> None:
 
 
 def test_another_task_of_the_same_thread_is_not_the_holder(kv: Client) -> None:
-    lock = kv.lock("pool/tasks", ttl=PATIENCE)
-    with ThreadPoolExecutor(1) as pool:
-        assert pool.submit(lock.acquire).result()
+    def refused(call: Callable[..., object], *arguments: object) -> None:
         with pytest.raises(RuntimeError, match="another task"):
-            pool.submit(contextvars.copy_context().run, lock.acquire).result()  # as `to_thread`
-        with pytest.warns(RuntimeWarning, match="another task"):
+            call(*arguments)
+
+    async def in_tasks(lock: Lock) -> None:
+        async def intrude() -> None:
+            refused(lock.acquire)
+            with pytest.raises(RuntimeError, match="does not hold"):
+                lock.release()
+
+        with lock, lock:
+            await asyncio.create_task(intrude())
+            refused(contextvars.copy_context().run, lock.acquire)  # as a greenlet or a task of Trio
+
+    for lock in [kv.lock("tasks", ttl=PATIENCE), kv.election("tasks").candidate(ttl=PATIENCE)]:
+        asyncio.run(in_tasks(lock))
+        with ThreadPoolExecutor(1) as pool:
             assert pool.submit(lock.acquire).result()
+            refused(pool.submit(lock.acquire).result)  # as `run_in_executor`
+            refused(pool.submit(contextvars.copy_context().run, lock.acquire).result)  # `to_thread`
+            pool.submit(lock.release).result()
+        with ThreadPool(1) as threads:
+            assert threads.apply(lock.acquire)
+            refused(threads.apply, lock.acquire)
+            threads.apply(lock.release)
+        assert lock.holder() is None
+
+
+def test_no_caller_waits_for_itself_without_a_limit(
+    kv: Client, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def in_asyncio() -> None:
+        async with (
+            aio.Client(cluster.placement, timeout=PATIENCE) as client,
+            client.lock("itself", ttl=PATIENCE) as held,
+        ):
+            for again in (held, client.lock("itself"), client.election("itself").candidate()):
+                with pytest.raises(RuntimeError, match="wait for itself"):
+                    await again.acquire()
+            other = asyncio.create_task(held.acquire())
+            assert not (await asyncio.wait([other], timeout=0.2))[0]
+            await held.release()
+            assert await other
+
+    monkeypatch.setattr("flotilla._lock._HANDOVER_SECONDS", 0.01)
+    with kv.lock("itself", ttl=PATIENCE, reentrant=False) as plain:
+        for again in (plain, kv.lock("itself")):
+            with pytest.raises(RuntimeError, match="wait for itself"):
+                again.acquire()
+            assert not again.acquire(timeout=0.05)
+    lock = kv.lock("itself", ttl=PATIENCE)
+    with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+        first.submit(lock.acquire).result()
+        with pytest.raises(RuntimeError, match="wait for itself"):
+            second.submit(lock.acquire).result()
+        second.submit(lock.release).result()
+    asyncio.run(in_asyncio())
+
+    monkeypatch.setattr("flotilla._lock._HANDOVER_SECONDS", PATIENCE)
+    assert plain.acquire()
+    threading.Timer(0.1, plain.release).start()
+    assert plain.acquire()
+
+
+SIGNALS = """
+import signal, sys, time
+import flotilla
+
+def interrupt(handler):
+    signal.signal(signal.SIGALRM, lambda *_: handler())
+    signal.setitimer(signal.ITIMER_REAL, 0.2)
+
+with flotilla.Client(sys.argv[1], timeout=60) as kv:
+    watch = kv.watch("signals")
+    interrupt(lambda: time.sleep(0.5))
+    assert watch.poll(0.5) == []
+    interrupt(kv.close)
+    assert list(watch) == []
+"""
+
+
+def test_a_wait_ends_if_its_time_passes_in_a_signal_handler_or_that_closes_the_client(
+    cluster: Cluster,
+) -> None:
+    subprocess.run([sys.executable, "-c", SIGNALS, cluster.placement], timeout=PATIENCE, check=True)
 
 
 def test_a_lock_that_is_not_reentrant_has_no_thread(kv: Client) -> None:

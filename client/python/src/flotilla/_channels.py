@@ -12,7 +12,7 @@ import grpc
 from . import _fork
 from ._credentials import Credentials
 from ._health import AbandonedError, Connection
-from ._status import is_unresolved
+from ._status import NOT_CONNECTED, is_unresolved
 from .errors import InvalidError
 
 _RESOLVE_SECONDS = 0.5  # between two look-ups of a name whose server cannot be reached
@@ -67,19 +67,30 @@ class Channels:
             raise InvalidError("the client is closed")
 
     @contextmanager
-    def connect(self, address: str, server: str) -> Iterator[Connection]:
+    def connect(
+        self, address: str, server: str, patience: float = math.inf
+    ) -> Iterator[Connection]:
+        """`patience` limits the wait for the first check of a certificate against revoked.pem."""
         with _fork.rpc():
             self._credentials.refresh()
+            if (tls := self._credentials.tls) and tls.pins:
+                tls.pins.trusted(server, patience)
+                tls = self._credentials.tls  # the files may have changed during that wait
+            pins = tls.pins if tls else None
+            pinned = pins.trusted(server, 0) if pins else None
+            if self._tls is not tls:
+                self._change_tls()
             with self._lock:
                 self.check_open()
-                if self._tls != self._credentials.tls:
-                    self._retired.update(each.channel for each in self._connections.values())
-                    self._tls, self._connections = self._credentials.tls, {}
                 connection = self._connections.get((address, server))
+                if connection and (connection.tls is not tls or connection.pinned != pinned):
+                    self._retired.add(connection.channel)
+                    connection = None
                 if connection is None or connection.is_abandoned:
-                    channel = self._credentials.channel(server, _CHANNEL_OPTIONS)
+                    channel = self._credentials.channel(server, _CHANNEL_OPTIONS, tls, pinned)
                     _fork.register_channel(channel)
                     connection = Connection(address, server, channel)
+                    connection.tls, connection.pinned = tls, pinned
                     self._connections[connection.way] = connection
             try:
                 yield connection
@@ -93,6 +104,8 @@ class Channels:
                 is_old = time.monotonic() > connection.opened + _RESOLVE_SECONDS
                 if is_old and is_unresolved(failure):
                     self._retire(connection)
+                if pins and (failure.details() or "").startswith(NOT_CONNECTED):
+                    pins.failed(server)
                 raise
 
     def has_answered(self, server: str) -> bool:
@@ -107,6 +120,21 @@ class Channels:
             self._retired.update(each.channel for each in detours)
         for connection in detours:
             self._discard(connection)
+
+    def _change_tls(self) -> None:
+        """Calls end on their old channels. After a new revocation, no channel may stay open."""
+        with self._lock:
+            old, new = self._tls, self._credentials.tls
+            if old is new:
+                return
+            connections, retired = list(self._connections.values()), list(self._retired)
+            self._retired.update(each.channel for each in connections)
+            self._tls, self._connections = new, {}
+        if old and new and new.revoked - old.revoked:
+            for connection in connections:
+                self._discard(connection)
+            for channel in retired:
+                channel.close()
 
     def _retire(self, connection: Connection) -> None:
         with self._lock:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from . import op, when
 from ._connectivity import ConnectionState, Listener
 from ._credentials import Credentials, FilePath
 from ._delete import delete_range
+from ._guard import Choices, range_delete
 from ._key_groups import KeyGroup, KeyGroups
 from ._lock import Lock
 from ._observer import Observation, Observer, blocking, observed
@@ -31,6 +33,9 @@ from .proto import kv_pb2 as pb
 from .proto import scheduling_pb2
 from .records import Data, Range, Record, check_number, to_bytes, to_key, to_record, to_ttl_ms
 
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
 ABSENT = 0
 """As `if_revision`: the key must have no record."""
 
@@ -49,7 +54,8 @@ class Client:
         cluster_id: Servers of other clusters are never used. By default that of the addresses.
         timeout: Seconds for a call with all its retries, unless it has a `timeout` of its own.
         tls_dir: Use TLS with ca.pem, cert.pem and key.pem of this directory. The certificate names
-            the user. By default $FLOTILLA_TLS_DIR.
+            the user. Servers with a key of its revoked.pem are refused. By default
+            $FLOTILLA_TLS_DIR.
         tls_ca: Use TLS with the CAs in this file, without a client certificate. By default
             $FLOTILLA_TLS_CA.
         token: A user's token. It needs TLS. By default $FLOTILLA_TOKEN.
@@ -177,23 +183,23 @@ class Client:
 
     @blocking
     async def delete_range(
-        self,
-        keys: Range,
-        *,
-        keep_locks: bool = False,
-        keep_sequences: bool = False,
-        timeout: float | None = None,
+        self, keys: Range, *, timeout: float | None = None, **choices: Unpack[Choices]
     ) -> int:
         """Deletes a range and counts its records. Each page is atomic and has the timeout.
 
-        Locks and sequences are records too. They are deleted unless you ask to keep them.
+        If the range has records of the services, held locks or sequences, it raises ProtectedError
+        before it deletes anything. `keep_services`, `keep_locks` and `keep_sequences` leave those
+        records. `include_services`, `include_locks` and `include_sequences` delete them too.
+
+        An empty prefix raises InvalidError: use `delete_all`.
         """
-        return await delete_range(
-            lambda ops: self._run(ops, timeout),
-            _range(keys),
-            keep_locks=keep_locks,
-            keep_sequences=keep_sequences,
-        )
+        delete = range_delete(_range(keys), choices)
+        return await delete_range(lambda ops: self._run(ops, timeout), delete)
+
+    @blocking
+    async def delete_all(self, *, timeout: float | None = None, **choices: Unpack[Choices]) -> int:
+        """Like `delete_range`, for all keys of the cluster."""
+        return await delete_range(lambda ops: self._run(ops, timeout), range_delete(None, choices))
 
     def scan(
         self,
@@ -239,7 +245,10 @@ class Client:
     async def next_sequence(
         self, name: Data, step: int = 1, *, timeout: float | None = None
     ) -> range:
-        """The next `step` numbers of a sequence, which nobody else gets. It begins at 0."""
+        """The next `step` numbers of a sequence, which nobody else gets.
+
+        A sequence begins at 0, or higher in a restored cluster.
+        """
         check_number("step", step, 1, 2**63 - 1)
         end = await self._add(_sequence_key(name), step, timeout)
         return range(end - step, end)
@@ -256,7 +265,7 @@ class Client:
     @blocking
     async def reset_sequence(self, name: Data, *, timeout: float | None = None) -> None:
         """Lets a sequence begin at 0 again."""
-        await self._run([op.delete(_sequence_key(name))], timeout)
+        await self._run([op.put(_sequence_key(name), "0")], timeout)
 
     def session(self, ttl: float = 10.0) -> Session:
         """Opens a session, whose records outlive this process by about `ttl` seconds."""

@@ -5,11 +5,13 @@ import os
 import re
 import ssl
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import grpc
 
+from ._pins import Pins, public_keys
+from ._status import NOT_CONNECTED
 from .errors import InvalidError
 
 FilePath = str | os.PathLike[str]
@@ -17,6 +19,7 @@ FilePath = str | os.PathLike[str]
 _NODE_NAME = "node.flotilla"
 _RELOAD_SECONDS = 10.0
 _FILE_BYTES_MAX = 1 << 20
+_NOWHERE = "127.0.0.1:0"  # nothing can listen there
 
 # Parts of gRPC's error texts, and what they mean. The first match counts.
 _HANDSHAKE_ERRORS = [
@@ -34,11 +37,13 @@ _HANDSHAKE_ERRORS = [
 
 @dataclass(frozen=True)
 class TlsFiles:
-    """The contents of ca.pem and, for a client with a certificate, of key.pem and cert.pem."""
+    """The contents of ca.pem and, for a client with a certificate, of its other files."""
 
     ca: bytes
     key: bytes | None = field(default=None, repr=False)
     certificate: bytes | None = None
+    revoked: frozenset[bytes] = frozenset()  # public keys
+    pins: Pins | None = field(default=None, compare=False)  # only if a key is revoked
 
 
 class Credentials:
@@ -71,21 +76,39 @@ class Credentials:
             return
         self._reload_at = time.monotonic() + _RELOAD_SECONDS
         try:
-            self.tls, self.metadata = self._read_tls(), self._read_token()
+            tls, self.metadata = self._read_tls(), self._read_token()
+            if tls != self.tls:
+                self.tls = tls
         except InvalidError as error:
             logging.getLogger("flotilla").warning("keeping the old credentials: %s", error)
 
-    def channel(self, address: str, options: list[tuple[str, int]]) -> grpc.Channel:
-        if (tls := self.tls) is None:
+    def channel(
+        self,
+        address: str,
+        options: list[tuple[str, int]],
+        tls: TlsFiles | None,
+        pinned: frozenset[bytes] | None,
+    ) -> grpc.Channel:
+        """With `pinned` it trusts those certificates in place of the CAs."""
+        if tls is None:
             return grpc.insecure_channel(address, options)
-        credentials = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.certificate)
+        roots = tls.ca
+        if pinned:
+            roots = "".join(map(ssl.DER_cert_to_PEM_cert, pinned)).encode()
+        elif tls.pins:
+            address = _NOWHERE  # an empty list of roots would mean those of the system
+        credentials = grpc.ssl_channel_credentials(roots, tls.key, tls.certificate)
         # Servers are verified by a fixed name, so that their addresses can change.
         name = ("grpc.ssl_target_name_override", self._node_name)
         return grpc.secure_channel(address, credentials, [*options, name])
 
-    def explain(self, details: str | None) -> str:
+    def explain(self, address: str, details: str) -> str:
         """The text of a failed call. If TLS is the cause, it first says which side is wrong."""
-        details = details or ""
+        if self.tls and self.tls.pins and details.startswith(NOT_CONNECTED):
+            if problem := self.tls.pins.problem(address):
+                return problem
+            if _NOWHERE in details:
+                return "the server's certificate was not checked in time"
         for part, meaning in _HANDSHAKE_ERRORS if self.tls else ():
             if part in details:
                 return f"TLS: {meaning.format(ca=self._ca, name=self._node_name)} ({details})"
@@ -108,6 +131,9 @@ class Credentials:
             context.load_cert_chain(certificate, key, password="")
         except OSError:
             raise InvalidError(f"{certificate} and {key}: not a certificate and its key") from None
+        if revoked := _read_revoked(self._directory / "revoked.pem"):
+            context.set_alpn_protocols(["h2"])
+            return replace(files, revoked=revoked, pins=Pins(context, self._node_name, revoked))
         return files
 
     def _read_token(self) -> tuple[tuple[str, str], ...]:
@@ -143,11 +169,21 @@ def _absolute(path: FilePath | None) -> Path | None:
     return None if path is None else Path(path).absolute()
 
 
-def _read(path: Path) -> bytes:
+def _read_revoked(path: Path) -> frozenset[bytes]:
+    pem = _read(path, is_optional=True)
+    try:
+        return public_keys(pem) if pem.strip() else frozenset()
+    except ValueError:
+        raise InvalidError(f"{path}: not a list of certificates in PEM format") from None
+
+
+def _read(path: Path, *, is_optional: bool = False) -> bytes:
     try:
         with path.open("rb") as file:
             content = file.read(_FILE_BYTES_MAX + 1)
     except OSError as error:
+        if is_optional and isinstance(error, FileNotFoundError):
+            return b""
         raise InvalidError(f"{path}: {error.strerror}") from None
     if len(content) > _FILE_BYTES_MAX:
         raise InvalidError(f"{path}: larger than 1 MiB")

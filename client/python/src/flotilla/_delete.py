@@ -1,49 +1,64 @@
-"""Deletes a range, and can keep the records of locks and sequences."""
+"""Deletes a range page by page, after a check of all pages for protected records."""
 
 from collections.abc import Callable
 
-from . import op
+from ._guard import KINDS
 from ._lock_queue import WAITER
 from ._tasks import Work
-from ._txn import TxnResult
-from .errors import CrossRegionError, NotAppliedError, UnknownOutcomeError
+from ._txn import OpResult, TxnResult
+from .errors import DeniedError, NotAppliedError, ProtectedError, UnknownOutcomeError
 from .proto import kv_pb2 as pb
-from .records import Range
+from .records import Range, Record, prefix
 
 _PAGE = 1000
-_KEYS_PAGE = 500  # so that a transaction with the longest keys is within its limit
+_CHECK_PAGE = 10_000
+_SERVICES = [prefix(start) for start in ("/flotilla-auth/", "/mq-", "/mq/", "/oxia/")]
 
 _Run = Callable[[list[pb.Op]], Work[TxnResult]]
 
 
-async def delete_range(run: _Run, keys: Range, *, keep_locks: bool, keep_sequences: bool) -> int:
+async def delete_range(run: _Run, delete: pb.Op) -> int:
     """Returns the number of deleted records. `run` runs one transaction."""
+    keys, guard = Range(delete.key, delete.end), delete.guard
 
-    def is_kept(key: bytes) -> bool:
-        is_lock = key.endswith(b"#lock") or b"#lock" + WAITER in key
-        return (keep_locks and is_lock) or (keep_sequences and key.endswith(b"#seq"))
+    async def page(kind: "pb.Op.Kind.ValueType", rest: Range, limit: int) -> OpResult:
+        part = pb.Op(kind=kind, key=rest.start, end=rest.end, limit=limit, guard=guard)
+        part.keys_only = kind == pb.Op.GET
+        return (await run([part])).results[0]
 
-    deleted = 0
-    rest: Range | None = keys
+    guard.walk = not any(keys & service == keys for service in _SERVICES)
+    refused = [kind for kind in KINDS if getattr(guard, kind) == pb.Guard.REFUSE]
+    rest = keys if guard.walk and refused else None
+    try:
+        while rest:
+            checked = await page(pb.Op.GET, rest, _CHECK_PAGE)
+            for record in checked.records:
+                _check(record, refused)
+            rest = rest.after(checked.next)
+    except DeniedError:
+        guard.walk = False  # a store of version 0.5 lets only readers check
+
+    deleted, rest = 0, keys
     while rest:
-        page = pb.Op(kind=pb.Op.DELETE, key=rest.start, end=rest.end, limit=_PAGE)
         try:
-            if keep_locks or keep_sequences:
-                # Only keys that were read: a range could include a lock that was acquired since.
-                page.kind, page.keys_only, page.limit = pb.Op.GET, True, _KEYS_PAGE
-                (result,) = (await run([page])).results
-                deletes = [op.delete(each.key) for each in result.records if not is_kept(each.key)]
-                try:
-                    if deletes:
-                        deleted += sum(done.deleted for done in (await run(deletes)).results)
-                except CrossRegionError:
-                    continue  # The region has split since the read.
-            else:
-                (result,) = (await run([page])).results
-                deleted += result.deleted
+            result = await page(delete.kind, rest, _PAGE)
         except NotAppliedError as error:
             if deleted:
-                raise UnknownOutcomeError(f"deleted only up to {rest.start!r}") from error
+                raise UnknownOutcomeError(f"deleted only up to {rest.start!r}: {error}") from error
             raise
+        deleted += result.deleted
         rest = rest.after(result.next)
     return deleted
+
+
+def _check(record: Record, refused: list[str]) -> None:
+    """A store of version 0.5 answers a check with the keys, and leaves the decision to us."""
+    key = record.key
+    if any(key in service for service in _SERVICES):
+        kind = "services"
+    elif record.session and (key.endswith(b"#lock") or b"#lock" + WAITER in key):
+        kind = "locks"
+    else:
+        kind = "sequences" if key.endswith(b"#seq") else ""
+    if kind in refused:
+        raise ProtectedError(f"{key!r} is protected: give keep_{kind} or include_{kind}", key)

@@ -62,6 +62,9 @@ class Connection:
         # gRPC does not check that a channel is still open when it makes a stub.
         self.kv, self.watch = KvStub(channel), WatchStub(channel)
         self.opened = time.monotonic()
+        # The TLS files and the pinned certificates with which the channel was opened.
+        self.tls: object = None
+        self.pinned: frozenset[bytes] | None = None
         self.is_abandoned = False
         self.heard = -math.inf  # the last answer to a request or a probe
         self.requests = 0

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
+from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, suppress
 
 from . import _fork, _green, _tasks, op, when
@@ -34,13 +36,18 @@ from .records import Data, Range, Record, to_bytes, to_key, to_ttl_ms
 
 # The holder is told when only this share of the lease is left: before anybody else has the lock.
 _MARGIN = 0.15
-_NOT_HELD = "cannot release a lock that this thread does not hold"
+# A caller that may be the holder waits only so long, for another one to release in its place.
+_HANDOVER_SECONDS = 3.0
+_NOT_HELD = "cannot release a lock that this thread or task does not hold"
 
 
 class Lock:
-    """Used like `threading.RLock`: it belongs to a thread, which may acquire it again.
+    """Used like `threading.RLock`: the caller that holds it may acquire it again.
 
-    A `with` block may end in another thread, and a pool job may release for one that has ended.
+    Another task or pool job of the holder's thread is not that caller, and gets RuntimeError. So
+    does, after 3 s, an `acquire` without a timeout that may be waiting for its own caller.
+
+    A `with` block may end in another thread. A task or pool job may release for one that has ended.
     With `reentrant=False` it is used like `threading.Lock`, and any thread may release it.
 
     Waiters get the lock in the order of their arrival.
@@ -107,9 +114,15 @@ class Lock:
     def acquire(self, *, timeout: float | None = None) -> bool:
         """Takes the lock. False if it is not this caller's turn in `timeout` seconds, or 0."""
         _fork.detect()
-        if not ((owner := self._owner) and owner.is_this_thread()):
-            return block(self._acquire(Wait(None if timeout is None else max(0, timeout))))
-        owner.check_reentry(self._key)
+        if not (self._reentrant and (owner := self._owner) and owner.is_this_thread()):
+            wait = Wait(None if timeout is None else max(0, timeout))
+            block(self._refuse_nesting(wait, self._may_wait_for_itself))
+            return block(self._acquire(wait, Owner()))
+        if not owner.is_caller():
+            raise RuntimeError(
+                f"{self._key!r} is held by another task or pool job of this thread: "
+                "use flotilla.aio, or in a pool give each task its own Lock"
+            )
         with self._telling:
             if self._owner is not owner or self.lost.is_set():
                 raise LockLostError(f"{self._key!r} is lost: release it before acquiring it again")
@@ -120,11 +133,30 @@ class Lock:
     def release(self) -> None:
         """Undoes one `acquire`. Raises LockLostError if the lock was not held to the end."""
         _fork.detect()
-        if (owner := self._owner) and not owner.allows_release():
-            raise RuntimeError(f"{_NOT_HELD}: to pass it between threads, use reentrant=False")
+        if self._reentrant and (owner := self._owner) and not owner.allows_release():
+            raise RuntimeError(f"{_NOT_HELD}: to pass it on, use reentrant=False")
         block(self._release())
 
-    async def _acquire(self, wait: Wait) -> bool:
+    def _may_wait_for_itself(self, owner: Owner) -> bool:
+        is_own = self._reentrant and owner is self._owner
+        return owner.stops_with_this_thread() or (is_own and owner.may_be_this_task())
+
+    async def _refuse_nesting(self, wait: Wait, is_caller: Callable[[Owner], bool]) -> None:
+        """Raises in place of an endless wait for the caller's hold, of this or another object."""
+        if wait.left() < math.inf:
+            return
+        for holder in (self, self._executor.holders.get(self._key, self)):
+            if (owner := holder._owner) and is_caller(owner):
+                # A lost hold blocks only its own object.
+                ends = (owner.released,) if holder is self else (owner.released, holder.lost)
+                await _tasks.wait(_HANDOVER_SECONDS, *ends)
+                if not any(end.is_set() for end in ends):
+                    raise RuntimeError(
+                        f"{self._key!r} is held by this task or thread, which would wait for "
+                        "itself: release it first, or give a timeout if another one will release it"
+                    )
+
+    async def _acquire(self, wait: Wait, owner: Owner | None = None) -> bool:
         _green.prepare_for_streams()
         if not await self._local.acquire(wait.left()):
             return False
@@ -133,7 +165,8 @@ class Lock:
             session = await self._wait(wait)
             if session is None:
                 return False
-            self._owner = Owner() if self._reentrant else None
+            self._owner = owner
+            self._executor.holders[self._key] = self
             self._holds.append(session)
             undo.pop_all()
         return True
@@ -151,8 +184,10 @@ class Lock:
             session = self._holds.pop()
             if self._holds:
                 return
-            self._owner = None
+            owner, self._owner = self._owner, None
         try:
+            if owner:
+                owner.released.set()
             self.lost.set()
             mine = [self.fence, when.session(self._key, "==", session.id)]
             txn = pb.Txn(conditions=mine, then=[op.delete(self._key)])

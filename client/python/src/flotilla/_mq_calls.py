@@ -5,7 +5,6 @@ It stands outside of `flotilla.mq`, which imports the generated functions that i
 
 from __future__ import annotations
 
-import logging
 import math
 import random
 import secrets
@@ -19,7 +18,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import count
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import Any, Generic, TypeVar
 
 import grpc
@@ -29,10 +28,10 @@ from . import _fork, _green, errors
 from ._deadline import Deadline
 from ._observer import Observer, count_attempt
 from ._router import Router
-from ._signal import Latch
+from ._signal import Latch, Mailbox
 from ._status import describe, is_other_cluster, not_accepted, trailers
 from ._tasks import block, wait
-from ._txn import Executor
+from ._txn import Executor, new_session_id
 from .proto import mq_pb2 as pb
 
 _R = TypeVar("_R", bound=Message)
@@ -65,6 +64,10 @@ class _TransientRefusalError(Exception):
     """A third party was silent during one attempt. The call is repeated while there is time."""
 
 
+class _PartlyAppliedError(Exception):
+    """The server has finished the call, and applied only a part. The call is not repeated."""
+
+
 class Effect(Enum):
     """What follows when the answer to a call is lost."""
 
@@ -80,7 +83,7 @@ class Method(Generic[_R]):
     request: type[Message]
     response: type[_R]
 
-    def encode(self, fields: Mapping[str, object]) -> bytes:
+    def encode(self, fields: Mapping[str, object], committer: _Committer) -> bytes:
         """The bytes that all attempts of a call send."""
         described = self.request.DESCRIPTOR.fields_by_name
         for name, value in fields.items():
@@ -88,9 +91,11 @@ class Method(Generic[_R]):
             if isinstance(value, str) and described[name].default_value == []:
                 raise TypeError(f"{name}: a str, must be a list")
         try:
-            encoded = self.request(**fields).SerializeToString()
+            request = self.request(**fields)
         except ValueError as error:
             raise errors.InvalidError(f"{self.request.__name__}: {error}") from None
+        committer.number(request)
+        encoded = request.SerializeToString()
         if self.effect is Effect.IDEMPOTENT:
             # In front, because the last value of a field counts: a caller's own id wins.
             encoded = _CALL_ID_TAG + secrets.token_bytes(8) + encoded
@@ -145,7 +150,7 @@ class Stream(Generic[_R]):
         _fork.track(call, interrupt if RESUMABLE.get() else None)
         self._inbox: _Inbox[_R] = _Inbox()
         self._room = threading.Semaphore(_UNREAD_MAX)
-        self._headers: SimpleQueue[object] = SimpleQueue()
+        self._headers: Mailbox[object] = Mailbox()
         # Neither this nor the thread refers to the stream, which could else never be collected.
         self._cancel = weakref.finalize(self, _cancel, call, self._room)
         arguments = (method, call, self._headers, self._room, self._inbox)
@@ -221,7 +226,7 @@ def _cancel(call: Any, room: threading.Semaphore) -> None:
 def _receive(
     method: Method[_R],
     call: Any,
-    headers: SimpleQueue[object],
+    headers: Mailbox[object],
     room: threading.Semaphore,
     inbox: _Inbox[_R],
 ) -> None:
@@ -238,14 +243,30 @@ def _receive(
         inbox.put(method.lost(f"the thread of the stream has failed: {error!r}"))
 
 
-def _warn_of_failed_masters(path: str, response: Message) -> None:
-    """A change succeeds even if a master has failed, and a caller can overlook `brokers`."""
+def _raise_for_failed_masters(response: Message) -> None:
+    """A server of version 0.5 reports success even if a master has not confirmed a change."""
     if not isinstance(response, (pb.ConfigChanges, pb.OffsetMoves)):
         return
-    for outcome in response.brokers:
-        if outcome.error:
-            text = "%s: the master of %r has not confirmed the change: %r"
-            logging.getLogger("flotilla.mq").warning(text, path, outcome.broker, outcome.error)
+    if failed := [f"{each.broker}: {each.error}" for each in response.brokers if each.error]:
+        raise errors.UnknownOutcomeError(
+            f"{len(failed)} of {len(response.brokers)} brokers failed; "
+            f"repeat the call to complete it. {'; '.join(failed)}"
+        )
+
+
+class _Committer:
+    """Numbers the commits of one client, so that a late one moves no offset back."""
+
+    def __init__(self) -> None:
+        self._id = new_session_id()
+        self._sequence = count(1)
+
+    def number(self, request: Message) -> None:
+        if isinstance(request, pb.CommitGroupsRequest):
+            for commit in request.commits:
+                self.number(commit)
+        elif isinstance(request, pb.CommitOffsetsRequest) and not request.committer:
+            request.committer, request.sequence = self._id, next(self._sequence)
 
 
 class Calls:
@@ -257,47 +278,52 @@ class Calls:
         self._servers: deque[str] = deque()  # the first is in use; one that fails goes to the back
         self._fixed = False
         self._reached = ""  # the server that has answered a probe, and has not failed since
-        self._lock = threading.Lock()
+        self._after_fork()
         _fork.register(self)
 
     def _after_fork(self) -> None:
-        self._lock = threading.Lock()
+        self._lock, self._committer = threading.Lock(), _Committer()
 
     def _use_only(self, servers: Sequence[str]) -> None:
         self._servers, self._fixed = deque(servers), True
 
     def _unary(self, method: Method[_R], fields: Mapping[str, object], timeout: float | None) -> _R:
-        request = method.encode(fields)
+        _fork.detect()
+        request = method.encode(fields, self._committer)
 
         def attempt(server: str, patience: float) -> _R:
             send: grpc.UnaryUnaryMultiCallable[bytes, _R]
+            deadline = Deadline(patience)
             try:
-                with self._router.rpc(server) as (channel, metadata):
+                with self._router.rpc(server, patience / 2) as (channel, metadata):
                     send = channel.unary_unary(method.path, None, method.response.FromString)
-                    return send(request, timeout=patience, metadata=metadata)
+                    return send(request, timeout=deadline.left(), metadata=metadata)
             except grpc.RpcError as failure:
                 if "flotilla-kind" in trailers(failure) and not is_other_cluster(failure):
                     self._router.connectivity.heard()
                 if "flotilla-transient" in trailers(failure):
                     raise _TransientRefusalError(str(method.error(failure))) from None
+                if "flotilla-final" in trailers(failure):
+                    raise _PartlyAppliedError(describe(failure)) from None
                 raise method.error(failure) from None
 
         response = self._retry(method.effect, attempt, timeout)
-        _warn_of_failed_masters(method.path, response)
+        _raise_for_failed_masters(response)
         return response
 
     def _stream(
         self, method: Method[_R], fields: Mapping[str, object], timeout: float | None
     ) -> Stream[_R]:
         _green.prepare_for_streams()
-        request = method.encode(fields)
+        request = method.encode(fields, self._committer)
 
         def attempt(server: str, patience: float) -> Stream[_R]:
             send: grpc.UnaryStreamMultiCallable[bytes, _R]
-            with self._router.rpc(server) as (channel, metadata):
+            deadline = Deadline(patience)
+            with self._router.rpc(server, patience / 2) as (channel, metadata):
                 send = channel.unary_stream(method.path, None, method.response.FromString)
                 stream = Stream(method, send(request, metadata=metadata))
-            stream._open(method, patience)
+            stream._open(method, deadline.left())
             self._executor.adopt(stream)
             return stream
 
@@ -337,6 +363,8 @@ class Calls:
                 if in_doubt:
                     raise errors.UnknownOutcomeError(f"no answer, and then: {error}") from None
                 raise errors.RefusedError(str(error)) from None
+            except _PartlyAppliedError as error:
+                raise errors.UnknownOutcomeError(str(error)) from None
             except errors.UnknownOutcomeError as error:
                 in_doubt, why = True, str(error)
             except errors.NotAppliedError as error:
@@ -360,7 +388,7 @@ class Calls:
             # An attempt without time for its answer would only make the outcome unknown.
             if not repeatable or deadline.left() <= _PAUSE_SECONDS:
                 kind = errors.UnknownOutcomeError if in_doubt else errors.UnavailableError
-                raise kind(f"{server}: {self._router.credentials.explain(why)}")
+                raise kind(f"{server}: {self._router.credentials.explain(server, why)}")
 
     def _has_way(self, server: str, deadline: Deadline) -> bool:
         """Probes a store before its first call. The probe risks no write, and finds a relay."""

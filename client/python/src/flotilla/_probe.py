@@ -3,8 +3,9 @@
 import threading
 import time
 from collections.abc import Callable, Sequence
-from queue import Empty, SimpleQueue
+from queue import Empty
 
+from ._signal import Mailbox
 from ._tasks import may_block
 from .proto.kv_pb2 import RoutesRequest
 
@@ -40,7 +41,7 @@ def find_way(
     head start after a relay: a store that was only paused answers on all ways at the same moment.
     Distant relays get `allowance` seconds more.
     """
-    results: SimpleQueue[tuple[str, bool]] = SimpleQueue()
+    results: Mailbox[tuple[str, bool]] = Mailbox()
     waiting = [relay for relay in relays if relay != current]
     running: set[str] = set()
 

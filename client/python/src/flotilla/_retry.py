@@ -155,7 +155,7 @@ def _attempt(
     if address is None:
         return failed(pb.Error.CLOSED, f"the address of store {store} is not known")
     try:
-        with router.way_to(address) as connection:
+        with router.way_to(address, deadline.attempt()) as connection:
             leads = None if key is None else (store, key)
             response = _send(router, connection, request, deadline, repeat, leads)
     except grpc.RpcError as failure:
@@ -166,7 +166,7 @@ def _attempt(
         if connection.is_abandoned:
             deadline.abandoned_ways |= {connection.way}
             return failed(kind, f"{address} does not answer")
-        return failed(kind, f"{address}: {router.credentials.explain(describe(failure))}")
+        return failed(kind, f"{address}: {router.credentials.explain(address, describe(failure))}")
     router.connectivity.heard()
     skipped = len(response.results) != len(request.txns) or response.reverse != request.scan.reverse
     if skipped and not response.HasField("error"):
@@ -233,6 +233,8 @@ def raise_if_final(error: pb.Error) -> None:
             raise errors.SessionExpiredError(error.message)
         case pb.Error.REFUSED, pb.Error.DENIED:
             raise errors.DeniedError(error.message)
+        case pb.Error.REFUSED, pb.Error.PROTECTED:
+            raise errors.ProtectedError(error.message, *error.keys[:1])
         case pb.Error.REFUSED, _:
             raise errors.RefusedError(error.message)
         case pb.Error.UNKNOWN, pb.Error.SESSION_EXPIRED | pb.Error.SEQUENCE_FORGOTTEN:

@@ -2,6 +2,7 @@
 
 import copy
 import logging
+import math
 import random
 import re
 import threading
@@ -140,17 +141,19 @@ class Router:
         return self._outboxes.setdefault(key, outbox)
 
     @contextmanager
-    def rpc(self, address: str) -> Iterator[tuple[grpc.Channel, tuple[tuple[str, str], ...]]]:
+    def rpc(
+        self, address: str, patience: float = math.inf
+    ) -> Iterator[tuple[grpc.Channel, tuple[tuple[str, str], ...]]]:
         """The channel and metadata for one call or for opening one stream. Nothing monitors it."""
         server = self.health.way_to(address)
-        with self._channels.connect("", server) as connection:
+        with self._channels.connect("", server, patience) as connection:
             forward = () if server == address else ((_FORWARD, address),)
             yield connection.channel, self.metadata() + forward
 
     @contextmanager
-    def way_to(self, address: str) -> Iterator[Connection]:
+    def way_to(self, address: str, patience: float = math.inf) -> Iterator[Connection]:
         """The current way to a store, for one call or for opening one stream."""
-        with self._channels.connect(address, self.health.way_to(address)) as connection:
+        with self._channels.connect(address, self.health.way_to(address), patience) as connection:
             yield connection
 
     def metadata(self, connection: Connection | None = None) -> tuple[tuple[str, str], ...]:
@@ -484,7 +487,7 @@ class Router:
             self.health.failed(connection)
             told = trailers(failure)
             if not told.get("flotilla-stores"):
-                why = f"{address}: {self.credentials.explain(describe(failure))}"
+                why = f"{address}: {self.credentials.explain(address, describe(failure))}"
                 if is_other_cluster(failure):
                     self.connectivity.heard_other_cluster(why)
                 return why

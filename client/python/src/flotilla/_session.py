@@ -15,10 +15,11 @@ from ._retry import call
 from ._signal import Signal
 from ._tasks import Work, block, result, wait
 from ._txn import Claim, Executor, TxnResult, first_key, join, new_session_id, routing_key
-from .errors import FlotillaError, ForkError, SessionExpiredError
+from .errors import FlotillaError, ForkError, InvalidError, RefusedError, SessionExpiredError
 from .proto import kv_pb2 as pb
 from .records import Data, Range, to_ttl_ms
 
+_LINK_SECONDS_MAX = 1.0  # a write waits so long for the region of another part
 _INTERVAL_MAX = 30.0  # so that the owner of a long-lived session learns of its end, too
 
 # Does something in the first region of a range, and returns what is left of the range.
@@ -126,7 +127,31 @@ class Session:
             self._claims.append(claim)
             if self.ended.is_set():  # it was closed meanwhile, and nobody would end it here
                 raise SessionExpiredError(f"session {self.id} has ended: open a new one")
+            if position := self._claims.index(claim):
+                await self._link(self._claims[position - 1], claim, deadline)
         return claim
+
+    async def _link(self, last: Claim, new: Claim, deadline: Deadline) -> None:
+        """Tells each part of the other, so that a renewal by id notices the loss of either."""
+        spawn = self._executor.router.scheduler.spawn
+        patience = Deadline(min(_LINK_SECONDS_MAX, deadline.left() / 4))
+        for done in [spawn(self._name(last, new)), spawn(self._name(new, last))]:
+            await wait(patience.left(), done)
+
+    async def _name(self, at: Claim, other: Claim) -> None:
+        # With the ticket and a single key, this join brings no expired part back.
+        key, joining = at.keys.start, pb.KeySpan(start=other.keys.start, end=other.keys.end)
+        own = pb.Session(id=self.id, ttl_ms=self._ttl_ms, ticket=at.ticket, joining=joining)
+        own.start, own.end = key, key + b"\0"
+        while not self.ended.is_set():
+            request = pb.Request(txns=[pb.Txn(session=own)])
+            try:
+                await call(self._executor.router, key, request, Deadline(self._executor.timeout))
+                return
+            except (InvalidError, RefusedError):
+                return
+            except FlotillaError:
+                await wait(_LINK_SECONDS_MAX, self.ended)
 
     async def _keep(self) -> None:
         connectivity = self._executor.router.connectivity

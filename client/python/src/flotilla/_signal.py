@@ -1,7 +1,12 @@
-"""Events for which both threads and tasks can wait, with `_tasks.wait`."""
+"""Events for which both threads and tasks can wait, with `_tasks.wait`, and what wakes a thread."""
 
+import math
 import threading
+import time
+from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
+from queue import Empty
 from typing import Generic, TypeVar
 
 _T = TypeVar("_T")
@@ -64,3 +69,47 @@ class Promise(Latch, Generic[_T]):
         if self.error:
             raise self.error
         return self._value
+
+
+class Bell:
+    """Wakes one thread. `ring` never blocks, so a signal handler or a finalizer can call it."""
+
+    def __init__(self) -> None:
+        self._silent = threading.Lock()
+        self._silent.acquire()
+
+    def ring(self) -> None:
+        with suppress(RuntimeError):  # it has rung already
+            self._silent.release()
+
+    def wait(self, seconds: float) -> None:
+        """Returns at once if it has rung since the last call."""
+        if seconds < threading.TIMEOUT_MAX / 2:
+            self._silent.acquire(timeout=seconds)
+        else:
+            self._silent.acquire()
+
+
+class Mailbox(Generic[_T]):
+    """A queue with one reader. `put` is as safe as `Bell.ring`.
+
+    It replaces `queue.SimpleQueue`. In CPython 3.11, the `get` of that class waits without a
+    limit if its timeout passes just before it blocks, or during a signal handler.
+    """
+
+    def __init__(self) -> None:
+        self._items: deque[_T] = deque()
+        self._bell = Bell()
+
+    def put(self, item: _T) -> None:
+        self._items.append(item)
+        self._bell.ring()
+
+    def get(self, timeout: float = math.inf) -> _T:
+        """Raises `queue.Empty` after `timeout` seconds."""
+        end = time.monotonic() + timeout
+        while not self._items:
+            if (left := end - time.monotonic()) <= 0:
+                raise Empty
+            self._bell.wait(left)
+        return self._items.popleft()

@@ -5,6 +5,8 @@ import grpc
 from ._health import AbandonedError
 from .proto import kv_pb2 as pb
 
+NOT_CONNECTED = "failed to connect to all addresses"  # begins the text of such a failure
+
 # Servers and relays return these codes before they act on a request.
 _REFUSALS = (
     grpc.StatusCode.FAILED_PRECONDITION,
@@ -34,7 +36,7 @@ def not_accepted(failure: grpc.RpcError) -> bool:
         or failure.code() in _REFUSALS
         # Only these texts tell that gRPC had no connection. Should they change, such a write counts
         # as unknown, which is safe.
-        or (failure.details() or "").startswith("failed to connect to all addresses")
+        or (failure.details() or "").startswith(NOT_CONNECTED)
         or is_unresolved(failure)
     )
 

@@ -17,16 +17,15 @@ import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Generator
-from contextlib import suppress
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from itertools import count
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import Any, Protocol, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from ._pool import IDLE_SECONDS
-from ._signal import Latch, Promise, Signal
+from ._signal import Bell, Latch, Mailbox, Promise, Signal
 
 _T = TypeVar("_T")
 Work = Coroutine[Any, Any, _T]
@@ -44,14 +43,13 @@ class _Sleeper(Protocol):
 
 class _ThreadSleeper:
     def __init__(self) -> None:
-        self._woken: SimpleQueue[None] = SimpleQueue()
+        self._bell = Bell()
 
     def wake(self) -> None:
-        self._woken.put(None)
+        self._bell.ring()
 
     async def sleep(self, seconds: float) -> None:
-        with suppress(Empty):
-            self._woken.get(timeout=seconds if seconds < threading.TIMEOUT_MAX / 2 else None)
+        self._bell.wait(seconds)
 
 
 class _Alarm:
@@ -224,7 +222,7 @@ class _Task:
 
 
 class _TaskSleeper:
-    def __init__(self, ready: SimpleQueue[_TaskSleeper], task: _Task | None = None) -> None:
+    def __init__(self, ready: Mailbox[_TaskSleeper], task: _Task | None = None) -> None:
         self.task = task  # only while that pauses here
         self.until = math.inf
         self._ready = ready
@@ -244,7 +242,7 @@ class Scheduler:
     """The background tasks of one client. Its thread runs for as long as there are any."""
 
     def __init__(self) -> None:
-        self._ready: SimpleQueue[_TaskSleeper] = SimpleQueue()
+        self._ready: Mailbox[_TaskSleeper] = Mailbox()
         self._timers: list[tuple[float, int, _TaskSleeper]] = []  # a heap
         self._order = count()
         self._lock = threading.Lock()  # guards the next two

@@ -1,5 +1,7 @@
 """Runs transactions, those that write exactly once."""
 
+from __future__ import annotations
+
 import secrets
 import threading
 import time
@@ -7,8 +9,8 @@ from collections import deque
 from contextlib import ExitStack
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Protocol
-from weakref import WeakSet
+from typing import TYPE_CHECKING, Protocol
+from weakref import WeakSet, WeakValueDictionary
 
 from . import _fork
 from ._deadline import Deadline
@@ -21,6 +23,9 @@ from ._watch_stream import WatchStreams
 from .errors import InvalidError
 from .proto import kv_pb2 as pb
 from .records import SECONDS_MAX, Range, Record, check_number, to_record
+
+if TYPE_CHECKING:
+    from ._lock import Lock
 
 _PARTS_MAX = 1024
 _BYTES_MAX = 4 << 20
@@ -149,6 +154,7 @@ class Executor:
         self.observer = observer
         self.streams = WatchStreams(router)
         self.closing = Latch()  # ends all sessions at the same time
+        self.holders: WeakValueDictionary[bytes, Lock] = WeakValueDictionary()  # the last, by key
         self._idle: deque[_OnceSession] = deque(maxlen=1024)
         self._children: WeakSet[_Closable] = WeakSet()
         self._lock = threading.Lock()

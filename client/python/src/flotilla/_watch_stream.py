@@ -14,14 +14,13 @@ from collections import deque
 from collections.abc import Hashable
 from dataclasses import dataclass
 from itertools import count
-from queue import SimpleQueue
 
 import grpc
 
 from . import _fork
 from ._health import Connection, Waiter
 from ._router import Router
-from ._signal import Latch
+from ._signal import Latch, Mailbox
 from ._status import is_denial
 from .errors import DeniedError, FlotillaError
 from .proto.watch_pb2 import Subscribe, WatchRequest, WatchResponse, WatchUpdate
@@ -108,7 +107,7 @@ class WatchStream:
         self.error: FlotillaError | None = None
         self._streams, self._key = streams, key
         self._inboxes: dict[int, Inbox] = {}  # by subscription
-        self._requests: SimpleQueue[WatchRequest | None] = SimpleQueue()
+        self._requests: Mailbox[WatchRequest | None] = Mailbox()
         self._call: grpc.Call | None = None
         self._is_closed = False
 

@@ -68,6 +68,14 @@ class CrossRegionError(RefusedError):
         self.keys = keys
 
 
+class ProtectedError(RefusedError):
+    """The delete of a range would take `key`: a service's record, a held lock or a sequence."""
+
+    def __init__(self, message: str, key: bytes = b"") -> None:
+        super().__init__(message)
+        self.key = key
+
+
 class SessionExpiredError(RefusedError):
     """The session is over. Open a new one."""
 

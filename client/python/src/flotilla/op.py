@@ -4,8 +4,16 @@ With `ephemeral` a record ends with the session whose `txn` writes it. With `pre
 has the records that were there.
 """
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from ._guard import Choices, range_delete
 from .proto.kv_pb2 import Op
 from .records import Data, Range, check_number, to_bytes, to_key
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 
 def get(keys: Data | Range, *, keys_only: bool = False) -> Op:
@@ -35,11 +43,22 @@ def put_sequential(prefix: Data, value: Data, *, ephemeral: bool = False) -> Op:
     return Op(kind=Op.PUT_SEQUENTIAL, key=to_key(prefix), value=value, ephemeral=ephemeral)
 
 
-def delete(keys: Data | Range, *, previous: bool = False) -> Op:
-    """Deletes a key or a range."""
-    if isinstance(keys, Range):
-        return Op(kind=Op.DELETE, key=keys.start, end=keys.end, previous=previous)
-    return Op(kind=Op.DELETE, key=to_key(keys), previous=previous)
+def delete(keys: Data | Range, *, previous: bool = False, **choices: Unpack[Choices]) -> Op:
+    """Deletes a key or a range. `Client.delete_range` explains the choices for a range."""
+    if not isinstance(keys, Range):
+        if choices:
+            raise TypeError(f"{min(choices)}: needs a range, not one key")
+        return Op(kind=Op.DELETE, key=to_key(keys), previous=previous)
+    operation = range_delete(keys, choices)
+    operation.previous = previous
+    return operation
+
+
+def delete_all(*, previous: bool = False, **choices: Unpack[Choices]) -> Op:
+    """Deletes all keys. Like any range in a transaction, they must be in one region."""
+    operation = range_delete(None, choices)
+    operation.previous = previous
+    return operation
 
 
 def append(key: Data, value: Data, separator: Data = b"") -> Op:

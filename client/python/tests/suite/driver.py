@@ -22,6 +22,7 @@ OUTCOMES = {
     flotilla.InvalidError: "invalid",
     flotilla.CrossRegionError: "cross_region",
     flotilla.DeniedError: "denied",
+    flotilla.ProtectedError: "protected",
     flotilla.CompactedError: "compacted",
     flotilla.NotAppliedError: "not_applied",
     flotilla.UnknownOutcomeError: "unknown",
@@ -103,6 +104,10 @@ class Worker(socketserver.StreamRequestHandler):
 
     def delete(self, key: str) -> Reply:
         return self.client.delete(key), []
+
+    def delete_prefix(self, start: str, *options: str) -> Reply:
+        choices: dict[str, Any] = dict.fromkeys(options, True)
+        return self.client.delete_range(prefix(start), **choices), []
 
     def increment(self, key: str) -> Reply:
         return committed(self.client.txn(then=[op.add(key)]))

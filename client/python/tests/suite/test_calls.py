@@ -1,5 +1,7 @@
 """What each client does by itself, on a healthy cluster."""
 
+import subprocess
+
 from cluster import PATIENCE, Cluster, metric, until, write
 
 from flotilla import Client, prefix
@@ -44,6 +46,32 @@ def test_calls_follow_a_split(worker: Worker, key: str, cluster: Cluster) -> Non
     assert worker.attempt("swap", rows).outcome == "cross_region"
     rows = [Row(each, "1", worker("increment", each).number) for each in keys]
     assert sorted(worker.events(3)) == rows
+
+
+def test_a_range_delete_takes_only_what_its_caller_meant(
+    worker: Worker, key: str, kv: Client, cluster: Cluster
+) -> None:
+    def left() -> list[str]:
+        return [row.key.removeprefix(key) for row in worker("scan", key).rows]
+
+    worker("put", key + "a", 1)
+    worker("acquire", key + "n")
+    worker("next_sequence", key + "z", 1)
+    cluster.split(key + "m")
+    assert worker.attempt("delete_prefix", "").outcome == "invalid"
+    for options in [[], ["keep_locks"], ["include_sequences"]]:
+        assert worker.attempt("delete_prefix", key, *options).outcome == "protected"
+    assert left() == ["a", "n#lock", "z#seq"]
+    assert worker("delete_prefix", key, "keep_locks", "keep_sequences").number == 1
+    assert worker("delete_prefix", key, "keep_locks", "include_sequences").number == 1
+    assert left() == ["n#lock"]
+    assert worker("delete_prefix", key, "include_locks").number == 1
+
+    write(kv, "/oxen")
+    write(kv, "/oxia/suite")
+    assert worker.attempt("delete_prefix", "/ox").outcome == "protected"
+    assert worker("delete_prefix", "/ox", "keep_services").number == 1
+    assert worker("delete_prefix", "/oxia/suite").number == 1
 
 
 def test_a_record_with_a_ttl_expires(worker: Worker, key: str) -> None:
@@ -93,6 +121,28 @@ def test_an_owner_is_told_that_its_session_has_ended(
     until(lambda: all(worker("session_ended").number for worker in workers))
     for worker in workers:
         assert worker.attempt("session_put", key, "up").outcome == "not_applied"
+
+
+def test_a_renewal_by_id_notices_the_loss_of_any_part(
+    worker: Worker, key: str, kv: Client, cluster: Cluster
+) -> None:
+    def renews() -> bool:
+        return subprocess.run(cluster.command("session", "renew", session)).returncode == 0
+
+    cluster.split(key + "m")
+    for lost in "az":
+        # The owner's first renewal, which would end the session everywhere, comes after 30 s.
+        worker("open_session", 10 * PATIENCE)
+        worker("session_put", key + "a", "up")
+        worker("session_put", key + "z", "up")
+        record = kv.get(key + "a")
+        assert record
+        session = str(record.session)
+        assert renews()
+        cluster.kv("session", "end", session, "--prefix", key + lost)
+        assert len(worker("scan", key).rows) == 1
+        assert not renews()
+        worker("end_session")
 
 
 def test_a_holder_is_told_that_its_record_is_deleted(worker: Worker, key: str, kv: Client) -> None:

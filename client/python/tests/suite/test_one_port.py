@@ -1,7 +1,9 @@
 """One reachable address is enough, with TLS and roles, in both deployments."""
 
+import shutil
 import subprocess
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -78,6 +80,24 @@ def test_a_server_of_another_ca_is_not_used(
         assert worker.receive().outcome not in ("ok", "unknown"), worker.language
 
 
+def test_a_revoked_server_is_not_used(port: Port, workers: list[Worker], tmp_path: Path) -> None:
+    def revoking(owner: str) -> dict[str, str]:
+        directory = shutil.copytree(port.certs / "users/root", tmp_path / owner)
+        shutil.copy(port.certs / owner / "cert.pem", directory / "revoked.pem")
+        return {name: str(directory / f"{name}.pem") for name in ("ca", "cert", "key", "revoked")}
+
+    def is_refused(worker: Worker) -> bool:
+        if worker.attempt("connect", port.address, 1, node).outcome == "ok":
+            assert worker.attempt("put", "revoked", 1).outcome == "not_applied", worker.language
+        return "is revoked" in worker("last_error").rows[0].value
+
+    user, node = revoking("users/root"), revoking("nodes/localhost")
+    for worker in workers:
+        worker("connect", port.address, PATIENCE, user)
+        assert worker.value("revoked") is None
+        until(partial(is_refused, worker))
+
+
 def test_kv_writes_and_reads(port: Port) -> None:
     kv = [program("kv"), f"--placement={port.address}", "--timeout=30s"]
     kv.append(f"--tls-dir={port.certs / 'users/root'}")
@@ -94,6 +114,6 @@ def test_kv_loads_secrets(port: Port, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("s3cret")
     until(lambda: kv("mq", "user", "put", "billing", "--secret-file=secret").returncode == 0)
     kv("dump", "--prefix", "/mq-auth/user/", "--file=users").check_returncode()
-    loaded = kv("load", "users")
+    loaded = kv("load", "users", "--with-users")
     assert loaded.returncode == 0, loaded.stderr
     assert "through a relay" in loaded.stderr

@@ -55,6 +55,7 @@ class Client(ClientHandle[Blocking]):
     put = in_task(Blocking.put)
     delete = in_task(Blocking.delete)
     delete_range = in_task(Blocking.delete_range)
+    delete_all = in_task(Blocking.delete_all)
     txn = in_task(Blocking.txn)
     add = in_task(Blocking.add)
     next_sequence = in_task(Blocking.next_sequence)

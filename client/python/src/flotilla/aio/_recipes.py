@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from .. import _lock, _queue, _recipes, _tasks
+from .._owner import Owner
 from .._signal import Promise
 from .._tasks import Slots
 from .._wait import Wait
@@ -18,7 +19,10 @@ from ._runner import Handle, Runner, in_task
 
 
 class Lock(Handle[_lock.Lock]):
-    """Used like `asyncio.Lock`: tasks can share it, any task can release it, and none re-enters."""
+    """Used like `asyncio.Lock`: tasks can share it, any task can release it, and none re-enters.
+
+    If the holder acquires it again without a timeout, it gets RuntimeError after 3 s.
+    """
 
     def __init__(self, runner: Runner, new: Callable[[], _lock.Lock]) -> None:
         super().__init__(runner, new())
@@ -65,10 +69,13 @@ class Lock(Handle[_lock.Lock]):
             if held:
                 await lock._release()
 
+        await self._blocking._refuse_nesting(wait, Owner.is_caller)
         if not await self._local.acquire(wait.left()):
             return False
         try:
-            if await self._runner.wait(lock._key, lock._acquire, wait, undo):
+            if await self._runner.wait(
+                lock._key, partial(lock._acquire, owner=Owner()), wait, undo
+            ):
                 self._blocking, self._held = lock, True
             return self._held
         finally:

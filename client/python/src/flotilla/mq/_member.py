@@ -8,10 +8,10 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
-from queue import SimpleQueue
 from typing import Protocol, TypeVar
 
 from .. import _fork
+from .._signal import Mailbox
 from ..errors import (
     FencedError,
     FlotillaError,
@@ -201,7 +201,7 @@ class Member:
 
     def _ask_all(self, call: Callable[[MqClient], _T]) -> _T:
         """Sends an idempotent request to all servers, so that a dead one delays nothing."""
-        answers: SimpleQueue[_T | Exception] = SimpleQueue()
+        answers: Mailbox[_T | Exception] = Mailbox()
 
         def ask(mq: MqClient) -> None:
             try:

@@ -174,9 +174,17 @@ public final class BlockingClient {
         await(client.deleteAll(keys));
     }
 
-    /** Deletes a range, with its locks and sequences, and counts the records. Each page is atomic and has the timeout. */
+    /**
+     * Deletes a range, and counts the records. Each page is atomic and has the timeout. If the range has records of the
+     * services, held locks or sequences, it fails with {@link ProtectedException} before it deletes anything.
+     */
     public long deleteRange(KeyRange keys) {
         return await(client.deleteRange(keys));
+    }
+
+    /** Deletes a range, and keeps or includes its protected records. */
+    public long deleteRange(KeyRange keys, DeleteOption... options) {
+        return await(client.deleteRange(keys, options));
     }
 
     /** Deletes a range except for its locks and sequences, and counts the records. */
@@ -189,12 +197,12 @@ public final class BlockingClient {
         return await(client.txn(txn));
     }
 
-    /** Takes {@code count} numbers of a sequence, which starts at 0, and returns the first of them. */
+    /** Takes {@code count} numbers of a sequence, and returns the first. It starts at 0, or higher after a restore. */
     public long nextSequence(byte[] name, long count) {
         return await(client.nextSequence(name, count));
     }
 
-    /** Takes {@code count} numbers of a sequence, which starts at 0, and returns the first of them. */
+    /** Takes {@code count} numbers of a sequence, and returns the first. It starts at 0, or higher after a restore. */
     public long nextSequence(String name, long count) {
         return await(client.nextSequence(name, count));
     }

@@ -3,7 +3,6 @@ package flotilla.client;
 import com.google.protobuf.ByteString;
 import flotilla.client.internal.Core;
 import flotilla.client.internal.Futures;
-import flotilla.client.internal.Invocation;
 import flotilla.client.internal.Limits;
 import flotilla.client.internal.WriteCall;
 import flotilla.kv.v1.KvOuterClass.Write;
@@ -20,8 +19,6 @@ import java.util.function.Supplier;
 /** The calls that take many keys. They work page by page, and each page has the client's timeout. */
 final class Bulk {
     private static final int PAGE_CALLS = 4_096;
-    /** A transaction with so many of the longest keys is within its limit. */
-    private static final int DELETE_PAGE_RECORDS = 500;
 
     private Bulk() {
     }
@@ -56,36 +53,6 @@ final class Bulk {
         });
     }
 
-    static CompletableFuture<Long> deleteRange(Client client, KeyRange keys, boolean keep) {
-        AtomicLong deleted = new AtomicLong();
-        return client.core.call("delete_range", client.timeoutMs, 0, call -> {
-            Function<KeyRange, CompletableFuture<KeyRange>> page = rest -> keep ? deleteData(client, rest, deleted, call)
-                : client.run(new Txn().then(Op.delete(rest).limit(DELETE_PAGE_RECORDS)), call).thenApply(done -> {
-                    deleted.addAndGet(done.deleted());
-                    return done.rest(0).orElse(null);
-                });
-            return unknownIfPartial(client.core.loop.iterate(keys, page), deleted).thenApply(done -> deleted.get());
-        });
-    }
-
-    /** Deletes only keys that it has read: a range could include a lock that was acquired since. */
-    private static CompletableFuture<KeyRange> deleteData(Client client, KeyRange keys, AtomicLong deleted,
-        Invocation call) {
-        return client.run(new Txn().then(Op.get(keys).keysOnly().limit(DELETE_PAGE_RECORDS)), call).thenCompose(page -> {
-            KeyRange rest = page.rest(0).orElse(null);
-            Op[] deletes = page.records(0).stream()
-                .filter(record -> !record.isLockOrSequence()).map(record -> Op.delete(record.key())).toArray(Op[]::new);
-            if (deletes.length == 0) {
-                return Futures.of(rest);
-            }
-            // After a split, the page is read again.
-            return Futures.recover(client.run(new Txn().then(deletes), call).thenApply(done -> {
-                deleted.addAndGet(done.deleted());
-                return rest;
-            }), CrossRegionException.class::isInstance, error -> Futures.of(keys));
-        });
-    }
-
     private static <S, T> CompletableFuture<List<T>> inPages(Client client, List<S> items,
         Function<S, CompletableFuture<T>> call) {
         List<T> results = new ArrayList<>();
@@ -95,7 +62,7 @@ final class Bulk {
         }).thenApply(done -> results);
     }
 
-    private static <T> CompletableFuture<T> unknownIfPartial(CompletableFuture<T> whole, AtomicLong touched) {
+    static <T> CompletableFuture<T> unknownIfPartial(CompletableFuture<T> whole, AtomicLong touched) {
         return Futures.recover(whole, error -> touched.get() > 0, error ->
             Futures.failed(new UnknownOutcomeException("the call may be applied in part: " + error.getMessage())));
     }

@@ -245,14 +245,23 @@ public final class Client implements AutoCloseable {
         return Bulk.write(this, "delete_all", () -> Futures.map(keys, Bulk::delete));
     }
 
-    /** Deletes a range, with its locks and sequences, and counts the records. Each page is atomic and has the timeout. */
+    /**
+     * Deletes a range, and counts the records. Each page is atomic and has the timeout. If the range has records of the
+     * services, held locks or sequences, it fails with {@link ProtectedException} before it deletes anything.
+     */
     public CompletableFuture<Long> deleteRange(KeyRange keys) {
-        return Bulk.deleteRange(this, keys, false);
+        return deleteRange(keys, new DeleteOption[0]);
+    }
+
+    /** Deletes a range, and keeps or includes its protected records. */
+    public CompletableFuture<Long> deleteRange(KeyRange keys, DeleteOption... options) {
+        RangeDelete delete = core.validate("delete_range", () -> new RangeDelete(this, keys, options));
+        return core.call("delete_range", timeoutMs, 0, delete::start);
     }
 
     /** Deletes a range except for its locks and sequences, and counts the records. */
     public CompletableFuture<Long> deleteRangeKeepingLocksAndSequences(KeyRange keys) {
-        return Bulk.deleteRange(this, keys, true);
+        return deleteRange(keys, DeleteOption.KEEP_LOCKS, DeleteOption.KEEP_SEQUENCES);
     }
 
     /** The records of a range. Nothing is read yet. */
@@ -265,13 +274,13 @@ public final class Client implements AutoCloseable {
         return txn("txn", () -> txn, done -> done);
     }
 
-    /** Takes {@code count} numbers of a sequence, which starts at 0, and returns the first of them. */
+    /** Takes {@code count} numbers of a sequence, and returns the first. It starts at 0, or higher after a restore. */
     public CompletableFuture<Long> nextSequence(byte[] name, long count) {
         Supplier<Op> add = () -> Op.add(Limits.named(name, SEQUENCE), Limits.check("count", count, 1, Long.MAX_VALUE));
         return txn("next_sequence", () -> new Txn().then(add.get()), done -> done.records(0).get(0).number() - count);
     }
 
-    /** Takes {@code count} numbers of a sequence, which starts at 0, and returns the first of them. */
+    /** Takes {@code count} numbers of a sequence, and returns the first. It starts at 0, or higher after a restore. */
     public CompletableFuture<Long> nextSequence(String name, long count) {
         return nextSequence(Limits.utf8(name), count);
     }
@@ -289,7 +298,8 @@ public final class Client implements AutoCloseable {
 
     /** Lets a sequence start at 0 again. */
     public CompletableFuture<Void> resetSequence(byte[] name) {
-        return txn("reset_sequence", () -> new Txn().then(Op.delete(Limits.named(name, SEQUENCE))), done -> null);
+        return txn("reset_sequence", () -> new Txn().then(Op.put(Limits.named(name, SEQUENCE), Limits.utf8("0"))),
+            done -> null);
     }
 
     /** Lets a sequence start at 0 again. */

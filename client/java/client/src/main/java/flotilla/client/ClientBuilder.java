@@ -93,7 +93,10 @@ public final class ClientBuilder {
         return this;
     }
 
-    /** Uses TLS with ca.pem, cert.pem and key.pem of a directory. The certificate names the user. It replaces tlsCa. */
+    /**
+     * Uses TLS with ca.pem, cert.pem and key.pem of a directory. The certificate names the user. It replaces tlsCa.
+     * If the directory has a revoked.pem, servers with one of its keys are refused.
+     */
     public ClientBuilder tlsDir(Path directory) {
         tlsDir = directory.toAbsolutePath();
         tlsCa = null;

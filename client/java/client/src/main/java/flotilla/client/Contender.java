@@ -12,6 +12,7 @@ import flotilla.client.internal.Watcher;
 import java.util.Locale;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Consumer;
 
 /**
@@ -24,13 +25,19 @@ final class Contender {
     private static final int POSITION_BYTES = NUMBER_DIGITS + 1 + 16;
     /** A dead waiter delays the others for its lease, so that is short even if the lock's is long. */
     private static final long WAITER_TTL_MS_MAX = 10_000;
+    /** A thread that may be the holder waits only so long, for another one to release in its place. */
+    private static final long HANDOVER_MS = 3_000;
 
     private final Lock lock;
     private final Client client;
     private final ByteString key;
     /** Null if the lock's name is too long for a queue. */
     private final Span queue;
+    /** The thread that has last waited for the result, and so gets the guard. */
+    private final AtomicReference<Thread> receiver = new AtomicReference<>();
+    private final boolean unlimited;
     private long giveUpAt;
+    private boolean nested;
     private ByteString entry;
     /** The entry has its own session, so that a holder never depends on the queue's region. */
     private Lease entryLease;
@@ -41,6 +48,7 @@ final class Contender {
     Contender(Lock lock, long giveUpAt) {
         this.lock = lock;
         this.giveUpAt = giveUpAt;
+        unlimited = giveUpAt == Loop.NEVER;
         client = lock.client;
         key = ByteString.copyFrom(lock.key);
         queue = key.size() + WAITER.size() + POSITION_BYTES <= Limits.KEY_BYTES_MAX ? Span.prefix(key.concat(WAITER)) : null;
@@ -55,13 +63,37 @@ final class Contender {
         client.core.connection.otherClusterHandlers.add(wake);
         CompletableFuture<LockGuard> outcome = loop.repeat(() -> loop.retry(this::passes, this::take)
             .thenCompose(tried -> loop.repeat(() -> loop.retry(this::passes, this::awaitBlocker)))
-            .thenApply(waited -> continues())).thenApply(done -> guard);
+            .thenApply(waited -> continues())).thenApply(done -> result());
         return outcome.handle((value, error) -> {
             timer.cancel(false);
             client.core.connection.otherClusterHandlers.remove(wake);
             CompletableFuture<?> left = leave();
             return guard != null || error != null ? outcome : left.thenCompose(done -> outcome);
         }).thenCompose(result -> result);
+    }
+
+    /** Runs on a user's thread, and keeps that from waiting for its own guard for ever. */
+    void beforeWait(boolean hasTimeout) {
+        receiver.set(Thread.currentThread());
+        LockGuard own = client.core.guards.get(key);
+        if (!unlimited || hasTimeout || own == null || own.receiver == receiver || own.receiver.get() != Thread.currentThread()) {
+            return;
+        }
+        Loop loop = client.core.loop;
+        loop.execute(() -> loop.sleep(HANDOVER_MS).thenRun(() -> {
+            if (own.isHeld()) {
+                nested = true;
+                stop();
+            }
+        }));
+    }
+
+    private LockGuard result() {
+        if (guard == null && nested) {
+            throw new InvalidException(key.toStringUtf8() + " is held by this thread, which would wait for itself: "
+                + "release it first, or use tryAcquire if another thread will release it");
+        }
+        return guard;
     }
 
     void stop() {
@@ -109,7 +141,7 @@ final class Contender {
     private CompletableFuture<Void> hold(Lease lease, long token) {
         boolean fresh = lease.safeUntil - Loop.now() > lease.ttlMs / 2;
         return (fresh ? Futures.<Void>of(null) : lease.renew(client.deadline(), call)).thenRun(() -> {
-            LockGuard held = new LockGuard(lock, lease, token);
+            LockGuard held = new LockGuard(lock, lease, token, receiver);
             if (!held.isHeld()) {
                 throw new UnavailableException("the lease of " + key.toStringUtf8() + " was not renewed in time");
             }

@@ -6,15 +6,17 @@ import flotilla.client.internal.Span;
 
 /** The keys from a start up to an end, which is left out. Keys are ordered as unsigned bytes. */
 public final class KeyRange {
+    static final KeyRange ALL = prefix("");
+
     final Span span;
 
     KeyRange(Span span) {
         this.span = span;
     }
 
-    /** All keys. */
+    /** All keys. A delete accepts no other range that covers them, because an empty prefix is usually a mistake. */
     public static KeyRange all() {
-        return prefix("");
+        return ALL;
     }
 
     /** One key. */

@@ -57,7 +57,11 @@ public final class KeyValue {
 
     /** Whether it is the record of a lock, of a lock's waiter or of a sequence. */
     public boolean isLockOrSequence() {
-        return key.endsWith(Lock.SUFFIX) || key.endsWith(Client.SEQUENCE) || keyUtf8().contains("#lock#waiter-");
+        return isLock() || key.endsWith(Client.SEQUENCE);
+    }
+
+    boolean isLock() {
+        return key.endsWith(Lock.SUFFIX) || keyUtf8().contains("#lock#waiter-");
     }
 
     long bytes() {

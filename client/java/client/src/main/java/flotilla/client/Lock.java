@@ -54,7 +54,12 @@ public final class Lock {
         return new Lock(client, key, leaseMs, context, false);
     }
 
-    /** Waits for the lock, also through outages. If you cancel this future or complete it yourself, nothing stays held. */
+    /**
+     * Waits for the lock, also through outages. If you cancel this future or complete it yourself, nothing stays held.
+     *
+     * <p>A thread that got the lock from {@code join} or {@code get}, and waits for it again without a timeout, would wait for
+     * itself. So this future then fails with {@link InvalidException}, unless the lock is released within 3 s.
+     */
     public CompletableFuture<LockGuard> acquire() {
         Contender contender = new Contender(this, Loop.NEVER);
         return contend(contender, client.core.open("acquire", contender::start, LockGuard::abandon));
@@ -74,6 +79,7 @@ public final class Lock {
     }
 
     private <T> CompletableFuture<T> contend(Contender contender, CompletableFuture<T> reply) {
+        Reply.onWait(reply, contender::beforeWait);
         Reply.handle(reply, (value, error) -> {
             client.core.loop.execute(contender::stop);
             return null;

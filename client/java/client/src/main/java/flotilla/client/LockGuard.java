@@ -10,6 +10,7 @@ import flotilla.client.internal.Watcher;
 import java.nio.charset.StandardCharsets;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicReference;
 
 /** One acquisition of a lock. Close it, also after it is lost. */
 public final class LockGuard implements AutoCloseable {
@@ -17,6 +18,8 @@ public final class LockGuard implements AutoCloseable {
     private static final int MARGIN_PERCENT = 15;
 
     final CompletableFuture<Void> lost = new CompletableFuture<>();
+    /** The thread that has waited for this guard, if one has. */
+    final AtomicReference<Thread> receiver;
     private final Signal lostForUsers;
     private final Client client;
     private final byte[] key;
@@ -27,7 +30,8 @@ public final class LockGuard implements AutoCloseable {
     private CompletableFuture<Void> released;
     private volatile boolean givenUp;
 
-    LockGuard(Lock lock, Lease lease, long token) {
+    LockGuard(Lock lock, Lease lease, long token, AtomicReference<Thread> receiver) {
+        this.receiver = receiver;
         client = lock.client;
         key = lock.key;
         this.lease = lease;
@@ -53,7 +57,8 @@ public final class LockGuard implements AutoCloseable {
     /**
      * Completes when the lock is released, when its record is removed, or shortly before its lease can end.
      * Each caller gets its own future, so cancelling one or giving it a timeout affects no other.
-     * For polling, {@link #isHeld} is much cheaper.
+     * Polling it keeps no memory, but {@link #isHeld} is much cheaper. Give {@code anyOf} and {@code allOf} a new future,
+     * and not one that you have polled.
      */
     public CompletableFuture<Void> lost() {
         return lostForUsers.future();
@@ -88,6 +93,7 @@ public final class LockGuard implements AutoCloseable {
     }
 
     LockGuard start() {
+        client.core.guards.put(ByteString.copyFrom(key), this);
         lease.ended.thenRun(() -> lost.complete(null));
         checkLease();
         client.core.loop.iterate(token, this::checkRecordAfter).whenComplete((done, error) -> {
@@ -99,6 +105,7 @@ public final class LockGuard implements AutoCloseable {
             }
         });
         lost.thenRun(() -> {
+            client.core.guards.remove(ByteString.copyFrom(key), this);
             timer.cancel(false);
             waiting.complete(null);
         });

@@ -2,12 +2,14 @@ package flotilla.client;
 
 import flotilla.client.internal.Limits;
 import flotilla.kv.v1.KvOuterClass;
+import flotilla.kv.v1.KvOuterClass.Guard;
+import java.util.Arrays;
 
 /** An operation of a transaction. It is immutable: each modifier returns a new one. */
 public final class Op {
     final KvOuterClass.Op wire;
 
-    private Op(KvOuterClass.Op.Builder wire) {
+    Op(KvOuterClass.Op.Builder wire) {
         this.wire = wire.build();
     }
 
@@ -15,7 +17,7 @@ public final class Op {
         return KvOuterClass.Op.newBuilder().setKey(Limits.key(key)).setKind(kind);
     }
 
-    private static KvOuterClass.Op.Builder on(KeyRange keys, KvOuterClass.Op.Kind kind) {
+    static KvOuterClass.Op.Builder on(KeyRange keys, KvOuterClass.Op.Kind kind) {
         return KvOuterClass.Op.newBuilder().setKey(keys.span.start).setEnd(keys.span.end).setKind(kind);
     }
 
@@ -79,9 +81,19 @@ public final class Op {
         return delete(Limits.utf8(key));
     }
 
-    /** Deletes a range. */
+    /** Deletes a range. If that has protected records, the transaction fails with {@link ProtectedException}. */
     public static Op delete(KeyRange keys) {
-        return new Op(on(keys, KvOuterClass.Op.Kind.DELETE));
+        return delete(keys, new DeleteOption[0]);
+    }
+
+    /** Deletes a range, and keeps or includes its protected records. */
+    public static Op delete(KeyRange keys, DeleteOption... options) {
+        if (keys.span.start.isEmpty() && keys.span.end.isEmpty() && keys != KeyRange.ALL) {
+            throw new InvalidException("an empty prefix or range covers all keys: to delete them, use KeyRange.all()");
+        }
+        Guard.Builder guard = DeleteOption.guard(options).setAll(keys == KeyRange.ALL);
+        boolean keeps = Arrays.asList(guard.getServices(), guard.getLocks(), guard.getSequences()).contains(Guard.Choice.KEEP);
+        return new Op(on(keys, keeps ? KvOuterClass.Op.Kind.DELETE_KEEPING : KvOuterClass.Op.Kind.DELETE).setGuard(guard));
     }
 
     /** Appends to a value, after the separator if the record exists. */

@@ -19,6 +19,7 @@ import com.alipay.sofa.jraft.util.Requires;
 import flotilla.client.Client;
 import flotilla.client.ClientBuilder;
 import flotilla.client.Condition;
+import flotilla.client.DeleteOption;
 import flotilla.client.KeyRange;
 import flotilla.client.KeyValue;
 import flotilla.client.Op;
@@ -256,7 +257,8 @@ public final class FlotillaRheaKVStore extends Variants {
     @Override
     public CompletableFuture<Boolean> deleteRange(byte[] startKey, byte[] endKey) {
         KeyRange keys = range(Objects.requireNonNull(startKey, "startKey"), Objects.requireNonNull(endKey, "endKey"));
-        return done(client().deleteRangeKeepingLocksAndSequences(keys));
+        return done(client()
+            .deleteRange(keys, DeleteOption.KEEP_LOCKS, DeleteOption.KEEP_SEQUENCES, DeleteOption.KEEP_SERVICES));
     }
 
     @Override

@@ -15,7 +15,10 @@ import flotilla.client.internal.Loop;
 import flotilla.client.internal.Reply;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
+import java.util.Collections;
 import java.util.Optional;
+import java.util.Set;
+import java.util.WeakHashMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.Future;
@@ -23,7 +26,8 @@ import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.TimeUnit;
 
 /**
- * RheaKV's lock on Flotilla's. It is re-entrant for one object, and only a watchdog renews it.
+ * RheaKV's lock on Flotilla's. Only a watchdog renews it. It is re-entrant for one object in one thread, so threads that
+ * share the object exclude each other.
  * The record's value is "rheakv:" and the acquirer's id, followed by a line feed and the context if there is one.
  */
 final class RheaLock extends DistributedLock<byte[]> {
@@ -34,6 +38,9 @@ final class RheaLock extends DistributedLock<byte[]> {
     private final FlotillaRheaKVStore store;
     private final Lock lock;
     private final long leaseMs;
+    /** Threads whose last attempt has failed, or whose hold has gone to another thread. They cannot unlock. */
+    private final Set<Thread> outsiders = Collections.newSetFromMap(new WeakHashMap<>());
+    private Thread holder;
     private LockGuard guard;
     private KeyValue record;
     private Future<?> renewals;
@@ -48,33 +55,62 @@ final class RheaLock extends DistributedLock<byte[]> {
 
     @Override
     protected synchronized Owner internalTryLock(byte[] context) {
-        getAcquirer().setContext(context);
-        if (guard != null && reenter(encode(context))) {
-            return own(acquires + 1, OwnerBuilder.REENTRANT_SUCCESS);
-        }
-        drop();
-        CompletableFuture<Optional<LockGuard>> attempt = lock.context(encode(context)).tryAcquire(Duration.ZERO);
-        try {
-            guard = store.await(attempt).orElse(null);
-        } finally {
-            // The lock may have arrived together with an interrupt.
-            if (!attempt.cancel(false) && guard == null) {
-                attempt.thenAccept(late -> late.ifPresent(LockGuard::release));
+        Thread caller = Thread.currentThread();
+        if (guard != null && holder == caller) {
+            getAcquirer().setContext(context);
+            if (reenter(encode(context))) {
+                return own(acquires + 1, OwnerBuilder.REENTRANT_SUCCESS);
             }
+            drop();
         }
-        if (guard == null) {
+        outsiders.add(caller);
+        if (guard != null && guard.isHeld()) {
+            return newOwnerBuilder().id(getAcquirer().getId()).context(getAcquirer().getContext())
+                .remainingMillis(leaseMs).build();
+        }
+        LockGuard taken = tryAcquire(encode(context));
+        if (taken == null) {
             readOwner();
             return getOwner();
         }
+        if (guard != null) {
+            outsiders.add(holder);
+            forget().release();
+        }
+        outsiders.remove(caller);
+        holder = caller;
+        guard = taken;
+        getAcquirer().setContext(context);
         if (getWatchdog() != null) {
             startWatchdog(guard);
         }
         return own(1, OwnerBuilder.FIRST_TIME_SUCCESS);
     }
 
-    /** As in RheaKV, a lock that nobody holds can be unlocked, and one that another acquirer holds cannot. */
+    /** Returns null if the lock is held. */
+    private LockGuard tryAcquire(byte[] value) {
+        CompletableFuture<Optional<LockGuard>> attempt = lock.context(value).tryAcquire(Duration.ZERO);
+        LockGuard taken = null;
+        try {
+            taken = store.await(attempt).orElse(null);
+            return taken;
+        } finally {
+            // The lock may have arrived together with an interrupt.
+            if (!attempt.cancel(false) && taken == null) {
+                attempt.thenAccept(late -> late.ifPresent(LockGuard::release));
+            }
+        }
+    }
+
+    /**
+     * As in RheaKV, a lock that nobody holds can be unlocked, and one that another acquirer holds cannot.
+     * A thread that has not competed for the lock may unlock it for the holder.
+     */
     @Override
     public synchronized void unlock() {
+        if (guard != null && outsiders.contains(Thread.currentThread())) {
+            throw new InvalidLockAcquirerException(getAcquirer().getId() + " is held by the thread " + holder.getName());
+        }
         // The count changes before anything can fail, so the outermost unlock always stops the renewals.
         acquires--;
         if (acquires > 0 && (guard.isHeld() || readOwner() && record.createRevision() == guard.token())) {
@@ -119,13 +155,19 @@ final class RheaLock extends DistributedLock<byte[]> {
 
     /** Returns whether this object has held the lock until now. */
     private boolean drop() {
+        LockGuard dropped = forget();
+        return dropped != null && succeeds(dropped.release(), LockLostException.class);
+    }
+
+    /** Stops the renewals, and returns the guard, if there is one. */
+    private LockGuard forget() {
         LockGuard dropped = guard;
         guard = null;
         acquires = 0;
         if (renewals != null) {
             renewals.cancel(false);
         }
-        return dropped != null && succeeds(dropped.release(), LockLostException.class);
+        return dropped;
     }
 
     private boolean succeeds(CompletableFuture<Void> call, Class<? extends RefusedException> refusal) {

@@ -13,6 +13,7 @@ import flotilla.client.Condition;
 import flotilla.client.ConflictException;
 import flotilla.client.ConnectionState;
 import flotilla.client.Consistency;
+import flotilla.client.DeleteOption;
 import flotilla.client.FlotillaException;
 import flotilla.client.KeyRange;
 import flotilla.client.KeyValue;
@@ -120,7 +121,7 @@ public final class Driver {
         } catch (FlotillaException error) {
             lastError = error.getMessage();
             outcome = new CallEvent("", Duration.ZERO, 0, error).outcome();
-            outcome = outcome.matches("invalid|cross_region|denied|compacted|unknown") ? outcome : "not_applied";
+            outcome = outcome.matches("invalid|cross_region|denied|protected|compacted|unknown") ? outcome : "not_applied";
         }
         JsonArray answer = new JsonArray();
         answer.add(outcome);
@@ -145,6 +146,9 @@ public final class Driver {
                 return has(3) ? kv.put(text(1), text(2), seconds(text(3))) : kv.put(text(1), text(2));
             case "delete":
                 return kv.delete(text(1));
+            case "delete_prefix":
+                return kv.deleteRange(KeyRange.prefix(text(1)), IntStream.range(2, request.size())
+                    .mapToObj(at -> DeleteOption.valueOf(text(at).toUpperCase(Locale.ROOT))).toArray(DeleteOption[]::new));
             case "increment":
                 return commit(new Txn().then(Op.add(text(1), 1)));
             case "scan":

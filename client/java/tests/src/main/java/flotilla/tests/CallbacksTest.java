@@ -29,6 +29,7 @@ import flotilla.kv.v1.KvGrpc;
 import flotilla.kv.v1.KvOuterClass.RoutesRequest;
 import java.lang.ref.WeakReference;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collections;
 import java.util.HashSet;
@@ -36,11 +37,13 @@ import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.Executor;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.RejectedExecutionException;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Supplier;
 import java.util.stream.IntStream;
@@ -205,6 +208,41 @@ class CallbacksTest {
         guard.close();
         await(told);
         await(kept);
+    }
+
+    private static void poll(LockGuard guard, int times) {
+        for (int count = 0; count < times; count++) {
+            CompletableFuture<Void> lost = guard.lost();
+            try {
+                assertFalse(count % 2 == 0 ? lost.isDone() : lost.get(0, TimeUnit.SECONDS) == null);
+            } catch (InterruptedException | ExecutionException | TimeoutException error) {
+                assertEquals(TimeoutException.class, error.getClass());
+            }
+        }
+    }
+
+    private static long heapAfterOneCollection() {
+        System.gc();
+        return Runtime.getRuntime().totalMemory() - Runtime.getRuntime().freeMemory();
+    }
+
+    @Test
+    void aPolledFutureKeepsNoMemoryUnlessItIsUsedAgain() throws Exception {
+        LockGuard guard = cluster.client.lock("callbacks/fast").lease(Processes.PATIENCE).acquire().join();
+        List<CompletableFuture<Void>> usedLate = new ArrayList<>();
+        long before = heapAfterOneCollection();
+        for (int round = 0; round < 20; round++) {
+            usedLate.add(guard.lost());
+            assertFalse(usedLate.get(round).isDone());
+            poll(guard, 10_000);
+        }
+        long bytesForEach = (heapAfterOneCollection() - before) / 200_000;
+        assertTrue(bytesForEach < 16, bytesForEach + " bytes");
+        CompletableFuture<?> told = Futures.each(usedLate, lost -> lost.thenRun(() -> { }));
+        usedLate.clear();
+        System.gc();
+        guard.close();
+        await(told);
     }
 
     @Test

@@ -26,6 +26,7 @@ import java.util.stream.IntStream;
  */
 final class Cluster implements Closeable {
     static final int STORES = 3;
+    private static final int FEATURE_LEVEL = 7;
     private static Cluster shared;
 
     final Processes processes = new Processes();
@@ -48,7 +49,7 @@ final class Cluster implements Closeable {
             start(store);
         }
         relays.add(new Relay(processes.port(STORES)));
-        Processes.until(() -> client.blocking().routes().getFeatureLevel() >= 5);
+        Processes.until(() -> client.blocking().routes().getFeatureLevel() >= FEATURE_LEVEL);
         for (int store = 0; store < STORES; store++) {
             awaitStore(store);
         }
@@ -134,7 +135,7 @@ final class Cluster implements Closeable {
         RoutesRequest request = RoutesRequest.getDefaultInstance();
         MqClient direct = client.mq(processes.address(store));
         Processes.until(() -> direct.call(KvGrpc.getRoutesMethod(), request)
-            .handle((routes, error) -> error == null && routes.getFeatureLevel() >= 5).join());
+            .handle((routes, error) -> error == null && routes.getFeatureLevel() >= FEATURE_LEVEL).join());
         Processes.until(() -> pageHas(store, "/readyz?caught-up", ""));
     }
 

@@ -11,11 +11,13 @@ import flotilla.client.Client;
 import flotilla.client.Condition;
 import flotilla.client.ConflictException;
 import flotilla.client.CrossRegionException;
+import flotilla.client.DeleteOption;
 import flotilla.client.InvalidException;
 import flotilla.client.KeyRange;
 import flotilla.client.KeyValue;
 import flotilla.client.LockGuard;
 import flotilla.client.Op;
+import flotilla.client.ProtectedException;
 import flotilla.client.Scan;
 import flotilla.client.Txn;
 import flotilla.client.Watch;
@@ -73,8 +75,19 @@ class DataTest {
         scan.reverse().limit(4_000).forEach(record -> descending.add(record.keyUtf8()));
         assertEquals(new ArrayList<>(keys.descendingSet()).subList(0, 4_000), descending);
         kv.nextSequence("data/ids", 3);
+        assertThrows(ProtectedException.class, () -> kv.deleteRange(KeyRange.prefix("data/")));
         assertEquals(5_000, kv.deleteRangeKeepingLocksAndSequences(KeyRange.prefix("data/")));
-        assertEquals(1, kv.deleteRange(KeyRange.prefix("data/")));
+        assertEquals(1, kv.deleteRange(KeyRange.prefix("data/"), DeleteOption.INCLUDE_SEQUENCES));
+    }
+
+    @Test
+    void onlyTheWordAllDeletesEverything() {
+        for (KeyRange everything : Arrays.asList(KeyRange.prefix(""), KeyRange.of("", ""))) {
+            assertThrows(InvalidException.class, () -> kv.deleteRange(everything));
+            assertThrows(InvalidException.class, () -> Op.delete(everything));
+        }
+        kv.nextSequence("all/ids", 1);
+        assertThrows(ProtectedException.class, () -> kv.deleteRange(KeyRange.all()));
     }
 
     @Test

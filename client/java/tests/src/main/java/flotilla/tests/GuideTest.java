@@ -79,12 +79,16 @@ class GuideTest {
             Files.write(project.resolve("pom.xml"), Limits.utf8(pom(parent, find("```xml\n(.*?)```", guide))));
             Files.write(Files.createDirectories(project.resolve("src/test/java")).resolve("OrdersTest.java"),
                 Limits.utf8(find("```java\n(.*?)```", guide)));
+            // The example of the latest release must work too.
+            String released = read(SOURCES.resolve("../../tests/fixtures/0.5/manual/docs/guides/testing.md.txt"));
+            Files.write(project.resolve("src/test/java/ReleasedOrdersTest.java"),
+                Limits.utf8(find("```java\n(.*?)```", released).replace("OrdersTest", "ReleasedOrdersTest")));
             Process maven = processes.start("mvn", Arrays.asList("env", "FLOTILLA_KVSERVER=" + Processes.program("kvserver"),
                 "TMPDIR=" + temporary, "MAVEN_OPTS=-XX:TieredStopAtLevel=1", "mvn", "--batch-mode", "--offline",
                 "-Dmaven.repo.local=" + repository, "-DargLine=-XX:TieredStopAtLevel=1", "test"));
             assertTrue(maven.waitFor(5, TimeUnit.MINUTES));
             String output = processes.read("mvn.out");
-            assertTrue(maven.exitValue() == 0 && output.contains("Tests run: 1, Failures: 0, Errors: 0, Skipped: 0"), output);
+            assertTrue(maven.exitValue() == 0 && output.contains("Tests run: 2, Failures: 0, Errors: 0, Skipped: 0"), output);
             assertEquals(0, temporary.toFile().list().length);
         }
     }

@@ -10,13 +10,17 @@ import flotilla.client.Client;
 import flotilla.client.ClientBuilder;
 import flotilla.client.DeniedException;
 import flotilla.client.InvalidException;
+import flotilla.client.KeyRange;
 import flotilla.client.UnavailableException;
+import flotilla.client.Watch;
 import flotilla.client.internal.Limits;
 import flotilla.junit.TestCluster;
 import java.io.DataInputStream;
+import java.io.File;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.Paths;
+import java.nio.file.StandardOpenOption;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
@@ -104,6 +108,29 @@ class JarTest {
                     "-cp", path, Hello.class.getName(), cluster.address(), root.toString()));
                 assertTrue(Arrays.asList(output.split("\n")).contains("hello"), output);
             }
+        }
+    }
+
+    @Test
+    void aServerThatIsRevokedLaterLosesItsConnections() throws Exception {
+        Path directory = Files.createDirectory(processes.directory.resolve("revoking"));
+        for (String name : Arrays.asList("ca.pem", "cert.pem", "key.pem")) {
+            Files.copy(root.resolve(name), directory.resolve(name));
+        }
+        Path revoked = Files.write(directory.resolve("revoked.pem"), Limits.utf8("garbage"));
+        assertThrows(InvalidException.class, () -> builder().tlsDir(directory).build());
+        Files.write(revoked, Files.readAllBytes(root.resolve("cert.pem")));
+        assertThrows(UnavailableException.class, () ->
+            builder().tlsDir(directory).tlsNodeName("other").timeout(Duration.ofSeconds(1)).connect());
+        try (Client other = builder().tlsDir(root).connect(); Client client = builder().tlsDir(directory).connect()) {
+            Watch watch = client.blocking().watch(KeyRange.key("revoked"));
+            for (File node : root.resolve("../../nodes").toFile().listFiles()) {
+                Files.write(revoked, Files.readAllBytes(node.toPath().resolve("cert.pem")), StandardOpenOption.APPEND);
+            }
+            Processes.until(() -> client.withTimeout(Duration.ofSeconds(1)).get("revoked")
+                .handle((found, error) -> String.valueOf(error).contains("is revoked")).join());
+            other.add("revoked", 1).join();
+            assertTrue(watch.poll(Duration.ofSeconds(1)).isEmpty());
         }
     }
 

@@ -11,6 +11,7 @@ import flotilla.client.Cache;
 import flotilla.client.Candidate;
 import flotilla.client.Client;
 import flotilla.client.CompactedException;
+import flotilla.client.InvalidException;
 import flotilla.client.KeyRange;
 import flotilla.client.LeaderListener;
 import flotilla.client.Lock;
@@ -113,6 +114,21 @@ class RecipesTest {
             }
         }
         Processes.until(() -> client.scan(KeyRange.prefix("raced")).toList().join().isEmpty());
+    }
+
+    @Test
+    void noThreadWaitsForItsOwnGuardWithoutALimit() throws Exception {
+        Lock lock = client.lock("nested").lease(Processes.PATIENCE);
+        LockGuard guard = lock.acquire().join();
+        CompletableFuture<LockGuard> other = CompletableFuture.supplyAsync(() -> lock.acquire().join());
+        CompletableFuture<LockGuard> notAwaited = lock.acquire();
+        assertThrows(InvalidException.class, () -> BlockingClient.await(client.lock("nested").acquire()));
+        assertFalse(other.isDone() || notAwaited.isDone());
+        assertTrue(notAwaited.cancel(false) && guard.isHeld());
+        guard.close();
+        other.join().close();
+        lock.acquire().join().release();
+        lock.acquire().join().close();
     }
 
     @Test

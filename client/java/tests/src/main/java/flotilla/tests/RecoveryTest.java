@@ -13,6 +13,7 @@ import flotilla.client.BlockingClient;
 import flotilla.client.Cache;
 import flotilla.client.Candidate;
 import flotilla.client.Client;
+import flotilla.client.DeleteOption;
 import flotilla.client.KeyRange;
 import flotilla.client.KeyValue;
 import flotilla.client.LeaderListener;
@@ -111,7 +112,7 @@ class RecoveryTest {
         cluster.setFull(true, 0, 1, 2);
         // The registration and the candidates cannot write their records again, and must keep trying.
         kv.delete("service");
-        kv.deleteRange(KeyRange.prefix("vote"));
+        kv.deleteRange(KeyRange.prefix("vote"), DeleteOption.INCLUDE_LOCKS);
         Processes.until(() -> leaders.get() == 0);
         cluster.setFull(false, 0, 1, 2);
         Processes.until(() -> !kv.contains("timer"));
@@ -154,7 +155,7 @@ class RecoveryTest {
     /** As in CURATOR-724, CURATOR-3 and CURATOR-45. The first new leader's listener throws an exception. */
     private void anElectionWithoutRecordsFindsALeader() throws Exception {
         nextLeaderThrows.set(true);
-        kv.deleteRange(KeyRange.prefix("vote"));
+        kv.deleteRange(KeyRange.prefix("vote"), DeleteOption.INCLUDE_LOCKS);
         Processes.until(() -> !nextLeaderThrows.get() && electionIsSettled());
     }
 

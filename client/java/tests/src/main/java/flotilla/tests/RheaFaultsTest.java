@@ -1,9 +1,11 @@
 package flotilla.tests;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.alipay.sofa.jraft.rhea.errors.InvalidLockAcquirerException;
 import com.alipay.sofa.jraft.rhea.util.concurrent.DistributedLock;
 import flotilla.client.CallEvent;
 import flotilla.client.ConnectionState;
@@ -14,7 +16,9 @@ import java.time.Duration;
 import java.util.Arrays;
 import java.util.Collections;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.RejectedExecutionException;
@@ -74,6 +78,25 @@ class RheaFaultsTest {
             Thread.interrupted();
         }
         Processes.until(() -> !store.bContainsKey("adapter/nested#lock"));
+    }
+
+    @Test
+    void threadsThatShareALockExcludeEachOther() throws Exception {
+        ExecutorService other = Executors.newSingleThreadExecutor();
+        try {
+            DistributedLock<byte[]> lock = store.getDistributedLock("adapter/shared", 1, TimeUnit.DAYS);
+            assertTrue(lock.tryLock() && lock.tryLock());
+            assertFalse(other.submit(() -> lock.tryLock()).get());
+            other.submit(() -> assertThrows(InvalidLockAcquirerException.class, lock::unlock)).get();
+            store.bDelete("adapter/shared#lock");
+            assertTrue(other.submit(() -> lock.tryLock(1, TimeUnit.MINUTES)).get());
+            assertThrows(InvalidLockAcquirerException.class, lock::unlock);
+            assertFalse(lock.tryLock());
+            CompletableFuture.runAsync(lock::unlock, task -> new Thread(task).start()).join();
+            assertTrue(lock.tryLock());
+        } finally {
+            other.shutdownNow();
+        }
     }
 
     @Test

@@ -42,8 +42,13 @@ final class Channels {
             if (error != null) {
                 Loop.LOG.warning("keeping the old credentials: " + Futures.cause(error).getMessage());
             } else if (reloaded != credentials) {
+                boolean revokes = reloaded.revokesMoreThan(credentials);
                 credentials = reloaded;
                 new ArrayList<>(current.values()).forEach(this::retire);
+                if (revokes) {
+                    // A stream would keep its connection to a revoked server.
+                    new ArrayList<>(retired).forEach(ManagedChannel::shutdownNow);
+                }
             }
             return true;
         }, loop);

@@ -1,8 +1,10 @@
 package flotilla.client.internal;
 
 import flotilla.client.BusyException;
+import com.google.protobuf.ByteString;
 import flotilla.client.CallObserver;
 import flotilla.client.FlotillaException;
+import flotilla.client.LockGuard;
 import flotilla.client.InvalidException;
 import flotilla.client.NotAppliedException;
 import io.grpc.netty.shaded.io.netty.util.concurrent.DefaultThreadFactory;
@@ -10,9 +12,11 @@ import java.security.SecureRandom;
 import java.util.ArrayList;
 import java.util.LinkedHashSet;
 import java.util.List;
+import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
@@ -50,6 +54,9 @@ public final class Core {
     public final Callbacks roles = new Callbacks(loop, Integer.MAX_VALUE, new DefaultThreadFactory("flotilla-role", true));
     public final Router router;
     public final Connection connection = new Connection(this);
+    public final Committer committer = new Committer();
+    /** The locks that this client holds, by the key of their record. */
+    public final Map<ByteString, LockGuard> guards = new ConcurrentHashMap<>();
 
     final Channels channels;
     final Relays relays = new Relays(this);

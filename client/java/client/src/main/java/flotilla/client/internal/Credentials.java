@@ -11,9 +11,13 @@ import io.grpc.netty.shaded.io.netty.handler.ssl.SslProvider;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.security.GeneralSecurityException;
+import java.security.cert.CertificateException;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.List;
 import java.util.Objects;
+import java.util.Set;
 import java.util.concurrent.TimeUnit;
 
 /** The TLS files and the token of a client, as they were read at one moment. */
@@ -29,6 +33,8 @@ public final class Credentials {
     private final String nodeName;
     /** The CA, and then the certificate and its key, as far as they are given. */
     private final List<ByteString> pem = new ArrayList<>();
+    /** The public keys of the directory's revoked.pem. */
+    private final Set<ByteString> revoked;
     private SslContext tls;
 
     /** All but the last argument may be null. */
@@ -52,6 +58,20 @@ public final class Credentials {
             pem.add(read(directory.resolve("cert.pem")));
             pem.add(read(directory.resolve("key.pem")));
         }
+        revoked = directory == null ? Collections.emptySet() : readRevoked(directory.resolve("revoked.pem"));
+    }
+
+    private static Set<ByteString> readRevoked(Path file) {
+        ByteString list = Files.notExists(file) ? ByteString.EMPTY : read(file);
+        try {
+            return list.toStringUtf8().trim().isEmpty() ? Collections.emptySet() : UnlessRevoked.keysOf(list);
+        } catch (CertificateException error) {
+            throw new InvalidException(file + ": not a list of certificates in PEM format: " + error.getMessage());
+        }
+    }
+
+    boolean revokesMoreThan(Credentials older) {
+        return !older.revoked.containsAll(revoked);
     }
 
     boolean hasTls() {
@@ -62,12 +82,13 @@ public final class Credentials {
     public Credentials validated() {
         if (hasTls() && tls == null) {
             try {
-                SslContextBuilder builder = tlsBuilder().trustManager(pem.get(0).newInput());
+                SslContextBuilder builder = revoked.isEmpty() ? tlsBuilder().trustManager(pem.get(0).newInput())
+                    : tlsBuilder().trustManager(new UnlessRevoked(pem.get(0), revoked));
                 if (directory != null) {
                     builder.keyManager(pem.get(1).newInput(), pem.get(2).newInput());
                 }
                 tls = builder.build();
-            } catch (IOException | IllegalArgumentException error) {
+            } catch (IOException | GeneralSecurityException | IllegalArgumentException error) {
                 throw new InvalidException((directory == null ? caFile : directory) + ": " + error.getMessage());
             }
         }
@@ -99,7 +120,7 @@ public final class Credentials {
     }
 
     public boolean sameAs(Credentials other) {
-        return pem.equals(other.pem) && Objects.equals(token, other.token);
+        return pem.equals(other.pem) && revoked.equals(other.revoked) && Objects.equals(token, other.token);
     }
 
     public Metadata headers() {

@@ -18,6 +18,8 @@ import java.util.function.Function;
 public final class Lease implements Core.Resource {
     /** So the owner of a long session also learns of its end soon. */
     private static final long INTERVAL_MS_MAX = 30_000;
+    /** A write waits so long for the region of another part. */
+    private static final long LINK_MS_MAX = 1_000;
 
     public final long id = Core.randomId();
     public final long ttlMs;
@@ -93,12 +95,30 @@ public final class Lease implements Core.Resource {
     private CompletableFuture<Void> join(ByteString key, long deadline, Invocation invocation) {
         Claim claim = new Claim();
         claim.until = Loop.now() + ttlMs;
-        return RegionCall.join(core, id, ttlMs, key, scope, deadline, invocation).thenAccept(joined -> {
+        return RegionCall.join(core, id, ttlMs, key, scope, deadline, invocation).thenCompose(joined -> {
             claim.keys = new Span(joined.getStart(), joined.getEnd());
             claim.ticket = joined.getTicket();
             claims.add(claim);
             update();
+            return claims.size() == 1 ? Futures.of(null) : link(claims.get(claims.size() - 2), claim, deadline);
         });
+    }
+
+    /** Tells each part of the other, so that a renewal by id notices the loss of either. */
+    private CompletableFuture<Void> link(Claim last, Claim added, long deadline) {
+        CompletableFuture<Void> waiting = core.loop.sleep(Math.min(LINK_MS_MAX, (deadline - Loop.now()) / 4));
+        CompletableFuture.allOf(name(last, added), name(added, last)).whenComplete((done, error) -> waiting.complete(null));
+        return waiting;
+    }
+
+    /** With the ticket and a single key, this join brings no expired part back. */
+    private CompletableFuture<?> name(Claim at, Claim other) {
+        Request.Builder request = Request.newBuilder();
+        request.addTxnsBuilder().getSessionBuilder().setId(id).setTtlMs(ttlMs).setTicket(at.ticket)
+            .setStart(at.keys.start).setEnd(Span.successor(at.keys.start))
+            .getJoiningBuilder().setStart(other.keys.start).setEnd(other.keys.end);
+        return core.loop.retry(Futures::isOutage, () -> ended.isDone() ? Futures.of(null)
+            : new RegionCall(core, at.keys.start, request, Loop.now() + timeoutMs).start(Invocation.BACKGROUND));
     }
 
     /** Lets the session expire. */

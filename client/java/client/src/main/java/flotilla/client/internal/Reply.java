@@ -30,6 +30,12 @@ public class Reply<T> extends CompletableFuture<T> {
     private CompletableFuture<?> ready;
     private volatile Thread callbackThread;
     private volatile boolean callbacksQueued;
+    private volatile WaitListener waitListener;
+
+    /** Runs on a thread that is about to wait for a reply. */
+    public interface WaitListener {
+        void beforeWait(boolean hasTimeout);
+    }
 
     Reply(Executor executor) {
         this.executor = executor;
@@ -60,6 +66,11 @@ public class Reply<T> extends CompletableFuture<T> {
         parent.link();
         parent.outcome.handle(function).whenComplete(mapped::settle);
         return mapped;
+    }
+
+    /** Sets the listener of a future of the client. */
+    public static void onWait(CompletableFuture<?> reply, WaitListener listener) {
+        ((Reply<?>) reply).waitListener = listener;
     }
 
     /** Runs once, before the user can see the call's result. */
@@ -159,7 +170,10 @@ public class Reply<T> extends CompletableFuture<T> {
         }
     }
 
-    private CompletableFuture<?> beginWait() {
+    private CompletableFuture<?> beginWait(boolean hasTimeout) {
+        if (waitListener != null) {
+            waitListener.beforeWait(hasTimeout);
+        }
         synchronized (root.source) {
             root.waiters++;
             if (ready == null) {
@@ -186,7 +200,7 @@ public class Reply<T> extends CompletableFuture<T> {
     @Override
     public T get() throws InterruptedException, ExecutionException {
         try {
-            beginWait().get();
+            beginWait(false).get();
         } finally {
             endWait();
         }
@@ -197,7 +211,7 @@ public class Reply<T> extends CompletableFuture<T> {
     public T get(long timeout, TimeUnit unit) throws InterruptedException, ExecutionException, TimeoutException {
         long start = System.nanoTime();
         try {
-            beginWait().get(timeout, unit);
+            beginWait(true).get(timeout, unit);
         } finally {
             endWait();
         }
@@ -207,7 +221,7 @@ public class Reply<T> extends CompletableFuture<T> {
 
     @Override
     public T join() {
-        beginWait().join();
+        beginWait(false).join();
         endWait();
         return super.isDone() ? super.join() : outcome.join();
     }
@@ -227,6 +241,10 @@ public class Reply<T> extends CompletableFuture<T> {
 
     @Override
     public boolean isDone() {
+        return hasResult();
+    }
+
+    final boolean hasResult() {
         return super.isDone() || outcome.isDone();
     }
 

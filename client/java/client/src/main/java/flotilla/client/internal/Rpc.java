@@ -4,6 +4,7 @@ import flotilla.client.CrossRegionException;
 import flotilla.client.DeniedException;
 import flotilla.client.InvalidException;
 import flotilla.client.NotAppliedException;
+import flotilla.client.ProtectedException;
 import flotilla.client.RefusedException;
 import flotilla.client.SessionExpiredException;
 import flotilla.client.UnavailableException;
@@ -132,6 +133,8 @@ public final class Rpc {
         switch (error.getReason()) {
             case CROSS_REGION:
                 return new CrossRegionException(error.getMessage());
+            case PROTECTED:
+                return new ProtectedException(error.getMessage());
             case SESSION_EXPIRED:
                 return new SessionExpiredException(error.getMessage());
             case DENIED:

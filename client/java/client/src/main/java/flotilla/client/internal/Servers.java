@@ -179,6 +179,9 @@ public final class Servers {
                 // A shortened attempt could turn the refusal into an unknown outcome.
                 return Loop.now() + ANSWER_MS + attemptMs < deadline;
             }
+            if (last != null && last.isFinal) {
+                return false;
+            }
             inDoubt |= error instanceof UnknownOutcomeException;
             if (++failures % Math.max(order.size(), 1) == 0) {
                 attemptMs = Math.min(2 * attemptMs, Loop.NEVER);
@@ -196,6 +199,8 @@ public final class Servers {
         final long timeoutMs;
         /** It was refused only because a third party was silent. */
         boolean isTransient;
+        /** The server has finished the call, and applied only a part. */
+        boolean isFinal;
         private final String server;
         private final IdempotencyLevel effect;
         private volatile boolean sent;
@@ -232,6 +237,10 @@ public final class Servers {
                 core.router.probe(server, server);
             }
             core.connection.onResult(server, failure);
+            isFinal = !Rpc.trailer(failure, "flotilla-final").isEmpty();
+            if (isFinal) {
+                return error;
+            }
             if (Futures.isOutage(error) && !(error instanceof BusyException)) {
                 Optional.ofNullable(core.router.storeAt(server)).ifPresent(Store::probe);
             }

@@ -2,6 +2,7 @@ package flotilla.client.mq;
 
 import com.google.protobuf.Message;
 import flotilla.client.InvalidException;
+import flotilla.client.UnknownOutcomeException;
 import flotilla.client.internal.Core;
 import flotilla.client.internal.Futures;
 import flotilla.client.internal.Limits;
@@ -15,6 +16,7 @@ import flotilla.mq.v1.OffsetsOuterClass.OffsetMoves;
 import io.grpc.MethodDescriptor;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.stream.Collectors;
 
 /**
  * The metadata services of message queues. The package {@code flotilla.mq.v1} has their generated methods and messages.
@@ -37,27 +39,27 @@ public final class MqClient {
         if (method.getType() != MethodDescriptor.MethodType.UNARY) {
             throw new InvalidException(method.getFullMethodName() + " has many responses: use stream");
         }
-        return core.call(method.getBareMethodName(), timeoutMs, request.getSerializedSize(), invocation -> {
-            CompletableFuture<R> call = servers.call(method, request, invocation.deadline, invocation);
+        Q numbered = core.committer.number(request);
+        return core.call(method.getBareMethodName(), timeoutMs, numbered.getSerializedSize(), invocation -> {
+            CompletableFuture<R> call = servers.call(method, numbered, invocation.deadline, invocation);
             return call.thenApply(response -> {
                 if (response instanceof ConfigChanges) {
-                    warnOfFailedMasters(method, ((ConfigChanges) response).getBrokersList());
+                    throwForFailedMasters(((ConfigChanges) response).getBrokersList());
                 } else if (response instanceof OffsetMoves) {
-                    warnOfFailedMasters(method, ((OffsetMoves) response).getBrokersList());
+                    throwForFailedMasters(((OffsetMoves) response).getBrokersList());
                 }
                 return response;
             });
         });
     }
 
-    /** A change succeeds even if a master has failed, and a caller can overlook the field {@code brokers}. */
-    private static void warnOfFailedMasters(MethodDescriptor<?, ?> method, List<BrokerOutcome> outcomes) {
-        for (BrokerOutcome outcome : outcomes) {
-            if (!outcome.getError().isEmpty()) {
-                String text = method.getFullMethodName() + ": the master of " + outcome.getBroker()
-                    + " has not confirmed the change: " + outcome.getError();
-                Loop.LOG.warning(text.replaceAll("\\p{Cc}", " "));
-            }
+    /** A server of version 0.5 reports success even if a master has not confirmed a change. */
+    private static void throwForFailedMasters(List<BrokerOutcome> outcomes) {
+        List<String> failed = outcomes.stream().filter(outcome -> !outcome.getError().isEmpty())
+            .map(outcome -> outcome.getBroker() + ": " + outcome.getError()).collect(Collectors.toList());
+        if (!failed.isEmpty()) {
+            throw new UnknownOutcomeException(failed.size() + " of " + outcomes.size()
+                + " brokers failed; repeat the call to complete it. " + String.join("; ", failed).replaceAll("\\p{Cc}", " "));
         }
     }
 
