@@ -41,10 +41,14 @@ pub struct Common {
     #[arg(long, global = true, help_heading = HEADING, env = "FLOTILLA_HEX", value_parser = clap::builder::FalseyValueParser::new())]
     pub hex: bool,
 
-    /// Take keys and values as typed, without backslash escapes
+    /// A backslash in a key or value is an ordinary character
     #[arg(long, global = true, help_heading = HEADING, env = "FLOTILLA_RAW",
           value_parser = clap::builder::FalseyValueParser::new())]
     pub raw: bool,
+
+    /// A backslash in a key or value begins an escape: \n, \t, \\ or \xNN
+    #[arg(long, global = true, help_heading = HEADING)]
+    pub escapes: bool,
 
     /// The time limit of each operation, such as 5s, 250ms or 2m. A plain number is seconds
     #[arg(
@@ -74,19 +78,25 @@ impl Common {
         self.decode(text).map_err(Failure::Usage)
     }
 
+    /// A backslash has two possible meanings, so the user must say which.
     pub fn decode(&self, text: &str) -> Result<Bytes, String> {
-        let bytes = match (self.hex, self.raw) {
-            (true, true) => Err("--raw and --hex exclude each other".to_owned()),
-            (true, _) => escape::from_hex(text),
-            (_, true) => Ok(text.as_bytes().to_vec()),
-            _ => escape::unescape(text),
+        let bytes = match (self.hex, self.raw, self.escapes) {
+            (true, false, false) => escape::from_hex(text),
+            (false, false, true) => escape::unescape(text),
+            (false, false, false) if text.contains('\\') => Err(format!(
+                "'{text:.60}' has a backslash: add --raw to take the text as typed, or --escapes to \
+                 replace \\n \\t \\\\ \\xNN"
+            )),
+            (false, _, false) => Ok(text.as_bytes().to_vec()),
+            _ => Err("--raw, --escapes and --hex exclude each other".to_owned()),
         };
         bytes.map(Bytes::from)
     }
 
-    /// Whether `text` has escapes that [`bytes`](Self::bytes) replaces.
-    pub fn replaces(&self, text: &str) -> bool {
-        !self.hex && !self.raw && text.contains('\\')
+    /// The same rule for a text whose own syntax has escapes, such as a grant.
+    pub fn with_escapes(&self, text: &str) -> Result<String, Failure> {
+        Common { hex: false, ..self.clone() }.bytes(text)?;
+        Ok(if self.raw { text.replace('\\', "\\\\") } else { text.to_owned() })
     }
 
     /// A bound of a range; none means no bound, which is empty on the wire.

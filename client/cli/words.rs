@@ -47,8 +47,9 @@ pub fn split(text: &str, line: usize) -> Result<Vec<Word>, String> {
                 (word.text, word.quoted) = (inside.map(|(letter, _)| letter).collect(), true);
                 if letters.next().is_none() || letters.peek().is_some_and(is_inside) {
                     let code = u32::from(first);
-                    let what =
-                        format!("the word must end with {first}; write one inside as \\x{code:x}");
+                    let what = format!(
+                        "the word must end with {first}; with --escapes, write one inside as \\x{code:x}"
+                    );
                     return Err(word.error(&what));
                 }
             }

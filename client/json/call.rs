@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::reply::{Found, Reply};
 use crate::api::counter;
-use crate::limits::{Checked, check_key, check_range, check_txn};
+use crate::limits::{Checked, EMPTY_RANGE, check_key, check_range, check_txn};
 use crate::operation::{OpResponse, Operation};
 use crate::pb::op::Kind;
 use crate::{
@@ -21,9 +21,11 @@ pub enum Call {
     PutMany(Vec<(Bytes, Bytes)>),
     DeleteMany(Vec<Bytes>),
     /// Only with `force` if it has no start or no end, which an unset variable could have caused.
+    /// Only with `all` if it has neither.
     DeleteRange {
         range: KeyRange,
         force: bool,
+        all: bool,
         keep: crate::Keep,
     },
     Txn(pb::Txn),
@@ -33,7 +35,7 @@ pub enum Call {
     /// Nobody renews it.
     /// With `true`, the reply has the handle in place of the id.
     OpenSession(Duration, KeyRange, bool),
-    /// In all of a range, or wherever it lives.
+    /// With a range, the session must also hold for all of its keys.
     RenewSession(SessionName, Option<KeyRange>),
     EndSession(u64, KeyRange),
     LockHolder(Bytes),
@@ -90,6 +92,8 @@ impl Call {
         match self {
             Call::Get(key, _) | Call::Contains(key) => check_key("key", key),
             Call::Write(write) => write.check(),
+            Call::DeleteRange { all: true, .. } => Ok(()),
+            Call::DeleteRange { range, .. } if *range == KeyRange::all() => Err(EMPTY_RANGE.into()),
             Call::DeleteRange { range, force: false, .. }
                 if range.start.is_empty() || range.end.is_empty() =>
             {
@@ -121,6 +125,9 @@ impl Call {
                 Reply::Count("written", count)
             }
             Call::DeleteMany(keys) => Reply::Count("deleted", client.delete_list(keys).await?),
+            Call::DeleteRange { all: true, keep, .. } => {
+                Reply::Deleted(client.delete_all(keep).await?)
+            }
             Call::DeleteRange { range, keep, .. } => {
                 Reply::Deleted(client.delete_range_keeping(range, keep).await?)
             }

@@ -149,12 +149,11 @@ fn bounds(start: &[u8], end: &[u8]) -> Value {
 }
 
 fn usage(usage: Option<pb::Usage>) -> Value {
-    let usage = usage.unwrap_or_default();
     json!({
-        "bytes": usage.bytes,
-        "keys": usage.keys,
-        "reads_per_second": usage.reads_per_second,
-        "writes_per_second": usage.writes_per_second,
+        "bytes": usage.map(|it| it.bytes),
+        "keys": usage.map(|it| it.keys),
+        "reads_per_second": usage.map(|it| it.reads_per_second),
+        "writes_per_second": usage.map(|it| it.writes_per_second),
     })
 }
 

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use serde_json::{Map, Value};
 
 use super::call::{Lifetime, SessionName, session_name};
-use crate::KeyRange;
 use crate::limits::{TTL_MS, check_range};
+use crate::{Keep, KeyRange};
 
 /// A parsed value takes about a hundred bytes, so that a limit on the text alone is not enough.
 const VALUES_MAX: usize = 1 << 16;
@@ -189,6 +189,19 @@ impl Fields {
         };
         check_range(&range.start, &range.end).map_err(|error| format!("{}{error}", self.path))?;
         Ok(Some(range))
+    }
+
+    /// The range of a delete, and whether it was given as `all`.
+    pub fn deleted_range(&mut self) -> Parsed<Option<(KeyRange, bool)>> {
+        match self.flag("all")? {
+            true => Ok(Some((KeyRange::all(), true))),
+            false => Ok(self.range()?.map(|range| (range, false))),
+        }
+    }
+
+    /// What the delete of a range keeps or includes.
+    pub fn keep(&mut self) -> Parsed<Keep> {
+        Keep::from_flags(|name| self.flag(name))
     }
 
     /// A key, or a range as its start and end.

@@ -155,7 +155,7 @@ fn op_result((op, result): (&pb::Op, &OpResult)) -> Value {
     let has_value = !op.keys_only && op.kind() != Kind::PutSequential;
     let records = result.records.iter().map(|record| with_details(record, has_value)).collect();
     let mut object = Object::from_iter([("records".to_owned(), records)]);
-    if op.kind() == Kind::Delete {
+    if op.is_delete() {
         object.insert("deleted".into(), result.deleted.into());
     }
     if let Some(next) = &result.next {

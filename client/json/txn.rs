@@ -73,8 +73,15 @@ fn op(fields: &mut Fields) -> Parsed<pb::Op> {
     };
     let what = "one of get, put, delete, append, add";
     let kind = fields.need("op", |fields, name| fields.take(name, what, kind))?;
-    let (key, end) = fields.key_or_range()?;
+    let deleted = if kind == Kind::Delete { fields.deleted_range()? } else { None };
+    let (key, end) = match deleted.clone() {
+        Some((range, _)) => (range.start, Some(range.end)),
+        None => fields.key_or_range()?,
+    };
     let mut op = pb::Op { end, ..fields.operands(kind, key)? };
+    if let Some((_, all)) = deleted {
+        op.set_guard(fields.keep()?.guard(all));
+    }
     if matches!(kind, Kind::Get | Kind::Delete) {
         op.keys_only = fields.flag("keys_only")?;
         op.limit = fields.within("limit", 1..=u32::MAX.into())?.unwrap_or(0) as u32;

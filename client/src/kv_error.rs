@@ -55,6 +55,15 @@ pub enum KvError {
         /// Which limit.
         message: String,
     },
+    /// The delete of a range would take a record of a service, a held lock or a sequence, and does
+    /// not say whether to [keep or include](crate::Keep) it.
+    #[non_exhaustive]
+    Protected {
+        /// The first such key that was found.
+        key: Bytes,
+        /// For people.
+        message: String,
+    },
     /// The record is not as [`Expected`](crate::Expected).
     #[non_exhaustive]
     Conflict {
@@ -106,6 +115,7 @@ impl KvError {
             KvError::NotANumber { message, .. } => ("not_a_number", message),
             KvError::Overflow { message, .. } => ("overflow", message),
             KvError::TooLarge { message } => ("too_large", message),
+            KvError::Protected { message, .. } => ("protected", message),
             KvError::Conflict { message, .. } => ("conflict", message),
             KvError::LockHeld { message, .. } => ("lock_held", message),
             KvError::NotHolder { message } => ("not_holder", message),
@@ -128,6 +138,7 @@ impl KvError {
             Reason::NotANumber => KvError::NotANumber { key: key(0), message },
             Reason::Overflow => KvError::Overflow { key: key(0), message },
             Reason::TooLarge => KvError::TooLarge { message },
+            Reason::Protected => KvError::Protected { key: key(0), message },
             Reason::Denied => Error::denied(&message).into(),
             _ => Error::NotApplied { kind: Refusal::Refused, message }.into(),
         }

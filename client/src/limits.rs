@@ -1,7 +1,11 @@
 //! The limits of the protocol, and the checks that client and store both make before anything is
 //! sent or proposed. An error names the field, its value and what is allowed.
 
+#[doc(hidden)]
+pub mod protected;
+
 use crate::pb::condition::{Comparison, Target};
+use crate::pb::guard::Choice;
 use crate::pb::op::Kind;
 use crate::pb::{self, SEQUENTIAL_DIGITS};
 use prost::Message;
@@ -27,6 +31,9 @@ pub const WATCH_SPANS_MAX: usize = 1_024;
 pub const TTL_MS: RangeInclusive<u64> = 1_000..=365 * 24 * 3_600_000;
 /// What a revision can be raised to.
 pub const REVISIONS: RangeInclusive<i64> = 0..=(1 << 62) - 1;
+
+pub(crate) const EMPTY_RANGE: &str = "an empty prefix, or two empty bounds, would delete all keys; if \
+    that is meant, say `all` (in kv: --all; in a program: delete_all)";
 
 /// The error is for people.
 pub type Checked = Result<(), String>;
@@ -163,12 +170,13 @@ fn check_condition(condition: &pb::Condition) -> Checked {
     }
 }
 
-fn check_op(op: &pb::Op) -> Checked {
+pub(crate) fn check_op(op: &pb::Op) -> Checked {
     at_most("value", op.value.len(), "bytes", VALUE_BYTES_MAX)?;
     at_most("separator", op.separator.len(), "bytes", VALUE_BYTES_MAX)?;
+    check_guard(op)?;
     match (op.kind(), &op.end) {
         (Kind::Unspecified, _) => Err(format!("kind: {} is none that this program knows", op.kind)),
-        (Kind::Get | Kind::Delete, Some(end)) => check_range(&op.key, end),
+        (Kind::Get | Kind::Delete | Kind::DeleteKeeping, Some(end)) => check_range(&op.key, end),
         (kind, Some(_)) => Err(format!("end: set, and {} takes one key", kind.as_str_name())),
         (Kind::PutSequential, None) => {
             at_most("key", op.key.len(), "bytes", KEY_BYTES_MAX - SEQUENTIAL_DIGITS)
@@ -179,6 +187,26 @@ fn check_op(op: &pb::Op) -> Checked {
         (Kind::EndSession | Kind::RaiseRevision, None) => check_range(&op.key, b""),
         (_, None) => check_key("key", &op.key),
     }
+}
+
+fn check_guard(op: &pb::Op) -> Checked {
+    let Some((range, guard)) = op.guarded() else {
+        return match op.guard.is_some() || op.kind() == Kind::DeleteKeeping {
+            true => Err("guard: only the delete of a range can keep or include records".to_owned()),
+            false => Ok(()),
+        };
+    };
+    let choices = [guard.services, guard.locks, guard.sequences];
+    if let Some(unknown) = choices.into_iter().find(|choice| Choice::try_from(*choice).is_err()) {
+        return Err(format!("guard: the choice {unknown} is none that this program knows"));
+    }
+    if op.is_delete() && guard.has(Choice::Keep) != (op.kind() == Kind::DeleteKeeping) {
+        return Err("kind: it must be DELETE_KEEPING exactly if the guard has a KEEP".to_owned());
+    }
+    if range.start.is_empty() && range.end.is_empty() && !guard.all {
+        return Err(format!("key: {EMPTY_RANGE}"));
+    }
+    Ok(())
 }
 
 fn check_session(session: &pb::Session) -> Checked {

@@ -1,67 +1,71 @@
-//! `delete` of a prefix or a range: its dry run, and its warning about the records of services.
+//! `delete` of a prefix, a range or all keys: what it keeps, and its dry run.
 
+use clap::Args;
 use flotilla_client::json::{Call, Object, insert_bytes};
-use flotilla_client::{Client, Keep, KeyRange};
-use futures::future::join_all;
+use flotilla_client::{Keep, KeyRange};
 use serde_json::json;
 
 use super::Context;
-use crate::failure::{Failure, print_note};
+use crate::failure::Failure;
 
-/// Each prefix, with its records and what brings them back.
-const SERVICES: [(&str, &str); 3] = [
-    ("/mq/", "topics, groups and offsets. To undo it, run `kv restore BACKUP --cluster NAME`"),
-    ("/oxia/", "Pulsar's metadata. To undo it, run `kv restore BACKUP --namespace NAME`"),
-    ("/mq-", "the services' own state. Except for Oxia's namespaces, only a whole restore has it"),
-];
-
+#[derive(Args, Debug)]
 pub struct DeleteRange {
-    pub range: KeyRange,
-    pub force: bool,
-    pub keep: Keep,
-    pub dry_run: bool,
+    /// Delete all keys
+    #[arg(long, group = "extent", conflicts_with = "key")]
+    all: bool,
+    /// Allow a range with one empty bound
+    #[arg(long)]
+    force: bool,
+    /// Do not delete locks and elections (NAME#lock), or their waiters
+    #[arg(long, requires = "extent")]
+    keep_locks: bool,
+    /// Do not delete sequences (NAME#seq)
+    #[arg(long, requires = "extent")]
+    keep_sequences: bool,
+    /// Do not delete the records of the queues, of Oxia and of the users
+    #[arg(long, requires = "extent")]
+    keep_services: bool,
+    /// Also delete held locks. Their holders lose them
+    #[arg(long, requires = "extent", conflicts_with = "keep_locks")]
+    include_locks: bool,
+    /// Also delete sequences. They can then give their numbers again
+    #[arg(long, requires = "extent", conflicts_with = "keep_sequences")]
+    include_sequences: bool,
+    /// Also delete the records of the queues, of Oxia and of the users
+    #[arg(long, requires = "extent", conflicts_with = "keep_services")]
+    include_services: bool,
+    /// Print the keys of the prefix or range, and delete nothing
+    #[arg(long, requires = "extent", conflicts_with_all = ["more", "condition", "previous"])]
+    dry_run: bool,
 }
 
 impl DeleteRange {
-    pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
-        let call =
-            Call::DeleteRange { range: self.range.clone(), force: self.force, keep: self.keep };
+    pub async fn run(&self, range: KeyRange, cx: &mut Context<'_>) -> Result<(), Failure> {
+        let (force, all, keep) = (self.force, self.all, self.keep());
+        let call = Call::DeleteRange { range: range.clone(), force, all, keep };
+        if !self.dry_run {
+            return cx.run(call).await;
+        }
         call.check().map_err(Failure::Usage)?;
+        self.list(range, cx).await
+    }
+
+    fn keep(&self) -> Keep {
+        Keep::default()
+            .locks(self.keep_locks)
+            .sequences(self.keep_sequences)
+            .services(self.keep_services)
+            .include_locks(self.include_locks)
+            .include_sequences(self.include_sequences)
+            .include_services(self.include_services)
+    }
+
+    async fn list(&self, range: KeyRange, cx: &mut Context<'_>) -> Result<(), Failure> {
         let client = cx.client().await?;
-        let taken = join_all(SERVICES.map(|(prefix, ..)| self.may_take(&client, prefix))).await;
-        // The warning comes first, so that the user can still interrupt a long delete.
-        for ((prefix, what), _) in SERVICES.iter().zip(taken).filter(|(_, taken)| *taken) {
-            let note = format!("warning: this delete covers records of a service, below {prefix}");
-            print_note(cx.common.json, &format!("{note}: {what}"));
-        }
-        if self.dry_run {
-            return self.list(&client, cx).await;
-        }
-        cx.out.reply(&call.run(&client).await?)
-    }
-
-    /// Whether the range has a record with this prefix. A failed read does not prevent the delete.
-    async fn may_take(&self, client: &Client, prefix: &'static str) -> bool {
-        let service = KeyRange::prefix(prefix);
-        let start = self.range.start.clone().max(service.start.clone());
-        if !self.range.contains(&start) || !service.contains(&start) {
-            return false;
-        }
-        let mut scanner = client.scanner(start, service.end).keys_only().limit(1);
-        loop {
-            match scanner.page().await {
-                Ok(Some(page)) if page.records.is_empty() => {}
-                Ok(Some(page)) => return self.range.contains(&page.records[0].key),
-                ended => return ended.is_err(),
-            }
-        }
-    }
-
-    async fn list(&self, client: &Client, cx: &mut Context<'_>) -> Result<(), Failure> {
-        let KeyRange { start, end } = self.range.clone();
-        let (mut scanner, mut count) = (client.scanner(start, end).keys_only(), 0_u64);
+        let guard = client.check_delete(range.clone(), self.keep().guard(self.all)).await?;
+        let (mut scanner, mut count) = (client.scanner(range.start, range.end).keys_only(), 0_u64);
         while let Some(page) = scanner.page().await? {
-            for record in page.records.iter().filter(|it| !self.keep.keeps(&self.range, &it.key)) {
+            for record in page.records.iter().filter(|record| !guard.keeps(&record.key)) {
                 count += 1;
                 if cx.out.json {
                     let mut object = Object::new();

@@ -34,7 +34,7 @@ pub enum DataCommand {
     #[command(after_help = "\
 Examples:
   kv put greeting hello
-  kv put 'line\\x00two' 'a\\tb'
+  kv put --escapes 'line\\x00two' 'a\\tb'
   kv put --raw config '{\"text\":\"a\\nb\"}'
   kv put offset -- -param
   kv put leader me --if-absent --ttl 30s
@@ -59,13 +59,17 @@ Examples:
     #[command(after_help = "\
 Deleting several keys is not atomic. `kv txn` deletes keys of one region atomically.
 
+If a prefix or range has a held lock, a sequence, or a record of the queues, of Oxia or of the users,
+nothing is deleted and the exit code is 3. Add --keep-… or --include-… for that kind of record.
+
 Examples:
   kv delete greeting
   kv delete greeting --if-value hello
   kv delete --prefix user/ --dry-run
   kv delete --prefix user/
   kv delete --prefix jobs/ --keep-locks --keep-sequences
-  kv delete log/2024 --to log/2025")]
+  kv delete log/2024 --to log/2025
+  kv delete --all --keep-services")]
     Delete(records::Delete),
     /// Print the records with START <= key < END as KEY, a tab and VALUE, in key order
     #[command(after_help = "\

@@ -2,9 +2,9 @@
 
 use flotilla_client::json::{Found, Reply};
 use flotilla_client::pb::op::Kind;
-use flotilla_client::{Deleted, Expected, KeyValue, TxnResult, Written, pb};
+use flotilla_client::{Expected, KeyValue, TxnResult, Written, pb};
 
-use crate::failure::{Failure, print_note};
+use crate::failure::Failure;
 use crate::output::Output;
 
 /// A longer value is not part of an error's text.
@@ -39,10 +39,7 @@ impl Output {
             Reply::Created(_, key) => self.show(key),
             Reply::Sum(_, number) | Reply::Latest(number) => number.to_string(),
             Reply::Count(name, count) => format!("ok {name}={count}"),
-            Reply::Deleted(deleted) => {
-                note_recipes(deleted);
-                format!("ok deleted={}", deleted.records)
-            }
+            Reply::Deleted(deleted) => format!("ok deleted={}", deleted.records),
             Reply::Step(step) => step.start.to_string(),
             Reply::Session(name, _) => name.clone(),
             Reply::Holder(Some(holder)) => {
@@ -76,7 +73,7 @@ impl Output {
             for record in &result.records {
                 self.pair(&record.key, has_value.then_some(&record.value), "")?;
             }
-            if op.kind() == Kind::Delete {
+            if op.is_delete() {
                 self.line(&format!("deleted={}", result.deleted))?;
             }
             if let Some(next) = &result.next {
@@ -98,20 +95,5 @@ impl Output {
             };
         }
         Failure::Refused { kind, message: format!("not applied: {message}") }
-    }
-}
-
-/// Tells the user that a delete of a range has removed locks or sequences.
-fn note_recipes(deleted: &Deleted) {
-    for (count, kind, effect) in [
-        (deleted.locks, "lock", "The holder of a deleted lock has lost it"),
-        (deleted.sequences, "sequence", "A deleted sequence starts at 0 again"),
-    ] {
-        if count > 0 {
-            let plural = if count == 1 { "" } else { "s" };
-            let note =
-                format!("deleted {count} {kind}{plural}. {effect}; --keep-{kind}s prevents this");
-            print_note(false, &note);
-        }
     }
 }

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use clap::Args;
 use flotilla_client::json::{Call, Found, Reply, Write};
 use flotilla_client::pb::op::Kind;
-use flotilla_client::{Client, Done, Expected, Got, Keep, VALUE_BYTES_MAX, pb};
+use flotilla_client::{Client, Done, Expected, Got, KeyRange, VALUE_BYTES_MAX, pb};
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::Context;
 use super::delete_range::DeleteRange;
 use super::flags::{Condition, Expiry, Extent, Reading, key_input};
 use crate::common::Common;
-use crate::failure::{Failure, print_note};
+use crate::failure::Failure;
 use crate::files::{STDIO, open, write_atomically};
 
 const GETS_AT_A_TIME: usize = 256;
@@ -115,25 +115,15 @@ pub struct Add {
 #[command(mut_group("extent", |group| group.conflicts_with_all(["more", "condition", "previous"])))]
 pub struct Delete {
     /// 1 byte to 4 KiB
-    #[arg(allow_negative_numbers = true)]
-    key: String,
+    #[arg(allow_negative_numbers = true, required_unless_present = "all")]
+    key: Option<String>,
     /// More keys
     #[arg(value_name = "KEY", allow_negative_numbers = true, conflicts_with_all = ["condition", "previous"])]
     more: Vec<String>,
     #[command(flatten)]
     extent: Extent,
-    /// Allow an empty prefix or an empty bound of the range
-    #[arg(long)]
-    force: bool,
-    /// In a prefix or range, do not delete locks and elections (NAME#lock) or their waiters
-    #[arg(long, requires = "extent")]
-    keep_locks: bool,
-    /// In a prefix or range, do not delete sequences (NAME#seq)
-    #[arg(long, requires = "extent")]
-    keep_sequences: bool,
-    /// Print the keys of the prefix or range, and delete nothing
-    #[arg(long, requires = "extent", conflicts_with_all = ["more", "condition", "previous"])]
-    dry_run: bool,
+    #[command(flatten)]
+    range: DeleteRange,
     #[command(flatten)]
     condition: Condition,
     /// Print the previous value instead, if there was one
@@ -198,15 +188,7 @@ impl Record {
         let value = match (&self.file, self.value.as_deref()) {
             (Some(path), _) => read_value(path)?,
             (None, Some("-")) if !common.dash_is_text => read_value(Path::new(STDIO))?,
-            (None, Some(text)) => {
-                let value = common.bytes(text)?;
-                if common.replaces(text) {
-                    let note = "VALUE has escapes, and bytes are stored in their place (\\n: a line end); \
-                            --raw stores it as typed";
-                    print_note(common.json, note);
-                }
-                value
-            }
+            (None, Some(text)) => common.bytes(text)?,
             (None, None) => return Err(Failure::Usage("VALUE or --file is needed".to_owned())),
         };
         if value.len() > VALUE_BYTES_MAX {
@@ -281,18 +263,18 @@ impl Add {
 
 impl Delete {
     pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
-        let Some(range) = self.extent.range(cx.common, &self.key)? else {
-            return cx.run(self.call(cx.common)?).await;
-        };
-        let keep = Keep::default().locks(self.keep_locks).sequences(self.keep_sequences);
-        DeleteRange { range, force: self.force, keep, dry_run: self.dry_run }.run(cx).await
+        let Some(key) = &self.key else { return self.range.run(KeyRange::all(), cx).await };
+        match self.extent.range(cx.common, key)? {
+            Some(range) => self.range.run(range, cx).await,
+            None => cx.run(self.call(cx.common, key)?).await,
+        }
     }
 
-    fn call(&self, common: &Common) -> Result<Call, Failure> {
+    fn call(&self, common: &Common, key: &str) -> Result<Call, Failure> {
         if !self.more.is_empty() {
-            return keys_input(common, &self.key, &self.more).map(Call::DeleteMany);
+            return keys_input(common, key, &self.more).map(Call::DeleteMany);
         }
-        let (key, previous) = (key_input(common, &self.key)?, self.previous);
+        let (key, previous) = (key_input(common, key)?, self.previous);
         let op = pb::Op { kind: Kind::Delete.into(), key, previous, ..pb::Op::default() };
         let expected = self.condition.expected(common)?;
         Ok(Call::Write(Write { op, expected, lifetime: None }.into()))

@@ -12,7 +12,7 @@ const SUFFIX: &[u8] = b"#seq";
 
 #[derive(Subcommand, Debug)]
 pub enum SequenceCommand {
-    /// Take the next number and print it; the first is 0
+    /// Take the next number and print it; the first is 0, or higher in a restored cluster
     #[command(after_help = "Example:\n  kv seq next orders --step 100")]
     Next {
         #[command(flatten)]

@@ -38,7 +38,7 @@ pub enum SessionCommand {
         #[arg(long)]
         keep_alive: bool,
         /// Print a handle, which all commands accept in place of the id. A renewal by handle
-        /// notices every expiry
+        /// contacts only the session's regions
         #[arg(long)]
         handle: bool,
     },
@@ -51,7 +51,7 @@ pub enum SessionCommand {
         #[arg(long, value_name = "TIME", default_value = "300ms", value_parser = parse_timeout)]
         every: Duration,
     },
-    /// Renew a session once; exit code 3 if it has expired
+    /// Renew a session once; exit code 3 if any part of it has expired
     #[command(after_help = "Example:\n  kv session renew $id")]
     Renew(Session),
     /// End a session and delete its records. This also succeeds if it has expired
@@ -74,8 +74,8 @@ pub struct Session {
     /// The id or handle that `kv session open` printed
     #[arg(value_parser = session_name, value_name = "ID")]
     name: SessionName,
-    /// The prefix that the session was opened for. Only its regions are contacted, and a renewal
-    /// fails if one of them has lost the session
+    /// The prefix that the session was opened for. The session is looked for only in its
+    /// regions, and a renewal fails unless it is valid for all keys with this prefix
     #[arg(long)]
     prefix: Option<String>,
 }

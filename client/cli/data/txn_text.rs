@@ -7,12 +7,21 @@ use flotilla_client::json::{Parsed, TARGETS, comparison};
 use flotilla_client::limits::{TXN_OPS_MAX, check_key, check_range};
 use flotilla_client::pb::condition::Target;
 use flotilla_client::pb::op::Kind;
-use flotilla_client::{KeyRange, pb};
+use flotilla_client::{Keep, KeyRange, pb};
 
 use crate::words::{self, END, Word};
 
 /// In the order in which they must come.
 const PARTS: [&str; 3] = ["if", "then", "else"];
+/// What the delete of a range does with protected records.
+const CHOICES: [&str; 6] = [
+    "--keep-services",
+    "--keep-locks",
+    "--keep-sequences",
+    "--include-services",
+    "--include-locks",
+    "--include-sequences",
+];
 
 /// Makes bytes of a key or value.
 type Decode<'a> = &'a dyn Fn(&str) -> Parsed<Bytes>;
@@ -96,7 +105,14 @@ impl<'a> Statement<'a> {
             "add" => Kind::Add,
             _ => return Err(unexpected(name, "get, put, delete, append or add")),
         };
-        let mut op = pb::Op { kind: kind.into(), key: self.bytes("KEY")?, ..Default::default() };
+        let all =
+            kind == Kind::Delete && self.words.clone().next().is_some_and(|it| it.is("--all"));
+        let (key, end) = match all {
+            true => (Bytes::new(), self.words.next().map(|_| Bytes::new())),
+            false => (self.bytes("KEY")?, None),
+        };
+        let mut op = pb::Op { kind: kind.into(), key, end, ..Default::default() };
+        let mut choices = Vec::new();
         match kind {
             Kind::Put | Kind::Append => op.value = self.bytes("VALUE")?,
             Kind::Add => op.number = self.number()?,
@@ -129,10 +145,17 @@ impl<'a> Statement<'a> {
                 ("--limit", Kind::Get | Kind::Delete) => {
                     op.limit = self.number::<std::num::NonZeroU32>()?.get();
                 }
-                (_, Kind::Get | Kind::Delete) => op.end = Some(self.range_end(flag, &op.key)?),
+                (text, Kind::Delete) if CHOICES.contains(&text) => {
+                    choices.push(text[2..].replace('-', "_"));
+                }
+                (_, Kind::Get | Kind::Delete) if !all => {
+                    op.end = Some(self.range_end(flag, &op.key)?)
+                }
                 _ => return Err(too_much(flag)),
             }
         }
+        let keep = Keep::from_flags(|flag| Ok(choices.iter().any(|choice| choice == flag)));
+        op.set_guard(keep.map_err(|error| name.error(&error))?.guard(all));
         check_keys(name, &op.key, op.end.as_ref()).map(|()| op)
     }
 
@@ -193,7 +216,8 @@ mod tests {
            create_revision l#lock > 7 --to m
         then put c \\xff --previous; put q/ 'else' --sequential --ephemeral
         then append d e --separator ';' and add n -5
-        else get a --to b --keys-only --limit 2; delete 文";
+        else get a --to b --keys-only --limit 2; delete 文
+             delete j/ --keep-locks --prefix --include-sequences; delete --all --keep-services";
 
     fn read(text: &str) -> Parsed<pb::Txn> {
         parse(text, &|word| escape::unescape(word).map(Bytes::from))
@@ -210,7 +234,13 @@ mod tests {
             .then(Op::append("d", "e", ";"))
             .then(Op::add("n", -5))
             .otherwise(Op::get("a").up_to("b").keys_only().limit(2))
-            .otherwise(Op::delete("文"));
+            .otherwise(Op::delete("文"))
+            .otherwise(
+                Op::delete("j/")
+                    .prefix()
+                    .keeping(Keep::default().locks(true).include_sequences(true)),
+            )
+            .otherwise(Op::delete_all().keeping(Keep::default().services(true)));
         assert_eq!(read(TEXT), Ok(built.into()));
         let json = r#"{
             "if": [{"prefix":"a/","exists":false}, {"key":"b","is":"!=","value":"x y"},
@@ -220,7 +250,9 @@ mod tests {
                      {"op":"append","key":"d","value":"e","separator":";"},
                      {"op":"add","key":"n","number":-5}],
             "else": [{"op":"get","start":"a","end":"b","keys_only":true,"limit":2},
-                     {"op":"delete","key":"文"}]}"#;
+                     {"op":"delete","key":"文"},
+                     {"op":"delete","prefix":"j/","keep_locks":true,"include_sequences":true},
+                     {"op":"delete","all":true,"keep_services":true}]}"#;
         assert_eq!(txn_from_json(&mut Fields::parse(json.as_bytes()).unwrap()), read(TEXT));
     }
 
@@ -237,6 +269,11 @@ mod tests {
             ("\nadd a 9223372036854775808", "line 2, column 7: expected a number"),
             ("delete --prefix", "line 1, column 8: expected KEY"),
             ("delete a --prefix --limit 0", "line 1, column 27: expected a number"),
+            ("delete --all --to b", "line 1, column 14: expected `;`"),
+            (
+                "delete a --prefix --keep-locks --include-locks",
+                "line 1, column 1: `keep_locks` and",
+            ),
             ("get a; get b --to a", "line 1, column 8: end: "),
             ("get \\q", "line 1, column 5: known escapes"),
         ] {

@@ -101,7 +101,9 @@ impl rustyline::completion::Completer for Completer {
 impl Completer {
     /// The first keys with this prefix, and the last: what those have in common, all have.
     async fn keys(&self, begun: &str) -> Option<Vec<String>> {
-        let prefix = self.common.decode(begun).ok()?;
+        // A completed key may have escapes. The line is then refused until it has `--escapes`.
+        let escapes = !self.common.hex && !self.common.raw;
+        let prefix = Common { escapes, ..self.common.clone() }.decode(begun).ok()?;
         let scanner = || self.client.prefix_scanner(prefix.clone()).keys_only();
         let mut keys = Vec::new();
         for mut scanner in [scanner().limit(KEYS_MAX - 1), scanner().reverse().limit(1)] {

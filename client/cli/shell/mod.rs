@@ -30,9 +30,12 @@ struct Line {
     /// Take and print keys and values in hexadecimal
     #[arg(long, global = true)]
     hex: bool,
-    /// Take keys and values as typed
+    /// A backslash in a key or value is an ordinary character
     #[arg(long, global = true)]
     raw: bool,
+    /// A backslash in a key or value begins an escape
+    #[arg(long, global = true)]
+    escapes: bool,
     /// Deadline of each operation
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
@@ -100,7 +103,8 @@ async fn run_line(
         let common = Common {
             json: common.json || line.json,
             hex: common.hex || line.hex,
-            raw: common.raw || line.raw,
+            raw: line.raw || (common.raw && !line.escapes),
+            escapes: line.escapes || (common.escapes && !line.raw && !line.hex),
             timeout: line.timeout.unwrap_or(common.timeout),
             dash_is_text: true,
             ..common.clone()

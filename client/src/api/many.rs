@@ -14,8 +14,6 @@ use crate::{Error, KeyRange, KeyValue, KvError, KvResult, Op, Txn, TxnResult, pb
 
 /// Operations that one call has in flight.
 const WINDOW: usize = 1_024;
-/// Records that one step of a range deletes; other groups wait for its apply.
-pub(super) const DELETE_PAGE: u32 = 1_000;
 
 /// None of these is atomic. A write that fails after a part was applied ends with
 /// [`Error::Unknown`]; calling it again completes it.
@@ -41,7 +39,7 @@ impl Client {
         let mut last: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         last.extend(records.into_iter().map(|(key, value)| (key.into(), value.into())));
         let ops = last.into_iter().map(|(key, value)| Op::put(key, value)).collect();
-        observed!(self, "put_list", self.write_each(ops, |_| {})).map(drop)
+        observed!(self, "put_list", self.write_each(ops)).map(drop)
     }
 
     /// Removes the keys, and returns how many of them have existed.
@@ -50,37 +48,7 @@ impl Client {
         keys: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> KvResult<u64> {
         let ops = keys.into_iter().map(Op::delete).collect();
-        observed!(self, "delete_list", self.write_each(ops, |_| {}))
-    }
-
-    /// Removes the records with `start <= key < end` (an empty `end` = to the end of all keys), page
-    /// by page, each with its own deadline. Returns how many there were.
-    pub async fn delete_range(
-        &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
-    ) -> KvResult<u64> {
-        observed!(self, "delete_range", {
-            let mut deleted = 0;
-            let page =
-                |rest: KeyRange| Op::delete(rest.start).up_to(rest.end).limit(DELETE_PAGE).into();
-            let count = |result: &TxnResult| deleted += result.results[0].deleted;
-            let walked = self.walk(KeyRange::new(start, end), page, count).await;
-            walked.map(|()| deleted).map_err(|error| error.in_part(deleted, "records deleted"))
-        })
-    }
-
-    /// The same for the keys that begin with `prefix`, which must not be empty.
-    pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> KvResult<u64> {
-        observed!(self, "delete_prefix", {
-            let KeyRange { start, end } = KeyRange::prefix(prefix);
-            if start.is_empty() {
-                return Err(
-                    Error::invalid("prefix: empty; to delete all keys, name a range").into()
-                );
-            }
-            self.delete_range(start, end).await
-        })
+        observed!(self, "delete_list", self.write_each(ops))
     }
 
     /// All later revisions in `range`, and so all fencing tokens, are above `revision`: for a
@@ -118,11 +86,7 @@ impl Client {
 
     /// Each is a transaction of its own, so that no split refuses it. Returns how many records they
     /// have deleted.
-    pub(super) async fn write_each(
-        &self,
-        ops: Vec<Op>,
-        mut each: impl FnMut(&TxnResult),
-    ) -> KvResult<u64> {
+    async fn write_each(&self, ops: Vec<Op>) -> KvResult<u64> {
         let deadline = self.deadline();
         let txns: Vec<pb::Txn> = ops.into_iter().map(|op| Txn::from(op).into()).collect();
         txns.iter().try_for_each(check_txn).map_err(Error::invalid)?;
@@ -135,7 +99,6 @@ impl Client {
             }
             match running.next().await {
                 Some(Ok(done)) => {
-                    each(&done);
                     (applied, deleted) = (applied + 1, deleted + done.results[0].deleted)
                 }
                 Some(Err(error)) if failure.is_none() || error.applied().is_none() => {

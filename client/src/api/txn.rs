@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 
 use super::client::{Client, Written, unexpected_response};
 use crate::limits::check_key;
+use crate::limits::protected::SEQUENCE;
 use crate::observer::{observed, unreported};
 use crate::operation::OpResponse;
 use crate::routing::attempt::runtime_shut_down;
@@ -218,7 +219,7 @@ impl Client {
     /// Lets the sequence begin at 0 again.
     pub async fn reset_sequence(&self, name: impl Into<Bytes>) -> KvResult<()> {
         observed!(self, "reset_sequence", {
-            self.txn(Op::delete(named(&name.into(), SEQUENCE)?)).await.map(drop)
+            self.txn(Op::put(named(&name.into(), SEQUENCE)?, "0")).await.map(drop)
         })
     }
 }
@@ -231,8 +232,6 @@ pub(crate) async fn in_task<T: Send + 'static, E: From<Error> + Send + 'static>(
     let ended = JoinSet::from_iter([unreported(txn)]).join_next().await.and_then(Result::ok);
     ended.unwrap_or_else(|| Err(runtime_shut_down(false).into()))
 }
-
-pub(super) const SEQUENCE: &str = "#seq";
 
 /// The key of the sequence, lock, queue or barrier of this name.
 pub(crate) fn named(name: &[u8], suffix: &str) -> KvResult<Bytes> {

@@ -77,6 +77,7 @@ blocking!(#[derive(Clone)] Client(crate::Client) {
     wait delete_list(keys: impl IntoIterator<Item = impl Into<Bytes>>) -> KvResult<u64>;
     wait delete_range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> KvResult<u64>;
     wait delete_range_keeping(range: KeyRange, keep: crate::Keep) -> KvResult<crate::Deleted>;
+    wait delete_all(keep: crate::Keep) -> KvResult<crate::Deleted>;
     wait delete_prefix(prefix: impl Into<Bytes>) -> KvResult<u64>;
 
     wait next_sequence(name: impl Into<Bytes>, step: i64) -> KvResult<Range<i64>>;

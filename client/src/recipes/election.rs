@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::lock::LockGuard;
-use super::lock::may_pass;
+use super::lock::{Latest, LockGuard, may_pass};
 use super::queue::RETRY_PAUSE;
 use super::waiter::Waiter;
 use crate::api::{LOCK, named};
@@ -18,29 +17,32 @@ use crate::{Client, Consistency, Holder, KvResult};
 pub struct Election {
     client: Client,
     name: Bytes,
+    latest: Latest,
 }
 
 impl Client {
     /// The election of this name. Nothing is sent yet.
     pub fn election(&self, name: impl Into<Bytes>) -> Election {
-        Election { client: self.with_consistency(Consistency::Linearizable), name: name.into() }
+        Election {
+            client: self.with_consistency(Consistency::Linearizable),
+            name: name.into(),
+            latest: Latest::default(),
+        }
     }
 }
 
 impl Election {
     /// Waits until the caller leads; observers see `context`, such as its address. It leads until the
     /// guard is [lost](LockGuard::lost) or released, or for `lease` after its death. The guard's token
-    /// is its term.
+    /// is its term. If the leader's own task or thread campaigns again with the same context, it gets
+    /// [`Error::Invalid`](crate::Error::Invalid), because it would wait for itself.
     pub async fn campaign(
         &self,
         context: impl Into<Bytes>,
         lease: Duration,
     ) -> KvResult<LockGuard> {
-        observed!(
-            self.client,
-            "campaign",
-            self.client.lock(self.name.clone()).context(context).lease(lease).acquire()
-        )
+        let lock = self.client.lock(self.name.clone()).sharing(Latest::clone(&self.latest));
+        observed!(self.client, "campaign", lock.context(context).lease(lease).acquire())
     }
 
     /// Who leads now.

@@ -7,12 +7,13 @@
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use tokio::sync::{Mutex, Notify};
-use tokio::task::JoinSet;
+use parking_lot::Mutex;
+use tokio::task::{self, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::lock_queue::LockQueue;
@@ -29,9 +30,12 @@ use crate::{
 const LEASE_DEFAULT: Duration = Duration::from_secs(10);
 /// The pause before the next look at the record, after one has failed.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
+/// A step that ends at the deadline of the whole call has this time to say why.
+const STEP_GRACE: Duration = Duration::from_millis(100);
 
-/// One contender for a lock, made by [`Client::lock`]. It is re-entrant: while it holds the lock it
-/// gets further guards at once. Tasks that must exclude each other need a `Lock` each.
+/// A lock, made by [`Client::lock`]. Tasks and threads can share it: each acquisition waits for its
+/// own turn. It is not re-entrant. If the task or thread that has acquired it tries again while its
+/// guard holds the lock, it gets [`Error::Invalid`], because it would wait for itself.
 ///
 /// ```no_run
 /// # use flotilla_client::{Client, KvResult, Op, Txn};
@@ -48,14 +52,34 @@ pub struct Lock {
     lease: Duration,
     context: Bytes,
     watchdog: bool,
-    held: Mutex<Weak<Held>>,
-    /// Wakes the other tasks that wait with this `Lock`: they re-enter it instead of waiting their turn.
-    acquired: Notify,
+    latest: Latest,
 }
 
-/// A lock that is held. Dropping its last guard releases it in the background.
+/// The latest acquisition of a [`Lock`], while its guard exists.
+pub(super) type Latest = Arc<Mutex<Weak<Acquisition>>>;
+
+pub(super) struct Acquisition {
+    caller: Caller,
+    /// One task can run several candidates of an election, which differ in it.
+    context: Bytes,
+    token: u64,
+}
+
+#[derive(PartialEq)]
+enum Caller {
+    Task(task::Id),
+    Thread(ThreadId),
+}
+
+impl Caller {
+    fn current() -> Caller {
+        task::try_id().map_or_else(|| Caller::Thread(thread::current().id()), Caller::Task)
+    }
+}
+
+/// A lock that is held. Dropping the guard releases it in the background.
 #[must_use = "dropping it releases the lock"]
-pub struct LockGuard(Arc<Held>);
+pub struct LockGuard(Box<Held>);
 
 struct Held {
     client: Client,
@@ -64,10 +88,11 @@ struct Held {
     token: u64,
     /// The task that watches the record, from the first [`LockGuard::lost`] on. It ends with this.
     monitor: OnceLock<JoinSet<()>>,
+    _acquisition: Arc<Acquisition>,
 }
 
 impl Client {
-    /// A contender for the lock of this name. Nothing is sent yet.
+    /// The lock of this name. Nothing is sent yet.
     pub fn lock(&self, name: impl Into<Bytes>) -> Lock {
         Lock {
             client: self.with_consistency(Consistency::Linearizable),
@@ -75,8 +100,7 @@ impl Client {
             lease: LEASE_DEFAULT,
             context: Bytes::new(),
             watchdog: true,
-            held: Mutex::default(),
-            acquired: Notify::new(),
+            latest: Latest::default(),
         }
     }
 
@@ -110,9 +134,14 @@ impl Lock {
     }
 
     /// Whether the lease is renewed in the background (default: yes). Otherwise only
-    /// [`Session::renew`] and re-entrance prolong it.
+    /// [`Session::renew`] prolongs it.
     pub fn watchdog(self, on: bool) -> Self {
         Lock { watchdog: on, ..self }
+    }
+
+    /// Makes it one lock with the others that have `latest`.
+    pub(super) fn sharing(self, latest: Latest) -> Self {
+        Lock { latest, ..self }
     }
 
     /// Takes the lock if it is free and nobody waits for it.
@@ -123,7 +152,11 @@ impl Lock {
     pub async fn try_acquire(&self) -> KvResult<LockGuard> {
         observed!(self.client, "acquire", {
             let key = named(&self.name, LOCK)?;
-            self.attempt(&key, &self.session(&key)?, &self.queue()).await
+            let attempt = async {
+                self.check_nesting(&key).await?;
+                self.attempt(&key, &self.session(&key)?, &self.queue()).await
+            };
+            self.within(Duration::ZERO, attempt).await
         })
     }
 
@@ -133,7 +166,7 @@ impl Lock {
         observed!(self.client, "acquire", self.acquire_within(Duration::MAX))
     }
 
-    /// The same for a limited time.
+    /// The same for a limited time. An attempt that is in flight then has the client's timeout.
     ///
     /// # Errors
     /// When that is over [`KvError::LockHeld`], or what else has failed the last attempt.
@@ -141,7 +174,7 @@ impl Lock {
         observed!(self.client, "acquire", {
             match wait {
                 Duration::ZERO => self.try_acquire().await,
-                _ => self.acquire_until(sleep(wait)).await,
+                _ => self.within(wait, self.acquire_until(sleep(wait))).await,
             }
         })
     }
@@ -151,6 +184,7 @@ impl Lock {
     pub async fn acquire_until(&self, stop: impl Future<Output = ()>) -> KvResult<LockGuard> {
         observed!(self.client, "acquire", {
             let (key, mut queue) = (named(&self.name, LOCK)?, self.queue());
+            self.check_nesting(&key).await?;
             let result = self.wait_in(&mut queue, &key, stop).await;
             queue.leave().await;
             // A waiter in the middle of the queue does not see the holders change.
@@ -164,6 +198,33 @@ impl Lock {
         })
     }
 
+    /// One deadline for all steps of an acquisition. Its sessions clean up after a step that is dropped.
+    async fn within(
+        &self,
+        wait: Duration,
+        steps: impl Future<Output = KvResult<LockGuard>>,
+    ) -> KvResult<LockGuard> {
+        let limit = wait.saturating_add(self.client.timeout()).saturating_add(STEP_GRACE);
+        let late = || Error::unknown("the lock was not acquired in time, and is given up").into();
+        timeout(limit, Box::pin(steps)).await.unwrap_or_else(|_| Err(late()))
+    }
+
+    /// Fails if the caller would wait for its own guard.
+    async fn check_nesting(&self, key: &Bytes) -> KvResult<()> {
+        let own = self.latest.lock().upgrade().filter(|it| it.context == self.context);
+        let own = own.filter(|it| it.caller == Caller::current());
+        let Some(token) = own.map(|acquisition| acquisition.token) else { return Ok(()) };
+        if is_recorded(&self.client, key, token).await == Ok(false) {
+            return Ok(());
+        }
+        let message = format!(
+            "this task or thread holds the lock '{}' already, and a lock is not re-entrant: pass its \
+             guard on, or release it first",
+            self.name.escape_ascii()
+        );
+        Err(Error::invalid(message).into())
+    }
+
     async fn wait_in(
         &self,
         queue: &mut LockQueue<'_>,
@@ -174,7 +235,6 @@ impl Lock {
         // Each waiter watches only the record directly ahead, so a release wakes one of them.
         let mut watched: Option<(Bytes, Waiter<'_>)> = None;
         loop {
-            let acquired = self.acquired.notified();
             let error = match self.attempt(key, &session, queue).await {
                 Err(error) if may_pass(&self.client, &error) => error,
                 ended => return ended,
@@ -211,7 +271,6 @@ impl Lock {
             tokio::select! {
                 biased;
                 () = &mut stop => return Err(error),
-                () = acquired => {}
                 () = queue.expired() => {}
                 () = pause => {}
             }
@@ -277,12 +336,6 @@ impl Lock {
         session: &Session,
         queue: &LockQueue<'_>,
     ) -> KvResult<LockGuard> {
-        let mut known = self.held.lock().await;
-        if let Some(held) = known.upgrade()
-            && is_recorded(&self.client, key, held.token).await?
-        {
-            return held.session.renew().await.map(|()| LockGuard(held));
-        }
         let token = self.take(key, session, queue).await?;
         if !self.watchdog {
             session.stop_renewing();
@@ -293,10 +346,18 @@ impl Lock {
             session.renew().await?;
         }
         let (client, key, session) = (self.client.clone(), key.clone(), session.clone());
-        let held = Arc::new(Held { client, key, session, token, monitor: OnceLock::new() });
-        *known = Arc::downgrade(&held);
-        self.acquired.notify_waiters();
-        Ok(LockGuard(held))
+        let (caller, context) = (Caller::current(), self.context.clone());
+        let acquisition = Arc::new(Acquisition { caller, context, token });
+        *self.latest.lock() = Arc::downgrade(&acquisition);
+        let monitor = OnceLock::new();
+        Ok(LockGuard(Box::new(Held {
+            client,
+            key,
+            session,
+            token,
+            monitor,
+            _acquisition: acquisition,
+        })))
     }
 }
 
@@ -323,31 +384,25 @@ impl LockGuard {
     /// ended the session is told afterwards, by a watch. A user who may no longer read the record
     /// gives the lock up.
     pub async fn lost(&self) {
-        let Held { client, key, session, token, monitor } = &*self.0;
+        let Held { client, key, session, token, monitor, .. } = &*self.0;
         monitor.get_or_init(|| {
             client.spawn(expire_with_record(client.clone(), key.clone(), *token, session.clone()))
         });
         session.changed(SessionState::Alive).await;
     }
 
-    /// Gives up this guard, and the lock if it is the last. If the call fails or is dropped, the lock
+    /// Releases the lock. If the call fails or is dropped, the lock
     /// is not renewed any more, and its session is ended in the background.
     ///
     /// # Errors
     /// [`KvError::NotHolder`] if the lock was lost before.
     pub async fn release(self) -> KvResult<()> {
-        observed!(self.0.client, "release", {
-            match Arc::into_inner(self.0) {
-                Some(Held { client, key, session, token, .. }) => {
-                    let (id, mut releasing) = (session.id(), Releasing(Some(session)));
-                    let result = release(&client, key, id, token).await;
-                    releasing
-                        .0
-                        .take_if(|_| matches!(result, Ok(()) | Err(KvError::NotHolder { .. })));
-                    result
-                }
-                None => Ok(()),
-            }
+        let Held { client, key, session, token, .. } = *self.0;
+        observed!(client, "release", {
+            let (id, mut releasing) = (session.id(), Releasing(Some(session)));
+            let result = release(&client, key, id, token).await;
+            releasing.0.take_if(|_| matches!(result, Ok(()) | Err(KvError::NotHolder { .. })));
+            result
         })
     }
 }

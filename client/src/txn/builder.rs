@@ -6,8 +6,9 @@ use bytes::Bytes;
 use rand::Rng;
 
 use crate::pb::condition::{Comparison, Target};
+use crate::pb::guard::Choice;
 use crate::pb::op::Kind;
-use crate::{KeyRange, pb, simulation};
+use crate::{Keep, KeyRange, pb, simulation};
 
 /// A transaction in one region, for [`Client::txn`](crate::Client::txn). If all conditions hold, the
 /// operations of [`then`](Self::then) run, else those of [`otherwise`](Self::otherwise): in order,
@@ -182,9 +183,27 @@ impl Op {
         Op(pb::Op { value: value.into(), ..Op::new(Kind::PutSequential, prefix, 0).0 })
     }
 
-    /// Removes the record, if there is one.
+    /// Removes the record, if there is one. With a range, the transaction is
+    /// [refused](crate::KvError::Protected) if that has a record of a service, a held lock or a
+    /// sequence; see [`keeping`](Self::keeping).
     pub fn delete(key: impl Into<Bytes>) -> Self {
         Op::new(Kind::Delete, key, 0)
+    }
+
+    /// Removes all records. An empty prefix, or two empty bounds, are invalid in a delete.
+    pub fn delete_all() -> Self {
+        Op::delete("").up_to("").guard(Keep::default().guard(true))
+    }
+
+    /// A delete of a range keeps or includes protected records as `keep` says.
+    pub fn keeping(self, keep: Keep) -> Self {
+        let all = self.0.guard.is_some_and(|guard| guard.all);
+        self.guard(keep.guard(all))
+    }
+
+    pub(crate) fn guard(mut self, guard: pb::Guard) -> Self {
+        self.0.set_guard(guard);
+        self
     }
 
     /// Appends `separator` and `value`, or sets `value` if there is no record.
@@ -232,6 +251,23 @@ impl Op {
     /// The written record ends with the transaction's session.
     pub fn ephemeral(self) -> Self {
         Op(pb::Op { ephemeral: true, ..self.0 })
+    }
+}
+
+impl pb::Op {
+    /// Sets the guard, and the kind of delete that it needs.
+    #[doc(hidden)]
+    pub fn set_guard(&mut self, guard: pb::Guard) {
+        if self.is_delete() {
+            self.set_kind(if guard.has(Choice::Keep) { Kind::DeleteKeeping } else { Kind::Delete });
+        }
+        self.guard = Some(guard).filter(|guard| *guard != pb::Guard::default());
+    }
+}
+
+impl From<Op> for pb::Op {
+    fn from(op: Op) -> Self {
+        op.0
     }
 }
 

@@ -58,7 +58,7 @@ async fn records_are_put_read_and_removed() {
     assert_eq!(run, Run { code: 0, out: "hello\n".into(), err: String::new() });
     let run = kv(&fake, &["get", "nothere"]).await;
     assert_eq!(run, Run { code: 1, out: String::new(), err: String::new() });
-    assert_eq!(kv(&fake, &["put", "x\\x00\\ty", "--", "-\\n\\xff"]).await.code, 0);
+    assert_eq!(kv(&fake, &["--escapes", "put", "x\\x00\\ty", "--", "-\\n\\xff"]).await.code, 0);
     assert_eq!(
         kv(&fake, &["scan", "", "--limit", "2"]).await.out,
         "greeting\thello\nx\\x00\\ty\t-\\n\\xff\n"
@@ -106,13 +106,18 @@ async fn a_value_that_looks_like_something_else_is_stored_as_typed() {
     let typed = r#"{"m":"a\nb","re":"\d+"}"#;
     assert_eq!(kv(&fake, &["--raw", "put", "a", typed]).await.err, "");
     assert_eq!(stored(), typed);
-    let run = kv(&fake, &["put", "a", typed]).await;
-    assert!(run.code == 2 && run.err.contains("--raw"), "no such escape as \\d: {run:?}");
-    let run = kv(&fake, &["put", "a", r#"{"m":"a\nb"}"#]).await;
-    assert!(run.code == 0 && run.err.contains("--raw"), "{run:?}");
-    assert_eq!(stored(), "{\"m\":\"a\nb\"}");
-    let run = kv(&fake, &["--json", "put", "a", r"a\nb"]).await;
-    assert!(objects(&run.err)[0]["note"].as_str().unwrap().contains("--raw"), "{run:?}");
+    for [key, value] in [["a", typed], ["a", r"C:\new"], [r"a\x00", "1"]] {
+        let run = kv(&fake, &["put", key, value]).await;
+        assert!(
+            run.code == 2 && run.err.contains("--raw") && run.err.contains("--escapes"),
+            "{run:?}"
+        );
+    }
+    assert_eq!(kv(&fake, &["--escapes", "put", "a", typed]).await.code, 2, "no such escape as \\d");
+    assert_eq!(stored(), typed);
+    assert_eq!(kv(&fake, &["--escapes", "put", "a", r"C:\new"]).await.err, "");
+    assert_eq!(stored(), "C:\new");
+    assert_eq!(kv(&fake, &["--raw", "--escapes", "put", "a", "1"]).await.code, 2);
     assert_eq!(kv(&fake, &["--raw", "--hex", "put", "a", "00"]).await.code, 2);
 }
 
@@ -162,7 +167,7 @@ async fn json_has_the_shapes_of_the_contract() {
     let expected =
         json!({"found": false, "key": "c", "key_b64": "Yw==", "region": 1, "revision": 1});
     assert_eq!((run.code, objects(&run.out), run.err.as_str()), (1, vec![expected], ""));
-    let run = kv(&fake, &["--json", "put", "z\\xff", ""]).await;
+    let run = kv(&fake, &["--json", "--escapes", "put", "z\\xff", ""]).await;
     assert_eq!(run.out, "{\"region\":2,\"revision\":1}\n");
     let run = kv(&fake, &["--json", "scan", ""]).await;
     let expected = [
@@ -213,7 +218,7 @@ async fn errors_have_their_exit_codes_and_objects() {
 async fn dump_and_load_are_each_others_inverse() {
     let (fake, other) = (FakeCluster::start().await, FakeCluster::start().await);
     for key in ["a", "b\\x00", "m\\xff", "z"] {
-        assert_eq!(kv(&fake, &["put", key, "value\\xfe\\n of"]).await.code, 0);
+        assert_eq!(kv(&fake, &["--escapes", "put", key, "value\\xfe\\n of"]).await.code, 0);
     }
     fake.set(|state| state.scan_page = 1);
     let dump = kv(&fake, &["dump"]).await;
@@ -323,7 +328,9 @@ async fn rocketmq_files_are_imported_and_exported_while_outcomes_are_unknown() {
     let users = std::fs::read(out.join("users.json")).unwrap();
     let before = std::fs::read(Path::new(data).join("users.json")).unwrap();
     let parse = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap();
-    assert_eq!(parse(&users), parse(&before));
+    let mut expected = parse(&before);
+    expected[1].as_object_mut().unwrap().remove("password").unwrap();
+    assert_eq!(parse(&users), expected);
 }
 
 #[tokio::test]

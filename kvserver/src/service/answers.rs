@@ -51,7 +51,7 @@ fn records_bytes(request: &pb::Request) -> usize {
     let limited = |limit: u32| if limit == 0 { usize::MAX } else { limit as usize };
     let of_op = |op: &pb::Op| {
         let records = if op.end.is_some() { limited(op.limit) } else { 1 };
-        match op.kind() == op::Kind::Get || op.previous {
+        match !op.is_check() && (op.kind() == op::Kind::Get || op.previous) {
             false => 0,
             true if op.keys_only => records.saturating_mul(KEY_BYTES_MAX + ITEM_BYTES),
             true => records_bytes_max(records),

@@ -5,8 +5,8 @@ use super::request::{InflightRequest, Operation, RaftRequest, error};
 use crate::directory::Directory;
 use crate::kv::load::Access;
 use crate::kv::session::{self, TICK};
-use crate::kv::txn::{self, sequential};
-use crate::kv::{KvStateMachine, RegionMeta};
+use crate::kv::txn::{self, guard, sequential};
+use crate::kv::{KvStateMachine, RegionMeta, sequences};
 use flotilla_client::auth;
 use flotilla_client::limits::{check_renew, check_txns};
 use flotilla_client::pb::error::{Kind, Reason};
@@ -49,11 +49,13 @@ impl Core {
         let keeps =
             txns.iter().flat_map(pb::Txn::ops).any(|op| op.kind() == op::Kind::PutKeepLifetime);
         self.check_level(if keeps { session::LEVEL } else { txn::LEVEL })?;
+        let guard_level = self.guard_level(&txns)?;
         self.machine.leases().set_level(self.directory.features().level());
         self.machine.load().note(Access::Write, txns.len(), keys);
         // On a full disk, servers must still renew their copy of the users, and revocations must pass.
         let takes_no_space = |op: &pb::Op| {
-            matches!(op.kind(), op::Kind::Get | op::Kind::Delete | op::Kind::EndSession)
+            matches!(op.kind(), op::Kind::Get | op::Kind::EndSession)
+                || op.is_delete()
                 || op.key.starts_with(auth::PREFIX.as_bytes())
                 || flotilla_mq::may_use_disk_reserve(&op.key)
         };
@@ -65,9 +67,27 @@ impl Core {
         {
             command.level = command.level.max(sequential::LEVEL);
         }
+        if command.txns.iter().any(sequences::is_taken_by)
+            && self.directory.features().allows(sequences::FLOOR_LEVEL)
+        {
+            command.level = command.level.max(sequences::FLOOR_LEVEL);
+        }
+        command.level = command.level.max(guard_level);
         let command = command.to_bytes();
         let bytes = command.len();
         Ok((Operation::Write, RaftRequest::Propose { command, frees_space }, bytes))
+    }
+
+    /// The feature level that the command gets for its deletes of ranges.
+    fn guard_level(&self, txns: &[pb::Txn]) -> Result<u32, Box<pb::Error>> {
+        let mut ops = txns.iter().flat_map(pb::Txn::ops);
+        if !ops.clone().any(guard::concerns) {
+            return Ok(0);
+        }
+        if self.directory.features().allows(guard::LEVEL) || ops.any(guard::needs_level) {
+            return self.check_level(guard::LEVEL).map(|()| guard::LEVEL);
+        }
+        guard::refuse_unseen(txns).map_or(Ok(0), |error| Err(error.into()))
     }
 
     /// Usually the leases are renewed in memory. The barrier shows that no other leader could have ended them.

@@ -65,7 +65,7 @@ fn json_shapes(cluster: &Playground) {
     assert_eq!((&absent["found"], &absent["key"]), (&json!(false), &json!("absent")));
     assert!(absent["revision"].is_u64() && absent.get("value").is_none(), "{absent}");
     let binary = one_json({
-        ok(cluster.kv(&["put", "a", "\\xff"]));
+        ok(cluster.kv(&["put", "--escapes", "a", "\\xff"]));
         cluster.kv(&["--json", "get", "a"])
     });
     assert!(binary.get("value").is_none(), "not UTF-8, so only in base64: {binary}");
@@ -130,7 +130,7 @@ fn limits(cluster: &Playground, dir: &Path) {
 
 fn scans_and_escapes(cluster: &Playground) {
     for key in ["s/1", "s/2", "s/\\n", "s0"] {
-        ok(cluster.kv(&["put", key, "t\\tab"]));
+        ok(cluster.kv(&["put", "--escapes", key, "t\\tab"]));
     }
     assert_eq!(ok(cluster.kv(&["scan", "s/1", "s/2"])), "s/1\tt\\tab\n");
     let all = ok(cluster.kv(&["scan", "s/", "s0"]));
@@ -145,12 +145,17 @@ fn scans_and_escapes(cluster: &Playground) {
 
 fn dump_and_load(cluster: &Playground, dir: &Path) {
     for number in 0..20 {
-        ok(cluster.kv(&["put", &format!("d/{number}\\x00\\xff"), &format!("v\\x00{number}")]));
+        ok(cluster.kv(&[
+            "put",
+            "--escapes",
+            &format!("d/{number}\\x00\\xff"),
+            &format!("v\\x00{number}"),
+        ]));
     }
     let dump = ok(cluster.kv(&["dump", "d/", "d0"]));
     assert_eq!(dump.lines().count(), 20);
     for number in 0..20 {
-        ok(cluster.kv(&["delete", &format!("d/{number}\\x00\\xff")]));
+        ok(cluster.kv(&["delete", "--escapes", &format!("d/{number}\\x00\\xff")]));
     }
     assert_eq!(ok(cluster.kv(&["dump", "d/", "d0"])), "");
     let file = write_file(dir, "dump.jsonl", &dump);

@@ -1,5 +1,5 @@
 //! What any client can do with the id of a session. It does not know where the session has joined,
-//! so it names a range.
+//! so it names a range. A renewal finds the other parts by their links (`link.rs`).
 
 use std::time::Duration;
 
@@ -24,32 +24,39 @@ const EXPIRING_PAUSE: Duration = Duration::from_millis(50);
 pub struct Renewal {
     /// How many regions have renewed the session.
     pub renewed: usize,
-    /// How many do not have it: it has expired there, or has never joined them.
+    /// How many regions of the range it has never joined.
     pub missing: usize,
-    /// How many of the `renewed` ones have it for only some of their keys in the range.
+    /// How many have it for only some of their keys in the range.
     pub partial: usize,
 }
 
 impl Client {
-    /// Renews a session in the regions of `range`.
+    /// Renews a whole session. It is looked for in the regions of `range`, and these name the others
+    /// that it has joined.
     ///
     /// # Errors
-    /// [`KvError::SessionExpired`] if none of them has it, or if it has expired for some keys of
-    /// `range` that it is known to have joined.
+    /// [`KvError::SessionExpired`] if no region of `range` has it, or if it has expired anywhere.
     pub async fn renew_session(&self, id: u64, range: KeyRange) -> KvResult<Renewal> {
         observed!(self, "renew_session", {
             check_range(&range.start, &range.end).map_err(Error::invalid)?;
-            let message = match summarize(&range, self.renew_one(id, None, range.clone()).await?) {
-                (Renewal { renewed: 0, .. }, _) => {
-                    "the session has expired, or was never opened: open a new one".to_owned()
+            let (deadline, mut parts) = (self.deadline(), Parts::default());
+            let mut renewal = parts.add(self.renew_one(id, None, range).await?);
+            if renewal.renewed == 0 {
+                let message = "the session has expired, or was never opened: open a new one".into();
+                return Err(KvError::SessionExpired { message });
+            }
+            while let Some(gap) = parts.next_gap() {
+                if parts.asked.iter().any(|asked| asked.contains(&gap.start)) {
+                    let message = format!(
+                        "the session has expired for the keys from '{}' on: end it, and open a new one",
+                        gap.start.escape_ascii()
+                    );
+                    return Err(KvError::SessionExpired { message });
                 }
-                (_, Some(key)) => format!(
-                    "the session has expired for the keys from '{}' on: end it, and open a new one",
-                    key.escape_ascii()
-                ),
-                (renewal, None) => return Ok(renewal),
-            };
-            Err(KvError::SessionExpired { message })
+                let answers = self.until(deadline).renew_one(id, None, gap).await?;
+                renewal.renewed += parts.add(answers).renewed;
+            }
+            Ok(renewal)
         })
     }
 
@@ -134,37 +141,58 @@ impl Client {
     }
 }
 
-/// Counts the answers of the regions of `range`. Also returns a key of `range` that the session has
-/// joined and lost, if there is one. That key does not depend on the borders of the regions.
-fn summarize(range: &KeyRange, answers: Vec<(KeyRange, pb::Renewed)>) -> (Renewal, Option<Bytes>) {
-    let (mut renewal, mut held, mut joined) = (Renewal::default(), Vec::new(), Vec::new());
-    let ranges = |spans: Vec<pb::KeySpan>| -> Vec<KeyRange> {
-        spans.into_iter().map(|span| KeyRange::new(span.start, span.end)).collect()
-    };
-    for (part, answer) in answers {
-        if !answer.missing.is_empty() {
-            renewal.missing += 1;
-            continue;
-        }
-        renewal.renewed += 1;
-        match answer.described.and_then(|mut page| page.sessions.pop()) {
-            Some(session) => {
-                let own = ranges(session.held);
-                renewal.partial += usize::from(first_gap(&part, &own).is_some());
-                held.extend(own);
-                joined.extend(ranges(session.joined));
+/// What the regions have told of a session.
+#[derive(Default)]
+struct Parts {
+    asked: Vec<KeyRange>,
+    /// Ascending by their start.
+    held: Vec<KeyRange>,
+    /// Ranges that it has joined, and that are not yet known to be held.
+    joined: Vec<KeyRange>,
+}
+
+impl Parts {
+    /// Notes and counts the answers of regions.
+    fn add(&mut self, answers: Vec<(KeyRange, pb::Renewed)>) -> Renewal {
+        let mut renewal = Renewal::default();
+        let ranges = |spans: Vec<pb::KeySpan>| -> Vec<KeyRange> {
+            spans.into_iter().map(|span| KeyRange::new(span.start, span.end)).collect()
+        };
+        for (part, answer) in answers {
+            self.asked.push(part.clone());
+            if !answer.missing.is_empty() {
+                renewal.missing += 1;
+                continue;
             }
-            // A store of version 0.2 does not say for which keys the session holds.
-            None => held.push(part),
+            renewal.renewed += 1;
+            match answer.described.and_then(|mut page| page.sessions.pop()) {
+                Some(session) => {
+                    let own = ranges(session.held);
+                    renewal.partial += usize::from(first_gap(&part, &own).is_some());
+                    self.held.extend(own);
+                    self.joined.extend(ranges(session.joined));
+                }
+                // A store of version 0.2 does not say for which keys the session holds.
+                None => self.held.push(part),
+            }
         }
+        self.held.sort_by(|a, b| a.start.cmp(&b.start));
+        self.joined.dedup();
+        renewal
     }
-    held.sort_by(|a, b| a.start.cmp(&b.start));
-    joined.dedup();
-    let lost = joined.iter().find_map(|joined| {
-        let from = KeyRange::new(joined.start.clone().max(range.start.clone()), joined.end.clone());
-        first_gap(&from, &held).filter(|key| range.contains(key))
-    });
-    (renewal, lost)
+
+    /// Keys that the session has joined, and that no answer has shown as held.
+    fn next_gap(&mut self) -> Option<KeyRange> {
+        while let Some(joined) = self.joined.last() {
+            if let Some(start) = first_gap(joined, &self.held) {
+                let mut held = self.held.iter().map(|held| &held.start);
+                let next = held.find(|next| **next > start && joined.contains(next));
+                return Some(KeyRange { end: next.unwrap_or(&joined.end).clone(), start });
+            }
+            self.joined.pop();
+        }
+        None
+    }
 }
 
 /// The first key of `range` that is in none of the `held` ranges, which ascend by their start.

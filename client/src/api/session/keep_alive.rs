@@ -39,7 +39,7 @@ type Cohorts = Mutex<FxHashMap<(KeyRange, Duration), Vec<Member>>>;
 
 pub(crate) struct KeepAlive {
     cohorts: Arc<Cohorts>,
-    /// At most one for each cohort and each session.
+    /// At most one for each cohort, each session and each link of its parts.
     work: mpsc::UnboundedSender<BoxFuture<'static, ()>>,
     /// Many sessions that are dropped together must not use up the client's operations in flight.
     pub(super) ending: Semaphore,

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::link::Part;
 use crate::KeyRange;
 
 /// The state of a [`Session`](crate::Session).
@@ -31,6 +32,8 @@ pub(super) struct Lease {
     pub(super) manual: bool,
     /// It outlives its handles.
     pub(super) detached: bool,
+    /// The end of the chain of its parts.
+    pub(super) last_part: Option<Part>,
 }
 
 struct Span {

@@ -5,13 +5,14 @@
 //! 3. When one region has lost it, or its last handle is dropped, `end` ends it in all of them.
 //!
 //! `by_id` has what any client can do with the id of a session, and `handle` adds the tickets.
-//! `list` lists sessions.
+//! `link` tells the regions of each other, for a renewal by id. `list` lists sessions.
 
 mod by_id;
 mod end;
 mod handle;
 mod keep_alive;
 mod lease;
+mod link;
 mod list;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ pub use handle::SessionHandle;
 pub(super) use keep_alive::KeepAlive;
 use lease::Lease;
 pub use lease::SessionState;
+use link::Part;
 pub use list::SessionInfo;
 
 use super::client::{Client, Written};
@@ -237,11 +239,16 @@ impl Session {
             let until = self.0.lease_end(Instant::now());
             let pb::Joined { start, end, ticket } =
                 join(client.router(), (*id, *ttl), key, range, joining.cloned(), deadline).await?;
-            let added = lease.lock().add(KeyRange { start, end }, ticket, until);
+            let range = KeyRange::new(start.to_vec(), end.to_vec());
+            let added = lease.lock().add(range.clone(), ticket, until);
+            let is_new = !added.is_empty();
             for range in added {
                 client.inner().keep_alive.add(&self.0, range, ticket);
             }
             changed.notify_waiters();
+            if is_new {
+                self.link(Part { range, ticket, named: joining.cloned() }, deadline).await;
+            }
         }
         Err(self.expiry())
     }

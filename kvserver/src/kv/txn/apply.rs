@@ -47,8 +47,11 @@ impl Applier<'_> {
         for txn in &command.txns {
             let has_free_keys = command.level < sequential::LEVEL
                 || sequential::skip_taken(&mut self.current, self.meta, txn, self.revision)?;
-            let applied =
-                if has_free_keys { self.once(txn, &mut cost) } else { Err(Limit::Request.into()) };
+            let applied = if has_free_keys {
+                self.once(txn, command.level, &mut cost)
+            } else {
+                Err(Limit::Request.into())
+            };
             let result = match applied {
                 Ok(result) => result,
                 Err(stop) => stop.into_result()?.encode_to_vec().into(),
@@ -75,7 +78,7 @@ impl Applier<'_> {
     }
 
     /// The encoded result: the remembered one, if there is one.
-    fn once(&mut self, txn: &pb::Txn, cost: &mut Cost) -> Result<Bytes, Stop> {
+    fn once(&mut self, txn: &pb::Txn, level: u32, cost: &mut Cost) -> Result<Bytes, Stop> {
         let first = txn.first_key();
         if !self.meta.contains(&first) {
             return Err(Stop::invalid(&first));
@@ -84,7 +87,7 @@ impl Applier<'_> {
             return Err(Limit::Request.into());
         }
         let Some(once) = txn.once else {
-            return Ok(self.run(txn, &first, cost)?.encode_to_vec().into());
+            return Ok(self.run(txn, level, &first, cost)?.encode_to_vec().into());
         };
         if self.sessions.is_foreign(&mut self.current, once.session)? {
             // A denial would tell the client that no earlier attempt was applied.
@@ -109,7 +112,7 @@ impl Applier<'_> {
             Recall::New => {}
         }
         // A refusal too: else a late copy could be applied after the client has heard that it was not.
-        let result = self.run(txn, &first, cost).or_else(Stop::into_result)?;
+        let result = self.run(txn, level, &first, cost).or_else(Stop::into_result)?;
         let encoded = Bytes::from(result.encode_to_vec());
         let is_busy = result.error.as_ref().is_some_and(|error| error.kind() == Kind::Busy);
         if is_busy && self.sessions.has_clock() {
@@ -130,6 +133,7 @@ impl Applier<'_> {
     fn run(
         &mut self,
         txn: &pb::Txn,
+        level: u32,
         first: &Bytes,
         cost: &mut Cost,
     ) -> Result<pb::TxnResult, Stop> {
@@ -146,7 +150,7 @@ impl Applier<'_> {
             }
         }
         let (mut result, writes) =
-            evaluate::run(&mut self.current, self.meta, *self.revision, txn, cost)?;
+            evaluate::run(&mut self.current, self.meta, (*self.revision, level), txn, cost)?;
         if let Some(session) = &txn.session {
             result.joined = self.use_session(session, first, &writes, cost)?.map(Box::new);
         }

@@ -1,10 +1,12 @@
 //! What the conditions and operations of a transaction come to. Changes nothing.
 
 use super::buffer::{Buffer, Cost, Slot};
+use super::guard;
 use super::refusal::{Limit, Stop};
 use crate::kv::overlay::Current;
 use crate::kv::record::Record;
 use crate::kv::region::RegionMeta;
+use crate::kv::sequences;
 use bytes::Bytes;
 use flotilla_client::VALUE_BYTES_MAX;
 use flotilla_client::pb::condition::{Comparison, Target};
@@ -14,15 +16,22 @@ use flotilla_client::pb::{self, Condition, Op, OpResult};
 use flotilla_raftstore::planted;
 
 /// The result of `txn` in a region at `revision`, and what is to be written under the next one.
+/// `level` is the feature level of its command.
 pub(super) fn run(
     current: &mut Current<'_>,
     meta: &RegionMeta,
-    revision: u64,
+    (revision, level): (u64, u32),
     txn: &pb::Txn,
     cost: &mut Cost,
 ) -> Result<(pb::TxnResult, Vec<Slot>), Stop> {
-    let mut run =
-        Evaluation { buffer: Buffer::new(current), meta, txn, revision: revision + 1, raised: 0 };
+    let mut run = Evaluation {
+        buffer: Buffer::new(current),
+        meta,
+        txn,
+        level,
+        revision: revision + 1,
+        raised: 0,
+    };
     let result = run.check_region().and_then(|()| run.branch());
     cost.add(run.buffer.cost);
     let ((succeeded, results), writes) = (result?, run.buffer.into_writes());
@@ -63,6 +72,7 @@ struct Evaluation<'a, 'c> {
     buffer: Buffer<'a, 'c>,
     meta: &'a RegionMeta,
     txn: &'a pb::Txn,
+    level: u32,
     /// That of its writes.
     revision: u64,
     /// What the region's revision is to be at least.
@@ -133,6 +143,9 @@ impl Evaluation<'_, '_> {
         let mut answered_key = Bytes::new();
         let answered = match (op.kind(), &op.end) {
             (Kind::Get | Kind::Delete, Some(end)) => return self.range(op, end),
+            (Kind::DeleteKeeping, Some(end)) if self.level >= guard::LEVEL => {
+                return self.range(op, end);
+            }
             (Kind::Get, _) => self.buffer.get(&op.key)?.cloned(),
             (Kind::Put | Kind::PutKeepLifetime, _) => {
                 self.put(op, &op.key, op.value.clone())?.filter(|_| op.previous)
@@ -148,7 +161,8 @@ impl Evaluation<'_, '_> {
                 self.put(op, &op.key, value)?.filter(|_| op.previous)
             }
             (Kind::Add, _) => {
-                let value = add(op, self.buffer.get(&op.key)?)?;
+                let first = sequences::first_number(&op.key, self.revision, self.level);
+                let value = add(op, self.buffer.get(&op.key)?, first)?;
                 self.put(op, &op.key, value)?;
                 self.buffer.get(&op.key)?.cloned()
             }
@@ -189,33 +203,47 @@ impl Evaluation<'_, '_> {
         self.buffer.replace(key, Some(record))
     }
 
-    /// Gets or deletes a range, or a page of it.
+    /// Gets or deletes a range or a page of it, or checks such a delete.
     fn range(&mut self, op: &Op, end: &Bytes) -> Result<OpResult, Stop> {
-        let (deletes, clipped) = (op.kind() == Kind::Delete, self.ends_before(end));
+        let guard = op.guarded().filter(|_| self.level >= guard::LEVEL).map(|(_, guard)| guard);
+        if guard.is_some() {
+            guard::check_services(&mut self.buffer, self.meta, op)?;
+        }
+        let (deletes, clipped) = (op.is_delete(), self.ends_before(end));
+        let answers = if deletes { op.previous } else { guard.is_none() };
         let end = if clipped { &self.meta.end } else { end };
         let mut next = if clipped { end.clone() } else { Bytes::new() };
-        let (mut records, mut scanned) = (Vec::new(), Vec::new());
+        let (mut records, mut taken, mut seen, mut refusal) = (Vec::new(), Vec::new(), 0, None);
         self.buffer.scan((&op.key, end), |key, record, cost| {
-            let (session, page_full) =
-                (record.session, op.limit != 0 && scanned.len() == op.limit as usize);
+            let (session, page_full) = (record.session, op.limit != 0 && seen == op.limit);
+            let is_kept = guard.is_some_and(|guard| guard.keeps(&key));
+            let protected =
+                guard.and_then(|guard| guard.refuses(&key, session, Some(&record.value)));
+            planted!("range_delete_takes_locks", let protected = protected.filter(|_| session == 0));
+            if let Some(found) = protected.filter(|_| !page_full) {
+                refusal = Some(guard::refusal(found, key));
+                return Ok(false);
+            }
             let take = || {
                 cost.read(1, key.len() + record.value.len())?;
-                (!deletes || op.previous).then(|| answer(op, key.clone(), record, cost)).transpose()
+                (answers && !is_kept).then(|| answer(op, key.clone(), record, cost)).transpose()
             };
             match (!page_full).then(take) {
                 Some(Ok(answered)) => records.extend(answered),
-                Some(Err(limit)) if op.limit == 0 || scanned.is_empty() => return Err(limit),
+                Some(Err(limit)) if op.limit == 0 || seen == 0 => return Err(limit),
                 _ => {
                     next = key;
                     return Ok(false);
                 }
             }
-            scanned.push((key, session));
+            seen += 1;
+            taken.extend((deletes && !is_kept).then_some((key, session)));
             Ok(true)
         })?;
-        let deleted = if deletes { scanned.len() as u64 } else { 0 };
+        refusal.map_or(Ok(()), Err)?;
+        let deleted = taken.len() as u64;
         if deleted > 0 {
-            self.buffer.delete_scanned((&op.key, end), scanned);
+            self.buffer.delete_scanned((&op.key, end), taken);
         }
         self.buffer.cost.answer_bytes += next.len();
         Ok(OpResult { records, deleted, next })
@@ -254,10 +282,10 @@ fn append(op: &Op, before: Option<&Record>) -> Result<Bytes, Limit> {
     if value.len() > VALUE_BYTES_MAX { Err(Limit::Value) } else { Ok(value.into()) }
 }
 
-fn add(op: &Op, before: Option<&Record>) -> Result<Bytes, Stop> {
+fn add(op: &Op, before: Option<&Record>, first: i64) -> Result<Bytes, Stop> {
     let parse = |record: &Record| str::from_utf8(&record.value).ok()?.parse::<i64>().ok();
     let count =
-        before.map_or(Some(0), parse).ok_or_else(|| Stop::at(Reason::NotANumber, &op.key))?;
+        before.map_or(Some(first), parse).ok_or_else(|| Stop::at(Reason::NotANumber, &op.key))?;
     let sum = count.checked_add(op.number).ok_or_else(|| Stop::at(Reason::Overflow, &op.key))?;
     Ok(sum.to_string().into())
 }

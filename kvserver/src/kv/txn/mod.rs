@@ -4,12 +4,14 @@
 //! 2. `evaluate.rs` runs conditions and operations, on a buffer (`buffer.rs`): nothing is changed yet.
 //! 3. `apply.rs` writes the buffer under one revision, and remembers the result.
 //!
-//! A transaction that only reads is step 2 behind a read barrier. `refusal.rs` has what can go wrong.
+//! A transaction that only reads is step 2 behind a read barrier. `refusal.rs` has what can go wrong,
+//! and `guard.rs` what a delete of a range must not take.
 //! All limits here decide what replicas store: another value needs another feature level.
 
 mod apply;
 mod buffer;
 mod evaluate;
+pub mod guard;
 mod refusal;
 pub mod sequential;
 
@@ -129,9 +131,8 @@ pub(super) fn read(
             false if evaluate::only_gets(txn, meta) => {
                 evaluate::get_each(current, revision, txn, &mut cost)
             }
-            false => {
-                evaluate::run(current, meta, revision, txn, &mut cost).map(|(result, _)| result)
-            }
+            false => evaluate::run(current, meta, (revision, guard::LEVEL), txn, &mut cost)
+                .map(|(result, _)| result),
         };
         let result = result.or_else(Stop::into_result)?;
         cost.answer_bytes += result.error.as_ref().map_or(0, Message::encoded_len);

@@ -143,6 +143,9 @@ pub fn explain(error: &pb::Error, region: u64) -> String {
                  region; give its keys a common prefix, and declare that a key group"
             )
         }
+        (Reason::Protected, word) => {
+            super::guard::explain(word, error.keys.first().map_or(&[][..], |key| &key[..]))
+        }
         (_, "Owner") => format!(
             "the session belongs to another user in region {region}: open a session of your own"
         ),

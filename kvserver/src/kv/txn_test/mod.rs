@@ -3,6 +3,7 @@
 mod check;
 mod cold;
 mod decoders;
+mod guards;
 mod invariants;
 mod isolation;
 mod lifetimes;

@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::kv::record::Record;
+use crate::kv::txn::guard;
 use flotilla_client::pb::condition::Target;
+use flotilla_client::pb::guard::Choice;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
@@ -13,6 +15,8 @@ const BORDER: &str = "m";
 struct Model {
     records: BTreeMap<Bytes, Record>,
     revision: u64,
+    /// Whether the command has the feature level of guards.
+    obeys_guards: bool,
 }
 
 impl Model {
@@ -63,6 +67,18 @@ impl Model {
         if op.limit > 0 && found.len() > op.limit as usize {
             result.next = found.split_off(op.limit as usize).remove(0).0;
         }
+        if self.obeys_guards && op.end.is_some() && (op.kind() != Kind::Get || op.guard.is_some()) {
+            let guard = op.guard.unwrap_or_default();
+            let choice = |(key, record): &(Bytes, Record)| match &key[3..] {
+                b"#lock" => (guard.locks(), record.session != 0),
+                b"#seq" => (guard.sequences(), !record.value.contains(&b',')),
+                _ => (Choice::Include, false),
+            };
+            if found.iter().any(|found| choice(found) == (Choice::Refuse, true)) {
+                return None;
+            }
+            found.retain(|found| op.kind() != Kind::Get && choice(found).0 != Choice::Keep);
+        }
         let old = found.first().map(|(_, record)| record.clone());
         let value = match (op.kind(), &old) {
             (Kind::Put | Kind::PutKeepLifetime, _) | (Kind::Append, None) => Some(op.value.clone()),
@@ -87,7 +103,7 @@ impl Model {
                 Record { revision: self.revision, version, session, value, ..old },
             );
         }
-        if op.kind() == Kind::Delete {
+        if op.is_delete() {
             result.deleted =
                 found.iter().filter_map(|(key, _)| self.records.remove(key)).count() as u64;
         }
@@ -116,9 +132,16 @@ impl Model {
     ) -> (Bytes, Option<Option<TxnResult>>) {
         // The first commands are of feature level 3.
         let timing = (self.revision > 500).then(Default::default);
-        let command =
-            |txn| TxnCommand::new(meta.epoch.version, vec![txn]).timed(timing.clone()).to_bytes();
-        let txn = any_txn(rng, side, self.revision);
+        self.obeys_guards = timing.is_some() && rng.random_bool(0.8);
+        let level = if self.obeys_guards { guard::LEVEL } else { 0 };
+        let command = |txn| {
+            let command = TxnCommand::new(meta.epoch.version, vec![txn]).timed(timing.clone());
+            TxnCommand { level: command.level.max(level), ..command }.to_bytes()
+        };
+        let mut txn = any_txn(rng, side, self.revision);
+        for op in txn.then.iter_mut().chain(&mut txn.otherwise) {
+            protect(op, rng, self.obeys_guards);
+        }
         let (key, id) = (txn.first_key(), txn.session.as_ref().unwrap().id);
         match rng.random_range(0..20) {
             0 => {
@@ -140,6 +163,22 @@ impl Model {
             }
             _ => (command(txn.clone()), Some(self.run(&txn))),
         }
+    }
+}
+
+/// Gives some keys the names of locks and sequences, and some ranges a guard. An older command may have
+/// a guard too, which it ignores.
+fn protect(op: &mut Op, rng: &mut SmallRng, obeys_guards: bool) {
+    if op.end.is_none() {
+        let suffix = match &op.key[1..] {
+            b"03" => "#lock",
+            b"07" => "#seq",
+            _ => "",
+        };
+        op.key = [&op.key[..], suffix.as_bytes()].concat().into();
+    } else if rng.random() {
+        let mut choice = || rng.random_range(0..if obeys_guards { 3 } else { 2 });
+        op.set_guard(pb::Guard { locks: choice(), sequences: choice(), ..Default::default() });
     }
 }
 

@@ -4,7 +4,7 @@ use super::caller::Caller;
 use super::grants::includes_reserved;
 use crate::audit::Action;
 use flotilla_client::escape::escape;
-use flotilla_client::pb::{self, op::Kind};
+use flotilla_client::pb;
 
 /// Both bounds of a range fit into the line's subject.
 const BOUND_BYTES_MAX: usize = 100;
@@ -19,9 +19,9 @@ pub fn request(caller: &Caller, request: &pb::Request) {
 }
 
 pub fn ops<'a>(caller: &Caller, ops: impl Iterator<Item = &'a pb::Op>) {
-    // A delete of a range that keeps locks or sequences arrives as deletes that return their keys.
+    // A client of version 0.5 keeps locks or sequences with deletes that return their keys.
     let mut single_keys: Option<(&[u8], &[u8])> = None;
-    for op in ops.filter(|op| op.kind() == Kind::Delete) {
+    for op in ops.filter(|op| op.is_delete()) {
         let key = &op.key[..];
         if let Some(end) = &op.end {
             delete(caller, key, end);

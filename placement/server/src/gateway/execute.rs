@@ -27,8 +27,7 @@ async fn within<T>(deadline: Instant, step: impl Future<Output = T>) -> Result<T
     tokio::time::timeout_at(deadline, step).await.map_err(late)
 }
 
-pub(super) async fn get_many(client: &Client, keys: Vec<Bytes>, timeout: Duration) -> Answered {
-    let deadline = Instant::now() + timeout;
+pub(super) async fn get_many(client: &Client, keys: Vec<Bytes>, deadline: Instant) -> Answered {
     let mut gets = stream::iter(keys).map(|key| Found::read(client, key)).buffered(GETS_AT_A_TIME);
     let (mut records, mut bytes) = (Vec::new(), 0);
     while let Some(found) = within(deadline, gets.try_next()).await?? {
@@ -46,10 +45,10 @@ pub(super) async fn get_many(client: &Client, keys: Vec<Bytes>, timeout: Duratio
 pub(super) async fn scan(
     client: &Client,
     scan: Scan,
-    timeout: Duration,
+    (timeout, deadline): (Duration, Instant),
     consistency: Consistency,
 ) -> Answered {
-    let (deadline, KeyRange { start, end }) = (Instant::now() + timeout, scan.range.clone());
+    let KeyRange { start, end } = scan.range.clone();
     // One more shows whether there is a next page.
     let mut scanner = client.scanner(start, end).limit(scan.limit + 1);
     if scan.reverse {
@@ -114,13 +113,15 @@ pub(super) async fn acquire(
     Ok(json!({"token": guard.token(), "session": session, "ttl_ms": asked.ttl.as_millis()}).into())
 }
 
-pub(super) async fn renew(client: &Client, Held { name, session, token }: Held) -> Answered {
+pub(super) async fn renew(client: &Client, held: Held, deadline: Instant) -> Answered {
+    let Held { name, session, token } = held;
     let holder =
         client.with_consistency(Consistency::Linearizable).lock_holder(name.clone()).await?;
     if holder.is_none_or(|holder| (holder.session, holder.token) != (session, token)) {
         let message = "the lock is not held with this session and token: stop the work";
         return Err(Answer::error("not_holder", message));
     }
+    let client = client.with_timeout(deadline.saturating_duration_since(Instant::now()));
     client.renew_session(session, KeyRange::key([&name[..], b"#lock"].concat())).await?;
     Ok(json!({"held": true}).into())
 }

@@ -38,7 +38,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// What the paths of all operations begin with.
 pub(crate) const PREFIX: &str = "/v1/";
@@ -182,7 +182,12 @@ impl Gateway {
         caller.check(|grants| access::needs(grants, &request.operation))?;
         access::audit(&caller, &request.operation);
         let account = charge.account();
-        let _answer = account.wait_for(request.operation.answer_bytes_max()).await?;
+        // The waits for memory, for a slot and for routes count towards the deadline.
+        let deadline = Instant::now() + request.timeout;
+        let late = |_| Answer::error("busy", "this server had no memory within `timeout_ms`");
+        let memory = account.wait_for(request.operation.answer_bytes_max());
+        let _answer = timeout_at(deadline, memory).await.map_err(late)??;
+        let left = || deadline.saturating_duration_since(Instant::now());
         let busy = |limit: &str, max: usize, what: &str| {
             account.budget().count_busy(limit);
             let message = format!("this server has {max} {what}: try later, or another server");
@@ -192,11 +197,11 @@ impl Gateway {
             let slot = self.waiting.take(account.client(), Duration::ZERO).await;
             slot.ok_or_else(|| busy("json_waits", WAITING_MAX, "watches and waits for locks"))?
         } else {
-            let slot = self.calls.take(account.client(), ADMISSION_TIMEOUT).await;
+            let slot = self.calls.take(account.client(), ADMISSION_TIMEOUT.min(left())).await;
             slot.ok_or_else(|| busy("json_requests", CALLS_MAX, "requests"))?
         };
-        let client = self.client(&caller, request.timeout).await?;
-        let client = client.with_consistency(request.consistency);
+        let client = self.client(&caller, deadline).await?;
+        let client = client.with_timeout(left()).with_consistency(request.consistency);
         let answer = match request.operation {
             Operation::Watch(start) => {
                 let (health, account) = (self.health.clone(), account.clone());
@@ -204,11 +209,14 @@ impl Gateway {
             }
             Operation::Call(call) => self.run(slot, call.run(&client)).await?.into(),
             Operation::GetMany(keys) => {
-                self.run(slot, execute::get_many(&client, keys, request.timeout)).await?
+                self.run(slot, execute::get_many(&client, keys, deadline)).await?
             }
             Operation::Scan(scan) => {
-                self.run(slot, execute::scan(&client, scan, request.timeout, request.consistency))
-                    .await?
+                self.run(
+                    slot,
+                    execute::scan(&client, scan, (request.timeout, deadline), request.consistency),
+                )
+                .await?
             }
             Operation::Acquire(lock) if lock.wait.is_zero() => {
                 self.run(slot, execute::acquire(&client, caller, lock, &self.health)).await?
@@ -216,7 +224,9 @@ impl Gateway {
             Operation::Acquire(lock) => {
                 execute::acquire(&client, caller, lock, &self.health).await?
             }
-            Operation::Renew(held) => self.run(slot, execute::renew(&client, held)).await?,
+            Operation::Renew(held) => {
+                self.run(slot, execute::renew(&client, held, deadline)).await?
+            }
             Operation::Release(held) => self.run(slot, execute::release(&client, held)).await?,
         };
         // The layer of the budget takes over when it sends the body.
@@ -234,7 +244,7 @@ impl Gateway {
         }
     }
 
-    async fn client(&self, caller: &Caller, limit: Duration) -> Result<Client, Answer> {
+    async fn client(&self, caller: &Caller, deadline: Instant) -> Result<Client, Answer> {
         let user = access::named_user(caller);
         let (slot, mut builder) =
             (self.clients.of(user), Client::builder().internal().cluster(&self.cluster));
@@ -242,8 +252,8 @@ impl Gateway {
             builder = builder.on_behalf_of(user);
         }
         let connect = slot.get_or_try_init(|| builder.connect(&self.addresses));
-        match timeout(limit, connect).await {
-            Ok(client) => Ok(client?.with_timeout(limit)),
+        match timeout_at(deadline, connect).await {
+            Ok(client) => Ok(client?.clone()),
             Err(_) => Err(Answer::error("unavailable", "this server knows no routes yet")),
         }
     }

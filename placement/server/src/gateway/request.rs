@@ -232,12 +232,13 @@ fn delete(fields: &mut Fields) -> Parsed<Operation> {
     if let Some(keys) = fields.list("keys", LIST_MAX, key)? {
         return call(Call::DeleteMany(keys));
     }
-    match fields.range()? {
-        Some(range) => {
-            let keep = flotilla_client::Keep::default().locks(fields.flag("keep_locks")?);
-            let keep = keep.sequences(fields.flag("keep_sequences")?);
-            call(Call::DeleteRange { range, force: fields.flag("force")?, keep })
-        }
+    match fields.deleted_range()? {
+        Some((range, all)) => call(Call::DeleteRange {
+            range,
+            all,
+            force: fields.flag("force")?,
+            keep: fields.keep()?,
+        }),
         None => write(fields, Kind::Delete),
     }
 }

@@ -3,12 +3,12 @@
 use super::records::{HEAD, Head, history_key};
 use flotilla_client::KeyRange;
 use flotilla_client::auth::PREFIX;
-use flotilla_client::pb::{self, op::Kind};
+use flotilla_client::pb::{self, guard::Choice, op::Kind};
 use prost::Message;
 
 /// The message for a caller whose write is recognized here.
 pub const REFUSAL: &str = "the write includes the users or their mode in /flotilla-auth/, and only \
-    `kv auth mode` turns roles off: leave these keys out, or delete the ranges before and after them";
+    `kv auth mode` turns roles off: leave these keys out, or say keep_services (in kv: --keep-services)";
 
 /// Whether a plain write or delete of `key` would change the mode.
 #[must_use]
@@ -20,7 +20,12 @@ pub fn is_mode(key: &[u8]) -> bool {
 #[must_use]
 pub fn endangers_roles(txn: &pb::Txn, is_of_node: bool) -> bool {
     txn.ops().any(|op| match (op.kind(), &op.end) {
-        (Kind::Delete, Some(end)) => deletes_too_much(&KeyRange::new(op.key.clone(), end.clone())),
+        (Kind::DeleteKeeping, _) if op.guard.is_some_and(|it| it.services() == Choice::Keep) => {
+            false
+        }
+        (Kind::Delete | Kind::DeleteKeeping, Some(end)) => {
+            deletes_too_much(&KeyRange::new(op.key.clone(), end.clone()))
+        }
         _ if !is_mode(&op.key) => false,
         (Kind::Get | Kind::EndSession | Kind::RaiseRevision, _) => false,
         (Kind::Put, _) if !op.ephemeral => !Head::decode(&op.value[..])
@@ -48,7 +53,7 @@ fn is_recorded_change(txn: &pb::Txn, head: &Head) -> bool {
 mod tests {
     use super::*;
     use flotilla_client::auth::AuthMode;
-    use flotilla_client::{Condition, Op, Txn};
+    use flotilla_client::{Condition, Keep, Op, Txn};
 
     #[test]
     fn only_a_range_inside_the_users_and_without_the_mode_may_be_deleted() {
@@ -59,6 +64,9 @@ mod tests {
         assert!(refused("/flotilla-auth/", "/flotilla-auth0"));
         assert!(!refused("", "/flotilla-auth/") && !refused("/flotilla-auth0", ""));
         assert!(!refused("/flotilla-auth/user/", "/flotilla-auth/user0"));
+        let keeping =
+            |keep| endangers_roles(&Txn::from(Op::delete_all().keeping(keep)).into(), true);
+        assert!(keeping(Keep::nothing().locks(true)) && !keeping(Keep::nothing().services(true)));
     }
 
     #[test]

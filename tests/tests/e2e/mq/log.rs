@@ -239,7 +239,12 @@ async fn a_reader_outlives_its_server_but_not_its_log(
         }
     }
     consume(mq, "tail", 0, None).await.unwrap();
-    assert!(mq.delete_log(pb::DeleteLogRequest { log: "tail".into() }).await.unwrap().existed);
+    assert!(
+        mq.delete_log(pb::DeleteLogRequest { log: "tail".into(), force: true })
+            .await
+            .unwrap()
+            .existed
+    );
     assert_ne!(create(mq, "tail").await.id, id);
     assert_eq!(appender.append_batch(vec![entry("new", 0); 9]).await, Ok(0));
     for _ in 0..2 {
@@ -252,7 +257,7 @@ async fn a_reader_outlives_its_server_but_not_its_log(
 fn commands(cluster: &Cluster) {
     let kv = |line: &str| cluster.kv(&Vec::from_iter(format!("mq log {line}").split(' ')));
     assert!(kv("create cli --size 1MiB --age 72h").contains("1048576 bytes, 3days"));
-    assert_eq!(kv("append cli a\\tb"), "0\n");
+    assert_eq!(kv("append cli a\\tb --escapes"), "0\n");
     for _ in 0..2 {
         assert_eq!(kv("append cli c d --topic paid --queue 3 --producer me --sequence 1"), "1\n");
     }

@@ -1,7 +1,8 @@
 //! Workloads of the whole KV API, beside those of `clients.rs`.
 //!
 //! 1. A workload is a few clients, each an `async` function that the event loop polls: `tables.rs`
-//!    (transactions), `counters.rs` (exactly once), `sessions.rs`, `lifetimes.rs`, `watchers.rs`.
+//!    (transactions), `counters.rs` (exactly once), `sessions.rs`, `lifetimes.rs`, `watchers.rs`,
+//!    `ranges.rs`.
 //!    They send requests that the client library (`real/`) never would: duplicates, and late renewals.
 //! 2. `client.rs` is their handle, with routes and retries; `once.rs` repeats what has an unknown outcome.
 //! 3. `service.rs` is the network to the stores, which loses answers and brings requests late and twice,
@@ -13,6 +14,7 @@ mod counters;
 pub(super) mod lifetimes;
 mod once;
 mod oracle;
+mod ranges;
 mod restores;
 mod service;
 mod sessions;

@@ -65,7 +65,7 @@ impl Oracle {
             for record in records {
                 let key = if op.end.is_some() { &record.key } else { &op.key };
                 self.changed(key, record.mod_revision, Some(record.value.clone()));
-                if op.kind() == op::Kind::Delete {
+                if op.is_delete() {
                     self.changed(key, result.revision, None);
                 }
             }

@@ -17,7 +17,7 @@ use flotilla_kvserver::kv::command::Command;
 use flotilla_kvserver::kv::reader::ReadError;
 use flotilla_kvserver::kv::session::{self, Renewing, TICK};
 use flotilla_kvserver::kv::stamp::{self, Verdict};
-use flotilla_kvserver::kv::txn::TxnCommand;
+use flotilla_kvserver::kv::txn::{TxnCommand, guard};
 use flotilla_kvserver::kv::watch::WatchLimits;
 use flotilla_raftstore::message::ShardMessage;
 use flotilla_raftstore::{self as raftstore, Answer, Error, Outcome, ReadMode};
@@ -111,7 +111,11 @@ impl World {
         let command = match body {
             Body::Txn(txn) => {
                 check_txn(txn).expect("clients send valid transactions");
-                let command = || machine.txn_command(group, version, vec![txn.clone()]).to_bytes();
+                let command = || {
+                    let command = machine.txn_command(group, version, vec![txn.clone()]);
+                    let level = if txn.ops().any(guard::concerns) { guard::LEVEL } else { 0 };
+                    TxnCommand { level: command.level.max(level), ..command }.to_bytes()
+                };
                 (!txn.is_read()).then(command)
             }
             Body::BlindPut(key, value) => {

@@ -36,6 +36,12 @@ pub(super) fn stamps(world: &mut World) -> ScenarioResult {
     regions::mix(world)
 }
 
+pub(super) fn ranges(world: &mut World) -> ScenarioResult {
+    world.start_range_deletes();
+    world.plan.think_max = SECONDS;
+    regions::mix(world)
+}
+
 /// The region is split, is left so until sessions have expired in its parts, and is merged again. A
 /// follower misses each split, and leads after the merge.
 pub(super) fn reshapes(world: &mut World) -> ScenarioResult {

@@ -510,6 +510,13 @@ pub const SCENARIOS: &[Scenario] = &[
         heals: true,
     },
     Scenario {
+        name: "api-ranges",
+        about: "deletes of ranges, under the faults of `regions`: they take no lock or sequence unasked",
+        plan: api::mix_plan,
+        script: api::ranges,
+        heals: true,
+    },
+    Scenario {
         name: "api-reshapes",
         about: "sessions, remembered results and watches go through a split, a snapshot and a merge",
         plan: api::calm_plan,

@@ -51,6 +51,11 @@ fn the_verdict_on_a_lost_put_is_true() {
 }
 
 #[test]
+fn a_range_delete_takes_no_lock_or_sequence_unasked() {
+    holds("api-ranges");
+}
+
+#[test]
 fn two_halves_joined_by_one_node() {
     holds("bridge");
 }

@@ -38,7 +38,13 @@ fn many_keys(user: &User) {
     assert_eq!(user.fails("kv get user/b absent 1", 1, "").out, "user/b\tB\n1\tone\n");
     assert_eq!(user.ok("kv scan --prefix user/ --keys-only --reverse"), "user/b\nuser/a");
     assert_eq!(user.ok("kv scan 1 user/b --reverse"), "user/a\tA\n1\tone");
-    user.fails("kv delete --prefix \"$UNSET\"", 2, "force");
+    user.fails("kv delete --prefix \"$UNSET\"", 2, "--all");
+    user.fails("kv delete --prefix \"$UNSET\" --force", 2, "--all");
+    user.fails("kv txn \"delete '$UNSET' --prefix\"", 2, "--all");
+    user.fails("kv delete user/ --to \"$UNSET\"", 2, "--force");
+    user.fails("kv delete user/ --all", 2, "cannot be used with");
+    user.fails("kv delete --all --previous", 2, "cannot be used with");
+    assert!(user.ok("kv delete --all --keep-locks --dry-run").contains("user/a\n"));
     user.fails("kv delete z --to a", 2, "not behind");
     user.fails("kv delete --prefix user/ --if-value A", 2, "cannot be used with");
     user.fails("kv delete user/a user/b --if-value A", 2, "cannot be used with");
@@ -46,7 +52,15 @@ fn many_keys(user: &User) {
     user.ok("kv put user/a 1 && kv seq next user/id");
     assert_eq!(user.ok("kv delete --prefix user/ --keep-locks --keep-sequences"), "ok deleted=1");
     user.fails("kv delete user/a --keep-locks", 2, "--prefix");
-    user.fails("kv delete --prefix user/", 0, "deleted 1 sequence.");
+    for command in ["delete --prefix user/", "txn 'delete user/ --prefix'"] {
+        user.fails(&format!("kv {command}"), 3, "--keep-sequences, --include-sequences");
+    }
+    assert_eq!(user.ok("kv delete --prefix user/ --include-sequences"), "ok deleted=1");
+    for command in
+        [r"kv put k 'C:\new'", r"kv txn 'put k C:\new'", r"printf %s 'get C:\new' | kv shell"]
+    {
+        user.fails(command, 2, "--escapes");
+    }
     assert_eq!(
         user.ok("kv delete 0 --to user0 && kv delete user0 absent"),
         "ok deleted=1\nok deleted=1"

@@ -88,14 +88,15 @@ fn a_raw_delete_sets_no_counter_back(user: &User) {
         all.push(user.json("kv mq topic get orders --json")["version"].clone());
         Vec::from_iter(all.iter().map(|it| it.as_u64().unwrap()))
     };
-    let listed = user.fails("kv delete --prefix /m --dry-run", 0, "records of a service");
+    user.fails("kv delete --prefix /m", 3, "--keep-services");
+    user.fails("kv delete --prefix /m --dry-run", 3, "--keep-services");
+    let listed = user.fails("kv delete --prefix /m --include-services --dry-run", 0, "");
     assert!(listed.out.contains("/mq/default/topic/orders/default\n"), "{listed:?}");
     for wrong in ["", "--previous", "--if-exists", "b"] {
         user.fails(&format!("kv delete a {wrong} --dry-run"), 2, "");
     }
-    assert_eq!(user.run("kv delete --prefix /mq/absent/").err, "");
     let before = counters();
-    user.fails("kv delete --prefix /mq/", 0, "kv restore");
+    user.ok("kv delete --prefix /mq/");
     user.ok("kv restore b --prefix /mq/");
     let after = counters();
     assert!(before.iter().zip(&after).all(|(old, new)| old < new), "{before:?} {after:?}");

@@ -16,7 +16,7 @@ async fn lock_waiters_are_served_in_order() {
         tokio::join!(
             a_dead_waiter_delays_the_others_only_for_its_lease(client),
             cancelled_waiters_leave_the_queue(client),
-            tasks_of_one_lock_reenter_past_other_waiters(client),
+            callers_of_one_lock_each_wait_their_turn(client),
             a_name_without_space_for_waiters_still_locks(client),
             a_delete_keeps_or_counts_locks_and_sequences(client),
         )
@@ -99,7 +99,7 @@ async fn cancelled_waiters_leave_the_queue(client: &Client) {
     last.await.unwrap();
 }
 
-async fn tasks_of_one_lock_reenter_past_other_waiters(client: &Client) {
+async fn callers_of_one_lock_each_wait_their_turn(client: &Client) {
     let holder = client.lock("shared").lease(HOUR).acquire().await.unwrap();
     let lock = client.lock("shared").lease(HOUR);
     let queued = async |count| {
@@ -114,10 +114,13 @@ async fn tasks_of_one_lock_reenter_past_other_waiters(client: &Client) {
         };
         (tokio::join!(lock.acquire(), release).0.unwrap(), between)
     };
-    let (first, (second, between)) = tokio::join!(lock.acquire(), second);
-    assert_eq!(first.unwrap().token(), second.token());
-    drop(second);
-    between.await.unwrap();
+    let first = async {
+        let guard = lock.acquire().await.unwrap();
+        let token = guard.token();
+        guard.release().await.map(|()| token).unwrap()
+    };
+    let (first, (second, between)) = tokio::join!(first, second);
+    assert!([first, between.await.unwrap(), second.token()].is_sorted_by(|a, b| a < b));
 }
 
 async fn a_name_without_space_for_waiters_still_locks(client: &Client) {
@@ -143,7 +146,7 @@ async fn a_delete_keeps_or_counts_locks_and_sequences(client: &Client) {
     };
     assert_eq!(delete(Keep::default().locks(true).sequences(true)).await, (3, 0, 0));
     assert_eq!(client.latest_sequence("jobs/id").await, Ok(5));
-    assert_eq!(delete(Keep::default().locks(true)).await, (1, 0, 1));
-    assert_eq!(delete(Keep::default()).await, (2, 1, 0));
+    assert_eq!(delete(Keep::nothing().locks(true)).await, (1, 0, 1));
+    assert_eq!(delete(Keep::nothing()).await, (2, 1, 0));
     assert!(waiter.await.unwrap() > holder.token());
 }

@@ -7,13 +7,14 @@ mod lock_order;
 mod model;
 mod one_address;
 mod outages;
+mod ranges;
 mod recipes;
 mod sessions;
 
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::kv_client::KvClient;
 use flotilla_client::pb::{Region, Request};
-use flotilla_client::{Client, KeyRange, Op, Txn};
+use flotilla_client::{Client, Keep, KeyRange, Op, Txn};
 use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::wait;
 use std::fmt::Debug;
@@ -40,7 +41,7 @@ impl Stage {
             client.scheduling().switch(scheduler, false).await.unwrap();
         }
         wait_for_transactions(&client).await;
-        client.delete_range("", "").await.unwrap();
+        client.delete_all(Keep::nothing()).await.unwrap();
         Stage { cluster, client }
     }
 

@@ -5,6 +5,7 @@ use flotilla_client::watch::Keys;
 use flotilla_client::{Client, KvError, Op, SessionState, Txn};
 use futures::FutureExt;
 use futures::future::join_all;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 
@@ -17,10 +18,12 @@ async fn recipes_do_what_they_promise() {
     let stage = Stage::with_one_region().await;
     let (client, address) = (&stage.client, stage.cluster.placement_address());
     the_blocking_client_works_even_within_a_runtime(&address);
-    let paused = spawn_blocking(move || a_paused_holder_is_told_and_fenced(&address));
+    let own = address.clone();
+    let paused = spawn_blocking(move || a_paused_holder_is_told_and_fenced(&own));
     soon(async {
         tokio::join!(
-            a_lock_is_reentrant_and_refuses_strangers(client),
+            a_lock_refuses_nesting_and_strangers(client),
+            tasks_and_threads_of_one_lock_exclude_each_other(client, &address),
             contenders_take_turns_with_growing_tokens(client),
             a_holder_is_told_before_the_next_one_gets_the_lock(client),
             observers_follow_an_election(client),
@@ -32,11 +35,12 @@ async fn recipes_do_what_they_promise() {
     a_queue_keeps_its_order_over_a_split(&stage).await;
 }
 
-async fn a_lock_is_reentrant_and_refuses_strangers(client: &Client) {
+async fn a_lock_refuses_nesting_and_strangers(client: &Client) {
     let (mine, theirs) = (client.lock("a").lease(HOUR).context("me"), client.lock("a").lease(HOUR));
-    let (outer, inner) = (mine.acquire().await.unwrap(), mine.try_acquire().await.unwrap());
-    assert_eq!(outer.token(), inner.token());
-    inner.release().await.unwrap();
+    let outer = mine.acquire().await.unwrap();
+    for nested in [mine.acquire().await, mine.try_acquire().await] {
+        assert!(nested.unwrap_err().message().contains("not re-entrant"));
+    }
     let Err(KvError::LockHeld { holder, .. }) = theirs.acquire_within(MOMENT).await else {
         panic!("the outer guard holds the lock");
     };
@@ -51,6 +55,29 @@ async fn a_lock_is_reentrant_and_refuses_strangers(client: &Client) {
     assert!(tokio::time::timeout(MOMENT, next.lost()).await.is_err());
     client.unlock("a", next.session().id(), next.token()).await.unwrap();
     until("a holder that only polls is told", async || next.lost().now_or_never().is_some()).await;
+}
+
+async fn tasks_and_threads_of_one_lock_exclude_each_other(client: &Client, address: &str) {
+    let lock = Arc::new(client.lock("g").lease(HOUR));
+    let guard = lock.acquire().await.unwrap();
+    let contend = |wait| {
+        let lock = Arc::clone(&lock);
+        tokio::spawn(async move { lock.acquire_within(wait).await })
+    };
+    assert_eq!(contend(MOMENT).await.unwrap().unwrap_err().kind(), "lock_held");
+    let (token, next) = (guard.token(), contend(PATIENCE));
+    guard.release().await.unwrap();
+    assert!(next.await.unwrap().unwrap().token() > token);
+
+    let address = address.to_owned();
+    let threads = spawn_blocking(move || {
+        let client = Client::builder().timeout(PATIENCE);
+        let lock = client.connect_blocking(&[address]).unwrap().lock("h").lease(HOUR);
+        let _guard = lock.acquire().unwrap();
+        let other = std::thread::scope(|scope| scope.spawn(|| lock.try_acquire().err()).join());
+        [other.unwrap(), lock.acquire().err()].map(|error| error.unwrap().kind())
+    });
+    assert_eq!(threads.await.unwrap(), ["lock_held", "invalid"]);
 }
 
 async fn contenders_take_turns_with_growing_tokens(client: &Client) {
@@ -105,6 +132,7 @@ async fn observers_follow_an_election(client: &Client) {
     let (seen, first) =
         tokio::try_join!(election.leader_after(0), election.campaign("1", HOUR)).unwrap();
     assert_eq!((seen.token, seen.context), (first.token(), "1".into()));
+    assert_eq!(election.clone().campaign("1", HOUR).await.unwrap_err().kind(), "invalid");
     let (next, campaign) = (election.leader_after(first.token()), election.campaign("2", HOUR));
     let (seen, second, ()) = tokio::try_join!(next, campaign, first.release()).unwrap();
     assert_eq!((seen.token, seen.context), (second.token(), "2".into()));

@@ -79,6 +79,25 @@ async fn sessions_end_everywhere_and_can_be_handed_over() {
         let late = other.renew_session(id, KeyRange::all()).await;
         assert!(matches!(late, Err(KvError::SessionExpired { .. })), "{late:?}");
     };
+    let renewed_by_id = async {
+        for (kept, lost) in [("a6", "z6"), ("z7", "a7")] {
+            let session = client.session(3600 * SECOND).unwrap();
+            for key in [kept.min(lost), kept.max(lost)] {
+                session.put(key, "").await.unwrap();
+            }
+            let id = session.detach();
+            let renew = async |range| other.renew_session(id, range).await;
+            until("its parts are linked", async || {
+                renew(KeyRange::key(kept)).await.unwrap().renewed == 2
+            })
+            .await;
+            other.end_session(id, KeyRange::key(lost)).await.unwrap();
+            for range in [KeyRange::all(), KeyRange::key(kept)] {
+                assert_eq!(renew(range).await.unwrap_err().kind(), "session_expired");
+            }
+            other.end_session(id, KeyRange::all()).await.unwrap();
+        }
+    };
     let with_time_to_live = async {
         client.put_with_ttl("a5", "", SECOND).await.unwrap();
         client.get_and_put("a5", "stays").await.unwrap();
@@ -87,5 +106,5 @@ async fn sessions_end_everywhere_and_can_be_handed_over() {
         gone(client, "a4").await;
         assert!(put.elapsed() >= SECOND && client.contains("a5").await.unwrap());
     };
-    tokio::join!(lost_in_one_region, dropped, handed_over, with_time_to_live);
+    tokio::join!(lost_in_one_region, dropped, handed_over, renewed_by_id, with_time_to_live);
 }

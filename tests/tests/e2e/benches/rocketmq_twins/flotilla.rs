@@ -88,7 +88,7 @@ impl Flotilla {
                 self.gate.kill();
                 self.cluster = start_cluster(&self.dir);
                 // The harness has written a key to see that the cluster serves.
-                self.cluster.kv(&["delete", "--prefix", "", "--force"]);
+                self.cluster.kv(&["delete", "--all", "--include-services"]);
                 self.cluster.kv(&["restore", &backup]);
                 self.start_gate();
                 self.cluster.kv(&["restore", "--resume-jobs"]);
@@ -125,10 +125,12 @@ impl Flotilla {
     /// Returns whether `kv mq` has accepted the change.
     pub fn change(&self, record: Record, value: Option<i64>) -> bool {
         let words = match (record, value) {
-            (Record::Topic(name), Some(queues)) => format!("topic put {name} --queues {queues}"),
-            (Record::Topic(name), None) => format!("topic delete {name}"),
+            (Record::Topic(name), Some(queues)) => {
+                format!("topic put {name} --queues {queues} --force")
+            }
+            (Record::Topic(name), None) => format!("topic delete {name} --force"),
             (Record::Group(name), Some(retries)) => format!("group put {name} --retries {retries}"),
-            (Record::Group(name), None) => format!("group delete {name}"),
+            (Record::Group(name), None) => format!("group delete {name} --force"),
             (Record::Offset(group, (topic, queue)), Some(offset)) => {
                 format!("offset reset {group} --topic {topic} --queue {queue} --to {offset}")
             }

@@ -44,7 +44,7 @@ async fn no_delete_missing_record_or_forgotten_flag_turns_roles_off() {
 async fn no_certificate_changes_the_mode(site: &Site) {
     for holder in ["users/root", "nodes/peer-0"] {
         for line in [
-            "delete --prefix /",
+            "delete --prefix / --include-services",
             "delete --prefix /flotilla-auth/",
             "delete /flotilla-auth/head",
             "put /flotilla-auth/head x",
@@ -54,8 +54,12 @@ async fn no_certificate_changes_the_mode(site: &Site) {
         }
     }
     let as_node = site.channel(&site.store(1), &site.as_node());
-    let (status, body) =
-        http(&as_node, "/v1/delete", Some(r#"{"prefix":"/","timeout_ms":60000}"#)).await;
+    let (status, body) = http(
+        &as_node,
+        "/v1/delete",
+        Some(r#"{"prefix":"/","include_services":true,"timeout_ms":60000}"#),
+    )
+    .await;
     assert_eq!(status, 403, "{body}");
     // A restore writes the head again, with the same mode.
     let head = site.root.get_record(HEAD).await.unwrap().unwrap();
@@ -67,7 +71,7 @@ async fn wide_requests_are_audited(site: &Site) {
     node.gets("put kept/a 1 --keep-lifetime", 0, "");
     for (line, subject) in [
         ("delete --prefix app/", "delete range from 'app/' to 'app0'"),
-        ("delete --prefix kept/ --keep-locks", "delete keys from 'kept/a'"),
+        ("delete --prefix kept/ --keep-locks", "delete range from 'kept/' to 'kept0'"),
         ("dump", "dump from ''"),
     ] {
         node.gets(line, 0, "");
