@@ -68,8 +68,8 @@ TEST_SLOTS ?= $(shell nproc)
 PREFIX ?= $(or $(CARGO_HOME),$(HOME)/.cargo)
 ## PGO: for dist and package: PGO=yes, also optimise kvserver with a profile of the benchmarks; needs llvm-profdata. The default of release and bench-full
 PGO ?= $(if $(filter release bench-full,$(MAKECMDGOALS)),yes,no)
-## RELEASE: for released, semver and bench-compare: RELEASE=0.1, the earlier version
-RELEASE ?= 0.4
+## RELEASE: for released and bench-compare: the earlier version
+RELEASE ?= 0.5
 ## ROCKSDB: ROCKSDB=source, compile RocksDB even if a prebuilt library is available
 ROCKSDB ?= auto
 ## SEEDS: for sim and hunt: SEEDS=1..200
@@ -94,7 +94,7 @@ FAULTS_FLAGS ?= --operations 10000000
 # ---- Build and run
 
 .PHONY: deps deps-build test-runner announce prepare prepare-source build install dist demo rocketmq demo-rocketmq
-.PHONY: pulsar demo-pulsar claim jar jar-if-java released released-0.1 released-0.2 released-0.3 clean
+.PHONY: pulsar demo-pulsar claim jar jar-if-java released clean
 
 deps: test-runner ## install what the build and the tests need (without root: print the command)
 	@scripts/deps --tests
@@ -168,9 +168,6 @@ demo-pulsar: pulsar build ## run Pulsar's brokers, bookie and clients on Flotill
 released: prepare ## build the programs of the earlier version RELEASE for tests, without optimisation
 	@scripts/released $(RELEASE) '$(CARGO_TARGET_DIR)/released/$(RELEASE)'
 
-released-0.1 released-0.2 released-0.3:
-	@$(MAKE) --no-print-directory released RELEASE=$(@:released-%=%)
-
 clean: ## remove the build directory, with the build of RocksDB
 	rm -rf '$(CARGO_TARGET_DIR)'
 
@@ -199,7 +196,7 @@ test test-system: export FLOTILLA_SKIPS := fail
 test: $(TEST_STEPS) ## unit tests, simulations and the main end-to-end tests; with CI set, also clippy
 	@echo 'make test: all passed'
 
-test-system: deps claim ## the other end-to-end tests, Python, Java, the browser and earlier releases; needs root
+test-system: deps claim ## the other end-to-end tests, Python, Java, the browser and the latest release; needs root
 	@scripts/steps.py '$(REPORTS)' 'lint-scripts licences prepare' \
 	  'test-code released | build | test-peers java' \
 	  'system-tests | python java-tests | idle: sweep-short $(if $(FLOTILLA_DEV),crate-lists,crates doc)' 'counts'
@@ -210,11 +207,9 @@ hunt: prepare ## simulate fresh seeds of every scenario for HUNT_SECONDS, with o
 	$(DEV_BIN)/sim --scenario $(or $(SCENARIO),all) --threads $(TEST_SLOTS) \
 	  $(if $(filter file,$(origin SEEDS)),--seconds $(HUNT_SECONDS),--seeds $(SEEDS))
 
-RELEASES := released-0.1 released-0.2 released-0.3 released
-
 test-long: deps claim ## what is too long for every push: planted bugs, long sweeps, power cuts
 	@scripts/steps.py '$(REPORTS)' 'prepare-source prepare' \
-	  'build test-peers-long | test-code $(RELEASES)' \
+	  'build test-peers-long | test-code released' \
 	  'unit-long | placement-kills powercuts log-set | idle: mutants jar-if-java' \
 	  'sweep sweep-scenarios sweep-clients model-check | python-long' 'sick-machines'
 	@echo 'make test-long: all passed'
@@ -281,7 +276,7 @@ unit: rust-tests $(if $(T),,doc-tests) ## run the Rust tests of both with releas
 rust-tests: deps released build test-peers
 	@$(call NEXTEST,default)
 
-unit-long: deps $(RELEASES) build test-peers-long ## run the Rust tests of `make test-long`
+unit-long: deps released build test-peers-long ## run the Rust tests of `make test-long`
 	@$(call NEXTEST,long)
 
 SUITE_HAS_JAVA := $(findstring java,$(or $(SUITE_LANGUAGES),java))
@@ -296,7 +291,7 @@ python: $(if $(SUITE_HAS_JAVA),deps java,deps-without-java) build ## check the P
 
 python-long: test-peers ## run the long cases of the clients' suite, other systems' incidents, Java 8, and the Go example
 	@scripts/tool nft nftables
-	@$(MAKE) --no-print-directory python PYTEST_FLAGS='tests/suite/long_cases.py tests/suite/long_incidents.py tests/server_incidents.py tests/java_8.py tests/go_example.py tests/older_releases.py'
+	@$(MAKE) --no-print-directory python PYTEST_FLAGS='tests/suite/long_cases.py tests/suite/long_incidents.py tests/server_incidents.py tests/java_8.py tests/go_example.py'
 
 protos: ## write the client protocol under flotilla/…, with options for Go and Java; GO_PREFIX is Go's import path
 	@scripts/protos '$(CARGO_TARGET_DIR)/protos' '$(GO_PREFIX)'

@@ -23,8 +23,6 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          # `make semver` needs the earlier release.
-          fetch-depth: 0
           persist-credentials: false
       # scripts/deps-release then finds Helm, actionlint and the oldest Rust.
       - uses: mamba-org/setup-micromamba@v2

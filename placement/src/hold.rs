@@ -10,14 +10,14 @@
 use flotilla_raftstore::FEATURE_LEVEL;
 
 /// The lowest level whose programs are tested with the data directories of this version.
-const LEVEL_MIN: u32 = 5;
+pub const LEVEL_MIN: u32 = 6;
 
 /// Checks the value of the setting.
 pub fn check(hold: Option<u32>) -> Result<(), String> {
     match hold {
         Some(level) if !(LEVEL_MIN..=FEATURE_LEVEL).contains(&level) => Err(format!(
             "hold_feature_level = {level}: must be from {LEVEL_MIN} to {FEATURE_LEVEL}; give \
-             {LEVEL_MIN} to keep the way back to version 0.4"
+             {LEVEL_MIN} to keep the way back to version 0.5"
         )),
         _ => Ok(()),
     }

@@ -34,6 +34,7 @@ mod modules;
 mod moment;
 mod monitoring;
 mod mq;
+mod namespace;
 mod observe;
 mod older_copy;
 mod operations_reports;

@@ -288,21 +288,9 @@ async fn moments_keep_the_order_of_writes_with_peers_in_memory() {
     kill_under_writers(&client, &writers, cluster.store(index)).await;
 }
 
-#[tokio::test]
-async fn stores_of_version_0_2_give_no_moment_and_know_no_backup_long() {
-    let Some(programs) = old_programs("0.2") else { return };
-    let release = Some(&*Box::leak(programs.into_boxed_path()));
-    let cluster = Cluster::start(Options { stores: 1, regions: 1, release, ..Options::default() });
-    let cluster = cluster.await;
-    let client = cluster.client().await;
-    let error = client.capture_moment().await.unwrap_err();
-    assert!(error.message().contains("needs version 0.3"), "{error}");
-    assert_eq!(client.last_backup().await.unwrap(), None);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_of_version_0_4_give_a_moment_and_know_their_last_backup() {
-    let Some(programs) = old_programs("0.4") else { return };
+async fn stores_of_version_0_5_give_a_moment_and_know_their_last_backup() {
+    let Some(programs) = old_programs("0.5") else { return };
     let release = Some(&*Box::leak(programs.into_boxed_path()));
     let cluster = Cluster::start(Options { stores: 1, regions: 2, release, ..Options::default() });
     let cluster = cluster.await;

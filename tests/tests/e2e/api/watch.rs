@@ -7,9 +7,7 @@ use flotilla_client::pb::{self, Region};
 use flotilla_client::watch::{Changes, Keys, WatchError, Watcher};
 use flotilla_client::{Client, Consistency, Error, Op, Scanner, Txn};
 use flotilla_harness::cluster::{Cluster, Options};
-use flotilla_harness::not_run;
 use flotilla_harness::playground::http_get;
-use flotilla_harness::process::released;
 use flotilla_harness::wait;
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
@@ -438,27 +436,5 @@ async fn scans_and_snapshots_go_on_through_splits_and_merges() {
     for wrong in [Keys::key(""), Keys::range("b", "a"), Keys::key(vec![1; 4_097])] {
         assert!(matches!(client.snapshot(wrong.clone()).page().await, Err(Error::Invalid { .. })));
         assert!(matches!(client.watch(wrong).await, Err(Error::Invalid { .. })));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_is_refused_as_too_old_by_a_store_of_0_1() {
-    let Some(programs) = released("0.1") else {
-        return not_run("the programs of version 0.1 are not built (`make test-long` builds them)");
-    };
-    let release = Some(&*programs.leak());
-    let cluster =
-        Cluster::start(Options { stores: 1, regions: 1, release, ..Options::separate() }).await;
-    let client = cluster.client().await.with_timeout(WAIT_MAX);
-    client.put("key", "value").await.unwrap();
-    let page = client.prefix_scanner("k").keys_only().page().await.unwrap().unwrap();
-    assert_eq!(page.records[0].value, "");
-    let errors = [
-        client.prefix_scanner("k").reverse().page().await.err(),
-        client.snapshot(Keys::all()).page().await.err(),
-        client.watch(Keys::all()).await.err(),
-    ];
-    for error in errors.map(Option::unwrap) {
-        assert!(error.kind() == "refused" && error.message().contains("too old"), "{error}");
     }
 }

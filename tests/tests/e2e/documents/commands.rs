@@ -9,7 +9,7 @@ use std::fs;
 use std::time::Duration;
 
 /// Every command must exit with code 0, and print what the page shows.
-fn follow(name: &str, mut shell: Shell) {
+pub(super) fn follow(name: &str, mut shell: Shell) {
     let page = shell.map_ports(&fs::read_to_string(format!("../{name}")).unwrap());
     let steps = transcript::steps(&page).unwrap_or_else(|error| panic!("{name}: {error}"));
     assert!(steps.len() >= 5, "{name} has only {} commands", steps.len());
@@ -47,27 +47,38 @@ fn the_tutorial_for_your_own_queue_can_be_followed() {
 
 #[test]
 fn the_rocketmq_tutorial_can_be_followed() {
-    let home = programs::directory().unwrap().with_file_name("rocketmq").join("5.5.0");
-    if !home.join("has").exists() {
-        return not_run("RocketMQ 5.5.0 is missing: run `make rocketmq` (needs Java and Maven)");
+    if let Some(shell) = shell_with_rocketmq() {
+        follow("docs/tutorials/rocketmq.md", shell);
     }
-    // The page lets the reader choose this directory, in a block that is not run.
-    let mut shell = Shell::start();
-    assert_eq!(shell.run(&format!("export ROCKETMQ_HOME={home:?}")), (0, String::new()));
-    follow("docs/tutorials/rocketmq.md", shell);
 }
 
 #[test]
 fn the_pulsar_tutorial_can_be_followed_long() {
-    let part = match Part::find(Part::SERVER) {
-        Ok(part) => part,
-        Err(why) => return not_run(why),
-    };
-    // The page lets the reader choose these directories, in a block that is not run.
-    let export = format!("export PULSAR_HOME={0:?} JAVA_HOME={0:?}/jdk", part.home());
+    if let Some(shell) = shell_with_pulsar() {
+        follow("docs/tutorials/pulsar.md", shell);
+    }
+}
+
+/// The page lets the reader choose the directory, in a block that is not run.
+pub(super) fn shell_with_rocketmq() -> Option<Shell> {
+    let home = programs::directory().unwrap().with_file_name("rocketmq").join("5.5.0");
+    if !home.join("has").exists() {
+        not_run("RocketMQ 5.5.0 is missing: run `make rocketmq` (needs Java and Maven)");
+        return None;
+    }
+    Some(shell_with(&format!("ROCKETMQ_HOME={home:?}")))
+}
+
+/// The page lets the reader choose the directories, in a block that is not run.
+pub(super) fn shell_with_pulsar() -> Option<Shell> {
+    let part = Part::find(Part::SERVER).inspect_err(|why| not_run(why)).ok()?;
+    Some(shell_with(&format!("PULSAR_HOME={0:?} JAVA_HOME={0:?}/jdk", part.home())))
+}
+
+pub(super) fn shell_with(variables: &str) -> Shell {
     let mut shell = Shell::start();
-    assert_eq!(shell.run(&export), (0, String::new()));
-    follow("docs/tutorials/pulsar.md", shell);
+    assert_eq!(shell.run(&format!("export {variables}")), (0, String::new()));
+    shell
 }
 
 #[test]

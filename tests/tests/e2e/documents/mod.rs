@@ -5,6 +5,7 @@ mod commands;
 mod deploy;
 mod example_programs;
 mod links;
+mod manual_0_5;
 mod shell;
 mod transcript;
 

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::{ChildStdin, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
@@ -19,6 +19,13 @@ use tokio::sync::{mpsc::UnboundedReceiver, watch};
 pub struct Terminal(Mutex<Option<(ChildStdin, UnboundedReceiver<String>)>>);
 
 impl Terminal {
+    pub fn spawn(name: &str, mut command: Command) -> (ChildProcess, Terminal) {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = ChildProcess::spawn(name, &mut command).unwrap();
+        let terminal = Terminal(Mutex::new(Some((child.input(), child.lines(|_| {})))));
+        (child, terminal)
+    }
+
     /// `None` if the process has ended.
     pub fn ask(&self, line: &str) -> Option<String> {
         let mut streams = self.0.lock();
@@ -86,10 +93,9 @@ impl Counters {
             self.add_proxy(id);
         }
         let mut command = command("examples/counter");
-        command.arg(self.settings(id)).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = ChildProcess::spawn(&format!("member {id}"), &mut command).unwrap();
+        command.arg(self.settings(id));
+        let (child, terminal) = Terminal::spawn(&format!("member {id}"), command);
         self.links.send_modify(|links| _ = links.pids.insert(id, child.pid().cast_unsigned()));
-        let terminal = Terminal(Mutex::new(Some((child.input(), child.lines(|_| {})))));
         self.running.insert(id, (child, Arc::new(terminal)));
     }
 

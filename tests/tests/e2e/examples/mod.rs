@@ -1,7 +1,7 @@
 //! The library's examples as processes. `make examples` shows their output.
 
 mod commit_log;
-mod counter;
+pub mod counter;
 mod counter_faults;
 
 use std::time::Duration;

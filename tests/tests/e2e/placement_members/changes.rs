@@ -2,13 +2,10 @@
 
 use super::failover::wait_stores_heard;
 use super::harness::{Members, WAIT_MAX, all_but, register, wait};
-use flotilla_harness::cluster::{Cluster, Options, wait_heartbeats};
-use flotilla_harness::not_run;
+use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::playground::Playground;
-use flotilla_harness::process::{copy_folder, released, run_within};
-use flotilla_tests::load::RegisterWorkload;
+use flotilla_harness::process::copy_folder;
 use std::fs;
-use std::process::Command;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_member_neither_votes_as_its_old_self_nor_founds_a_cluster() {
@@ -144,49 +141,6 @@ async fn a_placement_that_is_rebuilt_keeps_old_members_out() {
     );
     assert_eq!(client.routes().await.unwrap().regions.len(), 7);
     assert!(client.scheduling().split_at(["n"]).await.unwrap()[0] > split[1]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_grow_under_load_from_a_cluster_of_0_1() {
-    let Some(programs) = released("0.1") else {
-        return not_run("the programs of version 0.1 are not built (`make test-long` builds them)");
-    };
-    let programs = &*Box::leak(programs.into_boxed_path());
-    let mut cluster =
-        Cluster::start(Options { release: Some(programs), ..Options::separate() }).await;
-    let client = cluster.client().await;
-    let load = RegisterWorkload::start(&client);
-    let mut members = Members::grow(&mut cluster);
-    members.wait_unready(1, "upgraded first");
-    members.process(0).terminate();
-    members.process(0).set_release(None);
-    members.process(0).start();
-    for store in cluster.store_indexes() {
-        members.wait_unready(1, "upgrade all stores");
-        load.rotate_keys();
-        cluster.store(store).terminate();
-        cluster.store(store).set_release(None);
-        cluster.start_store(store);
-        load.wait_written(300, WAIT_MAX).await;
-    }
-    members.wait_voters(&[0, 1, 2]);
-
-    let old_client_works = |placement: &str| {
-        let mut kv = Command::new(programs.join("kv"));
-        kv.args(["--placement", placement, "--timeout", "20s", "put", "old-client", "1"]);
-        let output = run_within(kv, WAIT_MAX);
-        assert!(output.status.success(), "{output:?}");
-    };
-    old_client_works(&members.addresses[all_but(members.leader_among(&[0, 1, 2]))[0]]);
-    // Heartbeats tell the stores of the new members.
-    wait_heartbeats(&members.addresses[members.leader_among(&[0, 1, 2])], 9).await;
-    members.process(0).kill();
-    old_client_works(&members.list());
-    wait_stores_heard(&members.list());
-    members.process(0).set_release(Some(programs));
-    members.process(0).start();
-    members.wait_exit(0, 1, "format 7");
-    println!("{:?}", load.stop_and_check(&client).await);
 }
 
 #[test]

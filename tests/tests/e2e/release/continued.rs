@@ -12,8 +12,7 @@ use flotilla_harness::wait::{require, until, until_async};
 use regex::Regex;
 use serde_json::Value;
 use std::fs;
-use std::io::BufRead;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use tempfile::TempDir;
@@ -34,7 +33,7 @@ impl Unpacked {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("cluster");
         version.unpack(&format!("{name}/cluster"), &data);
-        let settings = write_file(dir.path(), "store.toml", &sample_key_settings());
+        let settings = sample_key_settings(dir.path());
         Unpacked { version, name, data, settings: settings.display().to_string(), dir }
     }
 
@@ -90,8 +89,15 @@ fn record_place(record: &Path, file: &Path) {
 }
 
 /// The secrets in the fixtures of all versions are encrypted with the sample key of version 0.2.
-pub(super) fn sample_key_settings() -> String {
-    format!("[mq]\nsecrets_key_file = {:?}\n", V0_2.path("sample.key"))
+/// Writes a private copy of it into `dir`, and returns the path of a settings file that names the copy.
+pub(super) fn sample_key_settings(dir: &Path) -> PathBuf {
+    write_file(dir, "store.toml", &format!("[mq]\nsecrets_key_file = {:?}\n", sample_key(dir)))
+}
+
+pub(super) fn sample_key(dir: &Path) -> PathBuf {
+    let key = write_file(dir, "sample.key", &V0_2.text("sample.key"));
+    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+    key
 }
 
 /// A running cluster on a copy of the fixture `name`.
@@ -116,8 +122,6 @@ impl Continued {
         let servers = [&stores[..], std::slice::from_ref(&self.placement)].concat();
         messages::replay(&self.fixture("messages"), &servers).await;
         self.writes_continue(&client).await;
-        // Later versions also have metrics that depend on settings, and a test of their own.
-        metrics_keep_their_names(V0_2, &servers);
     }
 
     pub fn fixture(&self, file: &str) -> String {
@@ -187,12 +191,6 @@ impl Continued {
         }
     }
 
-    pub fn http_requests_are_answered_as_then(&self, server: &str) {
-        for then in json_lines(&self.fixture("http.jsonl")) {
-            until(WAIT_MAX, || is_answered_as_then(server, &then)).unwrap();
-        }
-    }
-
     pub async fn writes_continue(&self, client: &Client) {
         assert_eq!(client.add("once/count", 1).await.unwrap(), 8, "a repeat was applied again");
         assert_eq!(client.next_sequence("ids", 1).await.unwrap(), 100..101);
@@ -214,34 +212,6 @@ impl Continued {
         self.kv(&["mq", "topic", "put", "orders", "--queues", "32"]);
         assert_eq!(self.kv(&["--json", "mq", "history", "topic", "orders"]).json().len(), 3);
     }
-}
-
-/// Sends a recorded request. The answer must have the same status, and at least the same fields.
-fn is_answered_as_then(server: &str, then: &Value) -> Result<(), String> {
-    let path = then["path"].as_str().unwrap();
-    let answer = match then.get("body") {
-        None => http::get(server, path),
-        // A watch never ends, so only its first line counts. Other answers have one line.
-        Some(body) => http::post(server, path, &[], &body.to_string(), WAIT_MAX)
-            .map(|(status, body)| (status, body.lines().next().unwrap().unwrap())),
-    };
-    let (status, text) = answer.map_err(|error| error.to_string())?;
-    let found: Value = serde_json::from_str(&text).unwrap_or_default();
-    let has = |field: &Value| found.get(field.as_str().unwrap()).is_some();
-    let has_fields = then["fields"].as_array().unwrap().iter().all(has);
-    require(then["status"] == status && has_fields, format!("{then}: {status} {text}"))
-}
-
-pub(super) fn metrics_keep_their_names(version: Fixtures, servers: &[String]) {
-    let expected = version.text("metrics");
-    let all_there = until(WAIT_MAX, || {
-        let pages = servers.iter().filter_map(|server| http::get(server, "/metrics").ok());
-        let pages: String = pages.map(|(_, page)| page).collect();
-        let is_missing = |metric: &&str| !pages.contains(&format!("# TYPE {metric}\n"));
-        let missing: Vec<&str> = expected.lines().filter(is_missing).collect();
-        require(missing.is_empty(), format!("missing: {missing:?}"))
-    });
-    all_there.unwrap();
 }
 
 pub(super) fn json_lines(text: &str) -> Vec<Value> {

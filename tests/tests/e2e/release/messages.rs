@@ -1,4 +1,5 @@
-//! Sends the recorded requests of a released version, and compares the answers byte for byte.
+//! Reads the stored state that no command shows, such as the first result of a repeated transaction.
+//! It sends recorded requests, and compares the answers byte for byte.
 
 use bytes::{Buf, BufMut, Bytes};
 use flotilla_harness::wait::until_async;

@@ -1,20 +1,17 @@
-//! Everything that a released version wrote, sent and offered still works: its data directories,
-//! the messages of its clients, its command lines and settings, and programs that use its libraries.
+//! The data that any release has stored opens whole: its data directories, backups and key files.
 //!
 //! `fixtures/VERSION` holds the files of each version. Its README says how they were made.
 
-mod command_lines;
 mod continued;
 mod messages;
-mod names;
 mod playground;
 mod v0_1;
 mod v0_2;
 mod v0_3;
 mod v0_4;
+mod v0_5;
 
 use flotilla_harness::process::run_within;
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -23,26 +20,16 @@ const V0_1: Fixtures = Fixtures("0.1");
 const V0_2: Fixtures = Fixtures("0.2");
 const V0_3: Fixtures = Fixtures("0.3");
 const V0_4: Fixtures = Fixtures("0.4");
-const VERSIONS: [Fixtures; 4] = [V0_1, V0_2, V0_3, V0_4];
+const V0_5: Fixtures = Fixtures("0.5");
 
 /// Only a failing test waits so long.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-
-/// The distinct lines of the file `name` in the version `first` and in all later ones.
-fn lines_since(first: Fixtures, name: &str) -> BTreeSet<String> {
-    let text: String = first.and_later().map(|version| version.text(name)).collect();
-    text.lines().map(str::to_owned).collect()
-}
 
 /// The files of the version with this number.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Fixtures(&'static str);
 
 impl Fixtures {
-    fn and_later(self) -> impl Iterator<Item = Fixtures> {
-        VERSIONS.into_iter().skip_while(move |version| *version != self)
-    }
-
     /// An absolute path. Tests run in the directory of their package.
     fn path(self, name: &str) -> PathBuf {
         std::path::absolute(Path::new("fixtures").join(self.0).join(name)).expect("a path")

@@ -25,11 +25,11 @@ pub(super) fn restore_backup(version: Fixtures, check_additions: fn(&Playground)
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
     version.unpack("playground/backup", &backup);
-    let settings = write_file(dir.path(), "store.toml", &sample_key_settings());
+    let settings = sample_key_settings(dir.path());
     let flags = ["--secure", "--stores=1", "--regions=1", "--config", settings.to_str().unwrap()];
     let cluster = Playground::start(&dir.path().join("cluster"), &flags);
     kv(&cluster, &["backup", "verify", backup.to_str().unwrap()]);
-    kv(&cluster, &["restore", backup.to_str().unwrap()]);
+    kv(&cluster, &["restore", backup.to_str().unwrap(), "--with-users"]);
     check_content(&cluster);
     check_additions(&cluster);
 
@@ -48,7 +48,7 @@ fn a_queue_cluster_of_a_backup_is_restored_into_a_running_cluster_long() {
     let backup = backup.to_str().unwrap();
     let cluster = Playground::start(&dir.path().join("cluster"), &["--stores=1", "--regions=1"]);
     until(WAIT_MAX, || cluster.kv(&["mq", "topic", "put", "own"]).code == 0).unwrap();
-    kv(&cluster, &["restore", backup, "--cluster", "default", "--json"]);
+    kv(&cluster, &["restore", backup, "--cluster", "default", "--force", "--json"]);
     let restored = kv(&cluster, &["scan", "--prefix", "/mq/"]).out;
     let restored = std::collections::BTreeSet::from_iter(restored.lines());
     let saved = kv(&cluster, &["backup", "read", backup, "--prefix", "/mq/"]).out;

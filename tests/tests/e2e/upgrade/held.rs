@@ -1,8 +1,9 @@
-//! Holds an upgrade from version 0.4, and goes back to its programs.
+//! Holds an upgrade from version 0.5, and goes back to its programs.
 
-use super::from_0_4::RELEASE;
-use super::rolling::{self, Load, MixedCluster, WAIT_MAX};
-use flotilla_harness::playground::{Kv, kv};
+use super::cluster::{MixedCluster, peers, separate_servers};
+use super::load::Load;
+use super::{OLD_LEVEL, OLD_VERSION, WAIT_MAX};
+use flotilla_harness::playground::Kv;
 use flotilla_harness::process::{command, free_address, run_within};
 use flotilla_harness::wait::{require, until};
 use flotilla_raftstore::FEATURE_LEVEL;
@@ -11,18 +12,19 @@ use std::time::Duration;
 const VARIABLE: &str = "FLOTILLA_HOLD_FEATURE_LEVEL";
 /// Without a hold, two heartbeats of each store raise the level.
 const HEARTBEATS: Duration = Duration::from_secs(3);
-const OBSERVE: [&str; 4] = ["mq", "follow", "on", "--observe"];
+/// A command of the new feature level.
+const NEW_COMMAND: [&str; 4] = ["delete", "--prefix", "gone/", "--keep-locks"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_peers_go_back_under_load() {
-    if let Some(cluster) = rolling::peers(RELEASE) {
+    if let Some(cluster) = peers() {
         go_back_and_upgrade_again(cluster).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_placement_members_three_stores_and_a_gate_go_back_under_load_long() {
-    if let Some(cluster) = rolling::separate_servers(RELEASE) {
+    if let Some(cluster) = separate_servers() {
         go_back_and_upgrade_again(cluster).await;
     }
 }
@@ -31,42 +33,40 @@ async fn go_back_and_upgrade_again(mut cluster: MixedCluster) {
     let (client, mut load) = Load::on(&cluster).await;
     let (old_programs, count) = (cluster.old_programs.clone(), cluster.servers.len());
     for index in 0..count {
-        cluster.servers[index].1.set_variable(VARIABLE, "5");
-        cluster.restart(index, None, &mut load).await;
+        cluster.servers[index].1.set_variable(VARIABLE, "6");
+        load.restart(&mut cluster, index, None).await;
     }
     stays_held(&cluster, "all servers that answer hold the upgrade");
-    let refused = kv(&cluster.placement, &OBSERVE);
+    let refused = cluster.kv(&NEW_COMMAND);
     assert!(refused.code == 3 && refused.err.contains("hold_feature_level"), "{refused:?}");
     let backup = cluster.dir.path().join("backup").display().to_string();
     prints(&cluster, &["region", "split", "--at", "p"], "");
-    // This version seals the shard at its first write.
     prints(&cluster, &["oxia", "namespace", "create", "default", "--shards", "1"], "");
     prints(&cluster, &["oxia", "put", "/ledger", "held"], "");
     prints(&cluster, &["backup", &backup], "");
 
-    // The variable stays, because version 0.4 ignores it.
     for index in (0..count).rev() {
-        cluster.restart(index, Some(&old_programs), &mut load).await;
+        load.restart(&mut cluster, index, Some(&old_programs)).await;
     }
-    cluster.wait_until_doctor_finds_only(RELEASE.version);
+    cluster.wait_until_doctor_finds_only(OLD_VERSION);
     cluster.old_kv(&["backup", "verify", &backup]);
     assert_eq!(cluster.old_kv(&["oxia", "get", "/ledger"]), "held");
     cluster.old_kv(&["oxia", "put", "/ledger", "back"]);
 
     for index in 0..count {
-        cluster.servers[index].1.set_variable(VARIABLE, if index == 0 { "5" } else { "" });
-        cluster.restart(index, None, &mut load).await;
+        cluster.servers[index].1.set_variable(VARIABLE, if index == 0 { "6" } else { "" });
+        load.restart(&mut cluster, index, None).await;
     }
-    stays_held(&cluster, "held at feature level 5 only by");
+    stays_held(&cluster, "held at feature level 6 only by");
     prints(&cluster, &["oxia", "get", "/ledger"], "back");
     prints(&cluster, &["oxia", "put", "/ledger", "again"], "");
     cluster.servers[0].1.set_variable(VARIABLE, "");
-    cluster.restart(0, None, &mut load).await;
-    cluster.wait_for_feature_level(FEATURE_LEVEL);
-    prints(&cluster, &OBSERVE, "");
+    load.restart(&mut cluster, 0, None).await;
+    cluster.wait_for_feature_level(FEATURE_LEVEL).await;
+    prints(&cluster, &NEW_COMMAND, "");
 
-    cluster.servers[0].1.set_variable(VARIABLE, "5");
-    cluster.restart(0, None, &mut load).await;
+    cluster.servers[0].1.set_variable(VARIABLE, "6");
+    load.restart(&mut cluster, 0, None).await;
     doctor_says(&cluster, "was set too late");
     assert!(cluster.servers[0].1.log().contains("was set too late"));
     load.stop_and_check(&cluster, &client).await;
@@ -74,29 +74,29 @@ async fn go_back_and_upgrade_again(mut cluster: MixedCluster) {
     cluster.old_programs_refuse_the_directories();
 }
 
-#[test]
-fn a_store_holds_a_new_cluster_and_its_later_stores() {
-    new_directories_go_back_after_a_crash(1);
+#[tokio::test]
+async fn a_store_holds_a_new_cluster_and_its_later_stores() {
+    new_directories_go_back_after_a_crash(1).await;
 }
 
-#[test]
-fn placement_holds_a_new_cluster_and_its_later_stores_long() {
-    new_directories_go_back_after_a_crash(0);
+#[tokio::test]
+async fn placement_holds_a_new_cluster_and_its_later_stores_long() {
+    new_directories_go_back_after_a_crash(0).await;
 }
 
 /// Only the server with the index `holder` has the setting.
-fn new_directories_go_back_after_a_crash(holder: usize) {
+async fn new_directories_go_back_after_a_crash(holder: usize) {
     let all = [(); 3].map(|()| free_address());
-    let Some(mut cluster) = MixedCluster::new(RELEASE, &all[..1], &all[1..]) else { return };
+    let Some(mut cluster) = MixedCluster::new(&all[..1], &all[1..]) else { return };
     cluster.define("placement", &all[0], &["--stores", "1", "--regions", "1"]);
     for store in &all[1..] {
         cluster.define("kvserver", store, &["--placement", &all[0]]);
     }
-    cluster.servers[holder].1.set_variable(VARIABLE, "5");
+    cluster.servers[holder].1.set_variable(VARIABLE, "6");
     cluster.servers[..2].iter_mut().for_each(|(_, server)| server.start());
     prints(&cluster, &["put", "key", "value"], "");
     cluster.servers[2].1.start();
-    cluster.wait_for_feature_level(RELEASE.feature_level);
+    cluster.wait_for_feature_level(OLD_LEVEL).await;
     stays_held(&cluster, ["only by placement member 1", "only by store 1"][holder]);
 
     cluster.servers.iter_mut().for_each(|(_, server)| server.kill());
@@ -104,7 +104,7 @@ fn new_directories_go_back_after_a_crash(holder: usize) {
         server.set_release(Some(&cluster.old_programs));
         server.start();
     }
-    cluster.wait_for_feature_level(RELEASE.feature_level);
+    cluster.wait_for_feature_level(OLD_LEVEL).await;
     prints(&cluster, &["get", "key"], "value");
 }
 
@@ -113,26 +113,26 @@ fn a_level_that_cannot_be_held_is_refused() {
     let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
     let store = ["run", "--addr", &address, "--peers", &address];
     for (program, words) in [("kvserver", &store[..]), ("placement", &store[..3])] {
-        for level in [4, FEATURE_LEVEL + 1] {
+        for level in [5, FEATURE_LEVEL + 1] {
             let mut server = command(program);
             server.args(words).arg("--dir").arg(dir.path());
             server.arg(format!("--hold-feature-level={level}"));
             let said = Kv::from(run_within(server, WAIT_MAX));
-            assert!(said.code == 2 && said.err.contains("give 5"), "{said:?}");
+            assert!(said.code == 2 && said.err.contains("give 6"), "{said:?}");
         }
     }
 }
 
 fn stays_held(cluster: &MixedCluster, finding: &str) {
     std::thread::sleep(HEARTBEATS);
-    prints(cluster, &["status"], "held at feature level 5");
+    prints(cluster, &["status"], "held at feature level 6");
     doctor_says(cluster, finding);
 }
 
 /// Repeats a command of this version's `kv` until it succeeds, and prints `part`.
 fn prints(cluster: &MixedCluster, words: &[&str], part: &str) {
     let printed = until(WAIT_MAX, || {
-        let said = kv(&cluster.placement, words);
+        let said = cluster.kv(words);
         require(said.code == 0 && said.out.contains(part), format!("{words:?}: {said:?}"))
     });
     printed.unwrap();
@@ -141,7 +141,7 @@ fn prints(cluster: &MixedCluster, words: &[&str], part: &str) {
 /// Waits until the check `versions` has only this finding.
 fn doctor_says(cluster: &MixedCluster, part: &str) {
     let found = until(WAIT_MAX, || {
-        let said = kv(&cluster.placement, &["doctor", "--json"]);
+        let said = cluster.kv(&["doctor", "--json"]);
         let report: serde_json::Value = serde_json::from_str(&said.out).unwrap_or_default();
         let all = report["findings"].as_array().into_iter().flatten();
         let found: Vec<_> = all.filter(|it| it["check"] == "versions").collect();

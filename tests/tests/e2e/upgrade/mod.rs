@@ -1,19 +1,22 @@
-//! Rolling upgrades under load, from the programs of each released version.
-//!
-//! `make test-system` starts only the latest release. The others belong to `make test-long`.
+//! Rolling upgrades under load, from the programs of the latest release.
 
-mod from_0_1;
-mod from_0_2;
-mod from_0_3;
-mod from_0_4;
+mod cluster;
+mod exposed;
 mod held;
+mod load;
 mod rolling;
 
 use flotilla_harness::not_run;
 use flotilla_harness::process::released;
 use flotilla_raftstore::FEATURE_LEVEL;
 use std::path::PathBuf;
+use std::time::Duration;
 
+/// Only a failing test waits so long.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+/// The version that an upgrade starts from, and its feature level.
+const OLD_VERSION: &str = "0.5";
+const OLD_LEVEL: u32 = 6;
 /// The format of a data directory after a complete upgrade.
 const FORMAT: u32 = FEATURE_LEVEL + 1;
 

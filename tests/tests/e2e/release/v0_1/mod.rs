@@ -1,10 +1,8 @@
-//! Version 0.1: its data directories, its messages and its libraries.
+//! Version 0.1: its data directories.
 
-mod client_api;
 mod directories;
-mod raftstore_api;
 
-use super::{V0_1, messages};
+use super::V0_1;
 use flotilla_harness::playground::Playground;
 use tempfile::TempDir;
 
@@ -26,12 +24,4 @@ impl Continued {
         let stores = self.cluster.kv(&["--json", "stores"]).json();
         stores.iter().map(|store| store["address"].as_str().expect("text").to_owned()).collect()
     }
-}
-
-#[tokio::test]
-async fn recorded_messages_are_answered_as_then() {
-    let continued = Continued::start("rocksdb-raft-engine");
-    let mut servers = continued.store_addresses();
-    servers.push(continued.cluster.placement());
-    messages::replay(&V0_1.text("messages"), &servers).await;
 }

@@ -1,7 +1,7 @@
 //! This version reads the backups and key files of version 0.2.
 
 use super::V0_2;
-use crate::release::continued::json_lines;
+use crate::release::continued::{json_lines, sample_key};
 use flotilla_client::mq::key_file;
 use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::wait::until_async;
@@ -16,7 +16,7 @@ async fn a_backup_is_restored_into_a_new_cluster() {
     until_async(Duration::from_secs(60), async || client.contains("any").await).await.unwrap();
     let backup = V0_2.path("backup.jsonl").display().to_string();
     cluster.kv(&["load", "--check", &backup]);
-    cluster.kv(&["load", &backup]);
+    cluster.kv(&["load", &backup, "--with-users", "--skip-sequences", "0"]);
 
     let restored = json_lines(&cluster.kv(&["dump"]));
     let find = |old: &Value| restored.iter().find(|new| new["key_b64"] == old["key_b64"]);
@@ -38,9 +38,8 @@ async fn a_backup_is_restored_into_a_new_cluster() {
 #[test]
 fn a_key_is_added_to_a_key_file() {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("secrets.key");
+    let path = sample_key(dir.path());
     let sample = V0_2.text("sample.key");
-    std::fs::write(&path, &sample).unwrap();
     let added = key_file::add_key(&path).unwrap();
     let ids: Vec<String> = key_file::read(&path).unwrap().into_iter().map(|key| key.id).collect();
     assert_eq!(ids, [sample.split(' ').next().unwrap(), &added]);

@@ -1,6 +1,5 @@
-//! Version 0.2: its data directories, its files, its metric names and its libraries.
+//! Version 0.2: its data directories and its files.
 
-mod api;
 mod directories;
 mod files;
 

@@ -1,6 +1,5 @@
-//! Version 0.3: its data directories, its backups and its libraries.
+//! Version 0.3: its data directories and its backups.
 
-mod api;
 mod peers;
 
 use super::{V0_3, playground};

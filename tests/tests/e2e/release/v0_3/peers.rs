@@ -18,7 +18,7 @@ async fn the_directories_continue_in_place_with_their_watch_history() {
 
 /// Only the progress files tell the peers that all of them start on copies.
 #[tokio::test]
-async fn copies_of_the_directories_are_a_restore_and_serve_every_http_route() {
+async fn copies_of_the_directories_are_a_restore() {
     let unpacked = Unpacked::new(V0_3, "peers");
     let (_peers, cluster) = unpacked.start_peers();
     let client = cluster.client().await;
@@ -29,7 +29,6 @@ async fn copies_of_the_directories_are_a_restore_and_serve_every_http_route() {
     assert!(matches!(refused, Err(WatchError::Compacted { .. })), "{refused:?}");
     let stores = cluster.store_addresses();
     cluster.every_record_is_on_every_replica(&stores).await;
-    cluster.http_requests_are_answered_as_then(&stores[0]);
     cluster.writes_continue(&client).await;
 }
 

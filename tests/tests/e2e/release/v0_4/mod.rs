@@ -1,7 +1,6 @@
-//! Version 0.4: its data directories, its backups and its libraries.
+//! Version 0.4: its data directories and its backups.
 
 mod peers;
-mod programs;
 
 use super::playground::{self, digest, kv};
 use super::{V0_4, WAIT_MAX};
@@ -22,7 +21,7 @@ fn the_backup_is_restored_into_a_new_cluster() {
     playground::restore_backup(V0_4, check_additions);
 }
 
-fn check_additions(cluster: &Playground) {
+pub(super) fn check_additions(cluster: &Playground) {
     let run = |line: &str| kv(cluster, &line.split(' ').collect::<Vec<_>>());
     assert_eq!(digest(&run("oxia get /large").out), LARGE_SHA256);
     assert_eq!(run("oxia get /routed").out, "yes\n");

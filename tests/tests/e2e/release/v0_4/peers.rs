@@ -25,7 +25,6 @@ async fn the_directories_continue_in_place() {
     cluster.commands_are_answered_as_then();
     messages::replay(&cluster.fixture("messages"), &stores).await;
     late_writes_are_fenced(&client, &stores).await;
-    cluster.http_requests_are_answered_as_then(&stores[0]);
     masters_are_reconciled(&cluster).await;
 }
 
@@ -81,7 +80,7 @@ async fn masters_are_reconciled(cluster: &Continued) {
     );
     let is_held = async || require(mq("follow status").out.contains("in doubt"), "not held");
     until_async(WAIT_MAX, is_held).await.unwrap();
-    for words in ["topic delete audit", "follow restore broker-a"] {
+    for words in ["topic delete audit --force", "follow restore broker-a"] {
         assert_eq!(mq(words).code, 0, "{words}");
     }
     let offsets = json!({"orders@billing": {"0": 3, "1": 20}});

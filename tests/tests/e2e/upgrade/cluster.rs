@@ -1,0 +1,244 @@
+//! A cluster whose processes are of the latest release or of this version.
+
+use super::{FORMAT, OLD_VERSION, WAIT_MAX, old_programs};
+use flotilla_client::{Client, Credentials};
+use flotilla_harness::cluster::replica_contents;
+use flotilla_harness::playground::Kv;
+use flotilla_harness::process::{Process, command, free_address, free_ports, run_within};
+use flotilla_harness::wait::{require, until, until_async};
+use flotilla_harness::{http, secure};
+use flotilla_raftstore::FEATURE_LEVEL;
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use tempfile::TempDir;
+
+pub(super) fn separate_servers() -> Option<MixedCluster> {
+    let members = [(); 3].map(|()| free_address());
+    let stores = [(); 3].map(|()| free_address());
+    let mut cluster = MixedCluster::new(&members, &stores)?;
+    let list = members.join(",");
+    for address in &members {
+        cluster.add("placement", address, &["--members", &list, "--regions", "1"]);
+    }
+    for address in &stores {
+        cluster.add("kvserver", address, &["--placement", &list]);
+    }
+    cluster.mq_server = free_address();
+    cluster.add("mqgate", &cluster.mq_server.clone(), &["--placement", &list]);
+    Some(cluster)
+}
+
+pub(super) fn peers() -> Option<MixedCluster> {
+    let ports = [(); 3].map(|()| free_ports(2));
+    let stores = ports.map(|port| format!("127.0.0.1:{port}"));
+    let members = ports.map(|port| format!("127.0.0.1:{}", port + 1));
+    let mut cluster = MixedCluster::new(&members, &stores)?;
+    for address in &stores {
+        cluster.add("kvserver", address, &["--peers", &stores.join(",")]);
+    }
+    Some(cluster)
+}
+
+/// The processes of a cluster, each of the old version or of this one.
+pub(super) struct MixedCluster {
+    /// With their addresses, in the order of the upgrade.
+    pub servers: Vec<(String, Process)>,
+    pub placement: String,
+    pub stores: Vec<String>,
+    /// The server that receives the MQ calls.
+    pub mq_server: String,
+    /// The TLS directory of `root`, if the clients use TLS.
+    pub root_dir: Option<PathBuf>,
+    pub old_programs: PathBuf,
+    pub dir: TempDir,
+}
+
+impl MixedCluster {
+    pub(super) fn new(members: &[String], stores: &[String]) -> Option<MixedCluster> {
+        let old_programs = old_programs(OLD_VERSION)?;
+        Some(MixedCluster {
+            servers: Vec::new(),
+            placement: members.join(","),
+            stores: stores.to_vec(),
+            mq_server: stores[0].clone(),
+            root_dir: None,
+            old_programs,
+            dir: tempfile::tempdir().unwrap(),
+        })
+    }
+
+    pub(super) fn add(&mut self, program: &'static str, address: &str, flags: &[&str]) {
+        self.define(program, address, flags);
+        let (_, server) = self.servers.last_mut().unwrap();
+        server.set_release(Some(&self.old_programs));
+        server.start();
+    }
+
+    /// Adds a server of this version, and does not start it.
+    pub(super) fn define(&mut self, program: &'static str, address: &str, flags: &[&str]) {
+        let name = format!("{program}-{}", self.servers.len());
+        let dir = self.dir.path().join(&name);
+        let run = ["run", "--dir", dir.to_str().unwrap()];
+        let run = if program == "mqgate" { &[][..] } else { &run };
+        let server = self.process(&name, program, &[run, &["--addr", address], flags].concat());
+        self.servers.push((address.to_owned(), server));
+    }
+
+    fn process(&self, name: &str, program: &'static str, words: &[&str]) -> Process {
+        let words = words.iter().map(ToString::to_string).collect();
+        Process::new(name, program, words, self.dir.path().join(format!("{name}.log")))
+    }
+
+    pub(super) fn start_old(&self, name: &str, program: &'static str, words: &[&str]) -> Process {
+        let mut process = self.process(name, program, words);
+        process.set_release(Some(&self.old_programs));
+        process.start();
+        process
+    }
+
+    /// Restarts a server with `programs`, or else with this version.
+    pub(super) fn restart(&mut self, index: usize, programs: Option<&Path>) {
+        self.stop(index);
+        self.start(index, programs);
+    }
+
+    /// `kv store can-stop` alone decides when the server stops.
+    pub(super) fn stop(&mut self, index: usize) {
+        self.wait_until_stoppable(index);
+        let (_, server) = &mut self.servers[index];
+        assert!(server.terminate().success(), "{}", server.log_tail());
+    }
+
+    pub(super) fn start(&mut self, index: usize, programs: Option<&Path>) {
+        let (address, server) = &mut self.servers[index];
+        server.set_release(programs);
+        server.start();
+        let is_ready = || {
+            assert!(server.is_running(), "the server at {address} has exited");
+            matches!(http::get(address, "/readyz"), Ok((200, _)))
+        };
+        until(WAIT_MAX, is_ready).unwrap();
+    }
+
+    /// A gate is in no Raft group, so it can always stop.
+    fn wait_until_stoppable(&self, index: usize) {
+        let address = &self.servers[index].0;
+        let is_member = self.placement.split(',').any(|member| member == address);
+        let has_peers = self.servers[0].0 == self.stores[0];
+        if is_member || self.stores.contains(address) {
+            // From one peer's address, `kv` must find all peers and their placement members.
+            let first = if has_peers { address } else { &self.placement };
+            let mut kv = self.kv_at(command("kv"), first);
+            kv.args(["--json", "store", "can-stop", address, "--wait", "60s"]);
+            let said = Kv::from(run_within(kv, 2 * WAIT_MAX));
+            assert_eq!(said.code, 0, "{said:?}");
+            assert_eq!(said.json()[0]["placement"], is_member || has_peers, "{said:?}");
+        }
+    }
+
+    pub(super) async fn wait_for_feature_level(&self, level: u32) {
+        let credentials = self.credentials();
+        for store in &self.stores {
+            let has_risen = until_async(WAIT_MAX, async || {
+                let answer = secure::get(store, "/status", &credentials, WAIT_MAX).await;
+                let (_, page) = answer.map_err(|error| error.to_string())?;
+                let status: Value = serde_json::from_str(&page).unwrap_or_default();
+                require(status["feature_level"].as_u64() >= Some(u64::from(level)), page)
+            });
+            has_risen.await.unwrap();
+        }
+    }
+
+    /// The last step of the upgrade guide: all servers run `version`, at its feature level.
+    pub(super) fn wait_until_doctor_finds_only(&self, version: &str) {
+        let has_version =
+            |server: &Value| server["version"].as_str().is_some_and(|it| it.starts_with(version));
+        let found = until(WAIT_MAX, || {
+            let said = self.kv(&["doctor", "--json"]);
+            let report: Value = serde_json::from_str(&said.out).map_err(|_| format!("{said:?}"))?;
+            let [servers, findings] =
+                ["servers", "findings"].map(|name| report[name].as_array().unwrap());
+            let is_complete = servers.len() >= self.stores.len()
+                && servers.iter().all(has_version)
+                && findings.iter().all(|finding| finding["check"].as_str().unwrap() != "versions");
+            require(is_complete, said.out)
+        });
+        found.unwrap();
+    }
+
+    pub(super) async fn wait_until_replicas_are_equal(&self) {
+        let replicas_are_equal = async || {
+            let mut contents = Vec::new();
+            for store in &self.stores {
+                contents.push(replica_contents(store).await);
+            }
+            contents[0].len() >= 3 && contents.iter().all(|content| *content == contents[0])
+        };
+        // The MQ services write in the background, so one comparison can see different moments.
+        until_async(WAIT_MAX, replicas_are_equal).await.unwrap();
+    }
+
+    pub(super) fn an_old_store_cannot_join(&self) {
+        let (dir, address) = (self.dir.path().join("late"), free_address());
+        let dir = dir.to_str().unwrap();
+        let words = ["run", "--dir", dir, "--addr", &address, "--placement", &self.placement];
+        let mut store = self.start_old("late", "kvserver", &words);
+        assert!(!store.wait_end(WAIT_MAX).success());
+        let refusal = format!("this cluster has level {FEATURE_LEVEL}");
+        assert!(store.log().contains(&refusal), "{}", store.log_tail());
+    }
+
+    /// Ends all stores and placement members.
+    pub(super) fn old_programs_refuse_the_directories(mut self) {
+        for (address, server) in &mut self.servers {
+            let is_member = self.placement.split(',').any(|member| member == address);
+            if is_member || self.stores.contains(address) {
+                server.kill();
+                server.set_release(Some(&self.old_programs));
+                server.start();
+                assert!(!server.wait_end(WAIT_MAX).success());
+                let log = server.log_tail();
+                assert!(log.contains(&format!("format {FORMAT}")), "{log}");
+            }
+        }
+    }
+
+    pub(super) fn credentials(&self) -> Credentials {
+        let of_root = self.root_dir.as_ref().map(|dir| Credentials::from_dir(dir).unwrap());
+        of_root.unwrap_or_else(Credentials::plaintext)
+    }
+
+    pub(super) async fn client(&self) -> Client {
+        let builder = Client::builder().credentials(self.credentials());
+        builder.connect(&self.stores).await.unwrap().with_timeout(WAIT_MAX)
+    }
+
+    fn kv_at(&self, mut kv: Command, placement: &str) -> Command {
+        kv.args(["--placement", placement]).args(self.tls_flag()).current_dir(&self.dir);
+        kv
+    }
+
+    pub(super) fn tls_flag(&self) -> Option<String> {
+        self.root_dir.as_ref().map(|dir| format!("--tls-dir={}", dir.display()))
+    }
+
+    /// Runs this version's `kv`.
+    pub(super) fn kv(&self, words: &[&str]) -> Kv {
+        let mut kv = self.kv_at(command("kv"), &self.placement);
+        kv.args(words);
+        run_within(kv, 2 * WAIT_MAX).into()
+    }
+
+    pub(super) fn try_old_kv(&self, words: &[&str]) -> Result<String, String> {
+        let mut kv = self.kv_at(Command::new(self.old_programs.join("kv")), &self.placement);
+        kv.env_clear().args(["--timeout", "30s"]).args(words);
+        let said = Kv::from(run_within(kv, WAIT_MAX));
+        require(said.code == 0, format!("{words:?}: {said:?}"))?;
+        Ok(said.out.trim_end().to_owned())
+    }
+
+    pub(super) fn old_kv(&self, words: &[&str]) -> String {
+        self.try_old_kv(words).unwrap()
+    }
+}
