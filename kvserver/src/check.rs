@@ -11,6 +11,7 @@ use flotilla_client::escape::printable;
 use flotilla_client::security::{CA_FILE, CERT_FILE, Urgency};
 use flotilla_mq::TlsMode;
 use flotilla_placement::config::Bootstrap;
+use flotilla_server::exposure::Exposure;
 use flotilla_server::folder::{DataFolder, FolderError};
 use flotilla_server::sources::{self, Setting, Source, Sources, Values};
 use std::io::{self, ErrorKind, Write};
@@ -32,11 +33,12 @@ pub fn run(args: RunArgs, sources: &Sources) -> Result<(), String> {
     warn_of_unknown_variables(sources);
     let settings = Settings::merge(args, file).map_err(|error| error.to_string())?;
     check_directory(&settings).map_err(|error| error.to_string())?;
+    let exposure = settings.security().check()?;
     match &settings.tls.tls_dir {
         Some(dir) => [CERT_FILE, CA_FILE].iter().for_each(|name| report_expiry(&dir.join(name))),
         None => check_plaintext(&settings)?,
     }
-    warn_of_risks(&settings);
+    warn_of_risks(&settings, exposure);
     print("the settings are valid");
     Ok(())
 }
@@ -119,18 +121,16 @@ fn report_expiry(file: &Path) {
 }
 
 fn check_plaintext(settings: &Settings) -> Result<(), String> {
-    // Without TLS this starts nothing. It fails if the data directory says that roles are on.
-    flotilla_server::start_security(&settings.tls, Some(&settings.dir))?;
     if settings.mq.rocketmq_tls_mode.is_some_and(|mode| mode != TlsMode::Off) {
         return Err("setting mq.rocketmq_tls_mode needs a certificate: give --tls-dir".to_owned());
     }
-    warn("TLS is off, so everybody who reaches the port can change all data: set tls_dir");
     Ok(())
 }
 
-fn warn_of_risks(settings: &Settings) {
-    if settings.placement_member.as_ref().is_some_and(|it| it.bootstrap == Bootstrap::Auto) {
-        warn("empty peers can create a second cluster: set bootstrap to never once yours exists");
+fn warn_of_risks(settings: &Settings, exposure: Exposure) {
+    let bootstrap = settings.placement_member.as_ref().and_then(|member| member.bootstrap);
+    if bootstrap == Some(Bootstrap::Auto) && exposure != Exposure::Loopback {
+        warn("empty peers can create a second cluster: remove bootstrap once yours exists");
     }
     if !settings.log.sync {
         warn("log.sync is false, so a power failure can lose acknowledged writes");

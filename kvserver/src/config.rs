@@ -20,6 +20,7 @@ use flotilla_raftstore::log::LogEngine;
 use flotilla_raftstore::transport::grpc::GrpcConfig;
 use flotilla_server::hosts::HostPattern;
 use flotilla_server::requests::SLOW_MS_DEFAULT;
+use flotilla_server::security::Security;
 use flotilla_server::tls::{Mode, TlsSettings};
 use flotilla_server::{sources, units};
 use serde::{Deserialize, Serialize};
@@ -133,7 +134,8 @@ pub struct RunArgs {
     #[arg(long, env = "FLOTILLA_PEERS", value_name = "HOST:PORT[,…]")]
     pub peers: Vec<Addresses>,
     /// Whether a peer with an empty --dir may create a new cluster. With never, only
-    /// `kv init --create` permits that [default: auto]
+    /// `kv init --create` permits that. Without this flag, it is auto if the server listens only on
+    /// loopback, and otherwise never
     #[arg(long, env = "FLOTILLA_BOOTSTRAP")]
     pub bootstrap: Option<Bootstrap>,
     /// More host names by which this server's HTTP pages may be requested without TLS,
@@ -159,7 +161,7 @@ pub struct RunArgs {
           value_parser = clap::value_parser!(u32).range(..=TABLE_MIB_MAX))]
     pub kv_table_mib: Option<u32>,
     /// Keep the cluster at this feature level, so that its servers can go back to the earlier
-    /// version. Version 0.4 has level 5. It ignores the variable, but rejects the flag
+    /// version. Version 0.5 has level 6
     #[arg(long, env = "FLOTILLA_HOLD_FEATURE_LEVEL", value_name = "LEVEL")]
     pub hold_feature_level: Option<u32>,
     /// The memory in MiB for requests, answers and subscriptions, at least 128. Without this flag,
@@ -232,6 +234,8 @@ pub struct File {
     pub stale_users: Option<bool>,
     /// As `--roles-from-start`.
     pub roles_from_start: Option<bool>,
+    /// As `--insecure`.
+    pub insecure: Option<bool>,
     /// As `--log-level`.
     #[serde(deserialize_with = "unless_empty")]
     pub log_level: Option<String>,
@@ -481,7 +485,7 @@ impl Settings {
                         .map_err(|e| SettingsError::OutOfRange(format!("peers: {e}")))?;
                 member.allowed_hosts.clone_from(&allowed_hosts);
                 member.hold_feature_level = hold_feature_level;
-                member.bootstrap = args.bootstrap.or(file.bootstrap).unwrap_or_default();
+                member.bootstrap = args.bootstrap.or(file.bootstrap);
                 (member.members.clone(), Some(member))
             }
             (Some(first), Some(_)) => {
@@ -515,6 +519,7 @@ impl Settings {
                 tls_node_name: file.tls_node_name,
                 stale_users: file.stale_users,
                 roles_from_start: file.roles_from_start,
+                insecure: file.insecure,
             }),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
@@ -534,6 +539,16 @@ impl Settings {
         };
         settings.validate().map_err(SettingsError::OutOfRange)?;
         Ok(settings)
+    }
+
+    /// What decides whom the store serves. The member of a peer listens on the host of `addr`.
+    pub(crate) fn security(&self) -> Security<'_> {
+        Security {
+            tls: &self.tls,
+            listen: self.mq.listen_addresses().chain([&self.addr]).collect(),
+            dir: Some(&self.dir),
+            seeds: self.placement.iter().collect(),
+        }
     }
 
     /// Checks ranges and relations; the error names table and field, the value and what is

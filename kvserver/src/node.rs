@@ -56,8 +56,8 @@ pub enum NodeError {
         /// What to do.
         reason: String,
     },
-    /// The TLS directory cannot be used.
-    #[error("TLS: {0}")]
+    /// The TLS directory cannot be used, or the store would serve callers that it must not.
+    #[error("{0}")]
     Tls(String),
     /// The data folder cannot be used.
     #[error(transparent)]

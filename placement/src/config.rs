@@ -9,10 +9,12 @@ use crate::regions::{Layout, REGIONS_MAX};
 use clap::{Args, ValueEnum};
 use flotilla_client::settings::{given, unless_empty};
 use flotilla_raftstore::Config as RaftConfig;
+use flotilla_server::exposure::{self, Exposure};
 use flotilla_server::hosts::HostPattern;
 use flotilla_server::requests::SLOW_MS_DEFAULT;
+use flotilla_server::security::Security;
 use flotilla_server::tls::{Mode, TlsSettings};
-use flotilla_server::{process, units};
+use flotilla_server::{process, sources, units};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -39,13 +41,12 @@ const LEADER_SETTLE_MS: RangeInclusive<u64> = 0..=3_600_000;
 pub struct SettingsError(String);
 
 /// Whether a member with an empty data directory may create a cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Bootstrap {
     /// Create a cluster if all listed members are running and empty
-    #[default]
     Auto,
-    /// Only join a cluster that exists
+    /// Join a cluster that exists, or wait for `kv init --create`
     Never,
 }
 
@@ -79,14 +80,15 @@ pub struct RunArgs {
     pub config: Option<PathBuf>,
 
     /// The addresses of all placement members; give each member the same list. A member with an
-    /// empty --dir joins the running members. A new cluster starts when all members are running and
-    /// empty. A member that is not in its own list joins as a learner. Without this flag, placement
+    /// empty --dir joins the running members. A new cluster needs all members running and
+    /// empty; see --bootstrap. A member that is not in its own list joins as a learner. Without this flag, placement
     /// has one member
     #[arg(long, env = "FLOTILLA_MEMBERS", value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub members: Vec<Address>,
 
-    /// Whether a member with an empty --dir may create a new cluster. Set it to never when the
-    /// cluster exists [default: auto]
+    /// Whether a member with an empty --dir may create a new cluster. With never, only
+    /// `kv init --create` permits that. Without this flag, it is auto if the server listens only on
+    /// loopback, and otherwise never
     #[arg(long, env = "FLOTILLA_BOOTSTRAP")]
     pub bootstrap: Option<Bootstrap>,
 
@@ -133,7 +135,7 @@ pub struct RunArgs {
     pub leader_settle_ms: Option<u64>,
 
     /// Keep the cluster at this feature level, so that its servers can go back to the earlier
-    /// version. Version 0.4 has level 5. It ignores the variable, but rejects the flag
+    /// version. Version 0.5 has level 6
     #[arg(long, env = "FLOTILLA_HOLD_FEATURE_LEVEL", value_name = "LEVEL")]
     pub hold_feature_level: Option<u32>,
 
@@ -211,6 +213,8 @@ pub struct File {
     pub stale_users: Option<bool>,
     /// As `--roles-from-start`.
     pub roles_from_start: Option<bool>,
+    /// As `--insecure`.
+    pub insecure: Option<bool>,
     /// See [`RunArgs::log_level`].
     #[serde(deserialize_with = "unless_empty")]
     pub log_level: Option<String>,
@@ -245,8 +249,8 @@ pub struct Settings {
     pub allowed_hosts: Vec<HostPattern>,
     /// Where to look for other members.
     pub members: Vec<Address>,
-    /// Whether it may create a cluster.
-    pub bootstrap: Bootstrap,
+    /// Whether it may create a cluster, if that was given; see [`Settings::bootstrap`].
+    pub bootstrap: Option<Bootstrap>,
     /// Stores that must have joined before the first regions are created.
     pub stores: u32,
     /// Whether every member runs inside a store. Each founding store then holds the first regions.
@@ -301,7 +305,7 @@ impl Settings {
                 false => args.allowed_hosts,
             },
             members: if args.members.is_empty() { file.members } else { args.members },
-            bootstrap: args.bootstrap.or(file.bootstrap).unwrap_or_default(),
+            bootstrap: args.bootstrap.or(file.bootstrap),
             stores: args.stores.or(file.stores).unwrap_or(3),
             in_stores: false,
             layout: layout(args.regions.or(file.regions), args.split_at.or(file.split_at))?,
@@ -328,6 +332,7 @@ impl Settings {
                 tls_node_name: file.tls_node_name,
                 stale_users: file.stale_users,
                 roles_from_start: file.roles_from_start,
+                insecure: file.insecure,
             }),
             log_level: args.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
             log_format: args.log_format.or(file.log_format).unwrap_or_default(),
@@ -339,6 +344,22 @@ impl Settings {
         };
         settings.check()?;
         Ok(settings)
+    }
+
+    /// What decides whom a separate member serves.
+    #[must_use]
+    pub fn security(&self) -> Security<'_> {
+        let (listen, seeds) = (vec![&self.addr], self.members.iter().chain(&self.recover_from));
+        Security { tls: &self.tls, listen, dir: Some(&self.dir), seeds: seeds.collect() }
+    }
+
+    /// Empty directories prove no new cluster: the volumes of all machines may be missing. So a
+    /// server that other machines use creates none unless it is told to.
+    pub(crate) fn bootstrap(&self) -> Bootstrap {
+        self.bootstrap.unwrap_or(match exposure::current() {
+            Exposure::Loopback => Bootstrap::Auto,
+            Exposure::Closed | Exposure::Insecure => Bootstrap::Never,
+        })
     }
 
     fn check(&self) -> Result<(), SettingsError> {
@@ -414,7 +435,7 @@ fn layout(regions: Option<u32>, keys: Option<Vec<String>>) -> Result<Layout, Set
 
 fn read(path: &Path) -> Result<File, SettingsError> {
     let wrong = |e: String| SettingsError(format!("config file {}: {e}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|e| wrong(e.to_string()))?;
+    let text = sources::read_file(path).map_err(|e| wrong(e.to_string()))?;
     units::from_toml(&text).map_err(|e| wrong(e.to_string().trim_end().to_string()))
 }
 

@@ -192,7 +192,7 @@ impl Folder {
     ) -> Result<(), FolderError> {
         let aside = self.outdated_dir();
         let move_aside = || {
-            fs::create_dir_all(&aside)?;
+            flotilla_base::private::create_dir(&aside)?;
             durable::sync(self.path())?;
             for name in [map_file, "snapshots", "log"] {
                 let (from, to) = (self.path().join(name), aside.join(name));

@@ -106,7 +106,7 @@ fn run(settings: &Settings, resources: Arc<Resources>) -> Result<(), Box<dyn std
     flotilla_server::diagnostics::set_settings(settings);
     resources.configure(settings.memory_budget_mib);
     flotilla_server::requests::set_threshold_ms(settings.slow_request_ms);
-    flotilla_server::start_security(&settings.tls, Some(&settings.dir))?;
+    settings.security().start()?;
     // The port comes first: nothing is touched when another process has it.
     let listener = node::bind(&settings.addr)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()

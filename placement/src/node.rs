@@ -169,7 +169,7 @@ impl Node {
         let health = Health::new(&[PLACEMENT_SERVICE, KV_SERVICE]);
         let locked = LockedFolder::new(&settings.dir)?;
         let list = if settings.in_stores { List::Peers } else { List::Members };
-        let newcomer = Newcomer::new(newcomer_greeting(settings), settings.bootstrap, list);
+        let newcomer = Newcomer::new(newcomer_greeting(settings), settings.bootstrap(), list);
         let newcomer = Arc::new(newcomer);
         let witness = Witness::load(locked.files())?;
         let mut early = Routes::from(health.pages()).add_service(witness.service());
@@ -380,7 +380,7 @@ fn member_state(
         metrics: Metrics::new(connections.metrics(), settings)?,
         stores: settings.stores,
         in_stores: settings.in_stores,
-        bootstrap: settings.bootstrap,
+        bootstrap: settings.bootstrap(),
         layout: settings.layout.clone(),
         format: folder.format_file(),
         witness,

@@ -53,6 +53,7 @@ pub struct Host {
 impl Host {
     /// Takes RocketMQ's and Oxia's ports, if they are set. The cluster is found through `addresses`.
     pub fn bind(name: String, settings: Settings, addresses: Vec<String>) -> MqResult<Arc<Host>> {
+        settings.check_embedded().map_err(MqError::invalid)?;
         Host::bind_in(Arc::default(), name, settings, addresses)
     }
 

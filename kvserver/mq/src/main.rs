@@ -71,7 +71,7 @@ async fn run(
     process::start_logging(&common.log_level, cli.log_format.unwrap_or_default())?;
     node.configure(common.memory_budget_mib);
     flotilla_server::requests::set_threshold_ms(common.slow_request_ms);
-    flotilla_server::start_security(&cli.tls, None)?;
+    cli.security().start()?;
     let stop = process::ignore_hangups().and_then(|()| Stop::listen());
     let stop = stop.map_err(|error| format!("cannot listen to signals: {error}"))?;
     let addresses: Vec<_> = cli.placement.iter().flatten().map(Address::to_string).collect();

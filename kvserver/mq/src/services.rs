@@ -41,7 +41,7 @@ pub struct Services {
 impl Services {
     /// Starts them on the current tokio runtime. `name` tells this server from all others.
     pub fn start(kv: Client, name: &str, settings: Settings) -> MqResult<Services> {
-        settings.validate().map_err(MqError::invalid)?;
+        settings.validate().and_then(|()| settings.check_embedded()).map_err(MqError::invalid)?;
         let ports = Ports::bind(&settings)?;
         Services::start_on(ports, Context::new(kv, name, settings, Registry::new()))
     }

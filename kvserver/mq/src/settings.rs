@@ -4,6 +4,7 @@
 use crate::networks::NetworkGrants;
 use crate::port_settings::{self, Networks, StaleRoutes, TlsMode};
 use clap::Args;
+use flotilla_base::listen::is_loopback;
 use flotilla_client::mq::rooms::check_room;
 use flotilla_client::mq::{key_file, pb};
 use flotilla_client::settings::{given, unless_empty};
@@ -12,6 +13,7 @@ use flotilla_server::hosts::HostPattern;
 use flotilla_server::process::{self, LogFormat};
 use flotilla_server::reload::Common;
 use flotilla_server::requests::SLOW_MS_DEFAULT;
+use flotilla_server::security::Security;
 use flotilla_server::tls::TlsSettings;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
@@ -119,6 +121,11 @@ pub struct Settings {
     #[arg(long, env = "FLOTILLA_METERING_DIR", value_name = "DIR")]
     #[serde(deserialize_with = "unless_empty")]
     pub metering_dir: Option<PathBuf>,
+    /// Only for services inside your own program, which identify no caller: permits ports that other
+    /// machines can reach.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub insecure: bool,
 }
 
 impl Settings {
@@ -151,6 +158,7 @@ impl Settings {
             primary_token_file: self.primary_token_file.or(file.primary_token_file),
             primary_node_name: self.primary_node_name.or(file.primary_node_name),
             metering_dir: self.metering_dir.or(file.metering_dir),
+            insecure: self.insecure || file.insecure,
         }
     }
 
@@ -199,6 +207,22 @@ impl Settings {
             )),
         };
         read.map(Some).map_err(|why| format!("rocketmq_broker_credentials_file = {why}"))
+    }
+
+    /// The addresses of RocketMQ's and Oxia's ports, if this server has them.
+    pub fn listen_addresses(&self) -> impl Iterator<Item = &Address> {
+        self.rocketmq_addr.iter().chain(&self.oxia_addr)
+    }
+
+    /// Services inside another program have no TLS, and so can identify no caller.
+    pub(crate) fn check_embedded(&self) -> Result<(), String> {
+        let is_exposed = |address: &&Address| !self.insecure && !is_loopback(address.as_str());
+        self.listen_addresses().find(is_exposed).map_or(Ok(()), |address| {
+            Err(format!(
+                "other machines can reach {address}, and embedded services identify no caller: set \
+                 the field insecure to permit that, or run mqgate with --tls-dir"
+            ))
+        })
     }
 
     /// Where brokers reach this server.
@@ -251,7 +275,8 @@ struct GateFile {
 impl GateFile {
     fn read(path: &Path) -> Result<GateFile, String> {
         let invalid = |why: String| format!("gate_config = {}: {why}", path.display());
-        let text = std::fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
+        let text = flotilla_server::sources::read_file(path)
+            .map_err(|error| invalid(error.to_string()))?;
         flotilla_server::units::from_toml(&text)
             .map_err(|error| invalid(error.message().to_owned()))
     }
@@ -321,6 +346,17 @@ impl GateArgs {
         let slow_request_ms =
             self.slow_request_ms.or(file.slow_request_ms).unwrap_or(SLOW_MS_DEFAULT);
         Ok(Common { log_level, slow_request_ms, memory_budget_mib })
+    }
+
+    /// What decides whom the gate serves.
+    #[doc(hidden)]
+    pub fn security(&self) -> Security<'_> {
+        Security {
+            tls: &self.tls,
+            listen: self.settings.listen_addresses().chain(&self.addr).collect(),
+            dir: None,
+            seeds: self.placement.iter().flatten().collect(),
+        }
     }
 
     /// An address that no other server has.

@@ -26,6 +26,7 @@ pub struct NodeBuilder {
     peers: Vec<String>,
     placement: Vec<String>,
     tls_dir: Option<PathBuf>,
+    insecure: Option<bool>,
     memory_mib: u64,
     configs: Vec<String>,
     pub(super) start_timeout: Duration,
@@ -42,6 +43,7 @@ impl NodeBuilder {
             peers: Vec::new(),
             placement: Vec::new(),
             tls_dir: None,
+            insecure: None,
             memory_mib: 1_024,
             configs: Vec::new(),
             start_timeout: Duration::from_secs(60),
@@ -73,6 +75,13 @@ impl NodeBuilder {
     /// The directory with this node's `ca.pem`, `cert.pem` and `key.pem`. They are read again every 10 s.
     pub fn tls_dir(self, dir: impl Into<PathBuf>) -> Self {
         NodeBuilder { tls_dir: Some(dir.into()), ..self }
+    }
+
+    /// With `true`, permits callers without an identity although other machines can reach the node.
+    /// Otherwise a node that listens beyond loopback needs [`tls_dir`](Self::tls_dir), and roles. It
+    /// turns neither of them off.
+    pub fn insecure(self, insecure: bool) -> Self {
+        NodeBuilder { insecure: Some(insecure), ..self }
     }
 
     /// The memory for the node's requests, caches and queues, in MiB: 1,024 by default, and at least
@@ -122,6 +131,7 @@ impl NodeBuilder {
                 .map_err(|error| Error::Invalid(format!("'{}': {error}", path.display())))
         };
         file.tls_dir = self.tls_dir.as_ref().or(file.tls_dir.as_ref()).map(absolute).transpose()?;
+        file.insecure = self.insecure.or(file.insecure);
         // In the file, because a peer would ignore a flag that equals `FLOTILLA_PLACEMENT`.
         if !self.placement.is_empty() {
             file.placement = parse("placement", &self.placement.join(","))?;

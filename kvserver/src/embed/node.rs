@@ -37,7 +37,8 @@ struct Running {
 
 impl NodeBuilder {
     /// Starts the node, and waits until it serves and its client has the routes. A new cluster needs all
-    /// peers for that. A node that has replicas also starts alone, and its requests then wait for a
+    /// peers for that. Beyond loopback it also needs `kv init --create`, or `bootstrap = "auto"` in
+    /// [`config`](Self::config). A node that has replicas also starts alone, and its requests then wait for a
     /// majority. Call it within a Tokio runtime, on which the client then runs.
     ///
     /// # Errors

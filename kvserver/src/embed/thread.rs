@@ -127,7 +127,9 @@ impl Shared {
     fn run(self: &Arc<Self>, settings: Settings) {
         flotilla_server::diagnostics::set_settings(&settings);
         flotilla_server::requests::set_threshold_ms(settings.slow_request_ms);
-        let ended = flotilla_server::start_security(&settings.tls, Some(&settings.dir))
+        let ended = settings
+            .security()
+            .start()
             .map_err(NodeError::Tls)
             .and_then(|()| recover_cluster::check_majority(&settings))
             .and_then(|()| lifecycle::run(settings, Arc::clone(self) as _, |_| {}));

@@ -17,6 +17,7 @@ use flotilla_placement::client::PlacementClient;
 use flotilla_placement::witness::Witness;
 use flotilla_server::health::Phase;
 use flotilla_server::resources::Resources;
+use flotilla_server::users::users;
 use flotilla_server::{describe, runtime};
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -41,6 +42,7 @@ pub(crate) fn run(
     let member_port = settings.placement_member.as_ref().map(member::bind).transpose()?;
     let folder = Folder::open(&settings.dir, settings.storage, settings.log.engine)?;
     owner.on_locked(folder.lock());
+    users().save_first_mark(false).map_err(folder.files().failed("writing", "roles"))?;
     let resources = Arc::<Resources>::default();
     resources.configure(settings.memory_budget_mib);
     let reloads = owner.reloads(&resources);

@@ -23,7 +23,7 @@ pub fn run(settings: Settings) -> Result<(), NodeError> {
 /// requested while the store still opens or recovers, the process ends at once, with a line that
 /// says so. Nothing acknowledged is lost by that. A [`Node`](crate::Node) leaves the process alone.
 pub fn run_embedded(settings: Settings, embedder: impl FnOnce(Embedded)) -> Result<(), NodeError> {
-    flotilla_server::start_security(&settings.tls, Some(&settings.dir)).map_err(NodeError::Tls)?;
+    settings.security().start().map_err(NodeError::Tls)?;
     run_secured(settings, embedder)
 }
 

@@ -50,8 +50,8 @@ pub struct PlaygroundArgs {
     /// the playground chooses free ports, and keeps them at a restart if they are still free
     #[arg(long, env = "FLOTILLA_BASE_PORT", value_name = "PORT", default_value_t = 7100)]
     pub base_port: u16,
-    /// The IP address on which all processes listen, such as 0.0.0.0 in a container. Without
-    /// --secure, everybody who reaches it can read and change all data
+    /// The IP address on which all processes listen, such as 0.0.0.0 in a container. Beyond
+    /// loopback, the playground needs --secure or --insecure
     #[arg(long, env = "FLOTILLA_LISTEN_HOST", value_name = "IP",
           default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST))]
     pub listen_host: IpAddr,
@@ -75,6 +75,10 @@ pub struct PlaygroundArgs {
     /// the files of the user root. An existing secure playground stays secure
     #[arg(long, env = "FLOTILLA_SECURE", value_parser = clap::builder::FalseyValueParser::new())]
     pub secure: bool,
+    /// Permit a --listen-host beyond loopback without --secure. Everybody who reaches it can then read
+    /// and change all data
+    #[arg(long, env = "FLOTILLA_INSECURE", value_parser = clap::builder::BoolishValueParser::new())]
+    pub insecure: bool,
     /// A TOML file with settings for every store
     #[arg(long, env = "FLOTILLA_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,

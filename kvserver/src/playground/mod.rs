@@ -109,12 +109,6 @@ pub fn run(args: PlaygroundArgs) -> Result<(), PlaygroundError> {
     let plan = Plan::new(&args, &dir)?;
     plan.children().iter().try_for_each(|spec| plan.network().check(&spec.name, spec.port))?;
     plan.record()?;
-    if let Some(host) = plan.network().exposed_host().filter(|_| plan.certificates().is_none()) {
-        eprintln!(
-            "warning: the playground listens on {host} without TLS and roles. Everybody who \
-             reaches it can read and change all data; see --secure."
-        );
-    }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

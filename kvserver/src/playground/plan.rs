@@ -14,7 +14,7 @@ use flotilla_raftstore::log::LogEngine;
 use flotilla_server::folder::{DataFolder, FolderKind};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 /// Stores listen from here on, counted from the base port.
@@ -182,10 +182,13 @@ impl Plan {
             for child in &mut children {
                 child.args.extend(["--tls-dir".to_owned(), tls_dir.display().to_string()]);
                 if args.listen_host != Ipv4Addr::LOCALHOST {
-                    // Otherwise other machines could write until the playground turns roles on.
+                    // Also for a playground that has run without roles so far.
                     child.args.extend(["--roles-from-start".to_owned(), "true".to_owned()]);
                 }
             }
+        }
+        if let Some(host) = network.exposed_host() {
+            expose(&mut children, host, &manifest, args.insecure)?;
         }
         Ok(Plan {
             files,
@@ -276,6 +279,28 @@ impl Plan {
     pub fn feature_level(&self) -> u32 {
         self.feature_level
     }
+}
+
+/// Adds the flags for a playground that other machines can reach at `host`.
+fn expose(
+    children: &mut [ChildSpec],
+    host: IpAddr,
+    manifest: &Manifest,
+    insecure: bool,
+) -> Result<(), PlaygroundError> {
+    if !manifest.secure && !insecure {
+        return Err(PlaygroundError::Invalid(format!(
+            "other machines can reach --listen-host {host}, so anybody could read and change all \
+             data: give --secure, or --insecure (FLOTILLA_INSECURE=true) to permit that"
+        )));
+    }
+    for member in &mut children[..manifest.placements.into()] {
+        member.args.extend(["--bootstrap".to_owned(), "auto".to_owned()]);
+    }
+    for child in children {
+        child.args.extend(insecure.then(|| "--insecure".to_owned()));
+    }
+    Ok(())
 }
 
 fn placement_spec(

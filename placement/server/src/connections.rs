@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -188,7 +188,6 @@ impl Connections {
         self: &Arc<Self>,
         listener: TcpListener,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        warn_if_exposed(&listener);
         let mut sweep = interval(SWEEP_INTERVAL);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         stream::unfold(
@@ -322,19 +321,6 @@ impl Connections {
         let silent: Vec<_> =
             self.open.lock().connections.values().filter(silent).cloned().collect();
         silent.iter().for_each(|conn| conn.end());
-    }
-}
-
-/// Warns once in a process if other machines can reach a port that has no TLS.
-fn warn_if_exposed(listener: &TcpListener) {
-    static WARNED: Once = Once::new();
-    if let Ok(address) = listener.local_addr()
-        && !address.ip().to_canonical().is_loopback()
-        && tls::server().is_none()
-    {
-        WARNED.call_once(|| {
-            tracing::warn!(%address, "this server has no TLS: anybody who reaches it can read and change all data; see --tls-dir");
-        });
     }
 }
 

@@ -7,7 +7,7 @@
 //! A folder without its marker but with other things in it is somebody else's, and stays untouched.
 
 use flotilla_base::durable::{self, LOCK_FILE};
-use flotilla_base::remedy;
+use flotilla_base::{private, remedy};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -54,24 +54,29 @@ impl DataFolder {
         &self.path
     }
 
-    /// Creates the folder for its owner alone if it is missing, refuses one of another kind, and locks it. The lock is given back when the
-    /// file is closed, even by `kill -9`.
+    /// Creates the folder if it is missing, refuses one of another kind, locks it, and makes it private.
+    /// The lock is given back when the file is closed, even by `kill -9`.
     pub fn lock(&self) -> Result<File, FolderError> {
         let path = self.path.display();
         if fs::metadata(&self.path).is_ok_and(|found| !found.is_dir()) {
             let what = "is a file, not a directory: choose another --dir";
             return Err(FolderError(format!("{path} {what}")));
         }
-        flotilla_base::private::create_dir(&self.path).map_err(self.failed("creating", "it"))?;
+        private::create_dir(&self.path).map_err(self.failed("creating", "it"))?;
         if !self.path.join(self.kind.marker).exists() {
             self.refuse_foreign()?;
         }
-        durable::lock(&self.path).map_err(self.failed("locking", LOCK_FILE))?.ok_or_else(|| {
+        let lock = durable::lock(&self.path).map_err(self.failed("locking", LOCK_FILE))?;
+        let lock = lock.ok_or_else(|| {
             FolderError(format!(
                 "data directory {path} is in use by another process: stop that process or choose \
                  another --dir"
             ))
-        })
+        })?;
+        if let Err(error) = private::restrict(&self.path, |_| true) {
+            tracing::warn!(%error, "other accounts can read the data: make this account its owner");
+        }
+        Ok(lock)
     }
 
     /// For a folder without its marker: fails if it has somebody else's files.

@@ -9,6 +9,7 @@
 //!   `health` has the phase of a server, and reports it to probes. `gateway` is the JSON API.
 //!   `grpc` checks that a call follows the protocol, `hosts` checks the `Host` of a page, and `reflection` lists the services.
 //!   `tls` has the certificates, their reloading, and the handshakes.
+//! - `security` is the first step of a start. `exposure` decides there whether callers need an identity.
 //! - `access` identifies the caller of each request, and checks its grants. `security_report` is for monitoring.
 //! - `budget` bounds the memory that requests, answers and subscriptions take. `quota` limits each user. Each node has its own `resources` for both.
 //! - `requests` counts requests and logs the slow ones. `reload` applies changed settings. `metrics` reports both.
@@ -23,6 +24,7 @@ pub mod describe;
 pub mod diagnostics;
 pub mod drain;
 mod exposition;
+pub mod exposure;
 pub mod folder;
 pub mod gateway;
 mod grpc;
@@ -39,6 +41,7 @@ pub mod requests;
 pub mod resources;
 pub mod router;
 pub mod runtime;
+pub mod security;
 mod security_report;
 pub mod sources;
 pub mod tenant;
@@ -53,26 +56,6 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use flotilla_base::scope::watched_call;
 use health::Health;
-
-/// Starts TLS, if it is configured. The server then serves no user until it has read the users. Call it
-/// once, before the process serves a port or dials a server.
-///
-/// # Errors
-/// The TLS directory cannot be used, or there is none although `data_dir` is of a cluster with roles.
-pub fn start_security(
-    settings: &tls::TlsSettings,
-    data_dir: Option<&std::path::Path>,
-) -> Result<(), String> {
-    tls::start(settings)?;
-    if tls::server().is_some() {
-        users::users().enable(settings.stale_users.unwrap_or(false));
-    }
-    data_dir.map_or(Ok(()), |dir| users::users().open_mark(dir))?;
-    if settings.roles_from_start == Some(true) {
-        users::users().begin_with_roles();
-    }
-    Ok(())
-}
 
 /// HTTP/1.1 beside gRPC: the pages of `health`, `/status` and `/metrics`; anything else is answered 404. `status` and
 /// `metrics` may block: they never run on a network thread. `/metrics` also has the [`build_info`].

@@ -8,6 +8,7 @@ use crate::tls::TlsSettings;
 use axum::Router;
 use axum::http::{StatusCode, Uri};
 use axum::routing::get;
+use flotilla_base::private;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -83,7 +84,7 @@ pub fn write_endpoint(dir: &Path, addr: &str, placement: &str, tls: &TlsSettings
         ("pid", std::process::id().to_string()),
     ];
     let lines = fields.map(|(name, value)| format!("{name} = {}\n", toml::Value::from(value)));
-    if let Err(error) = std::fs::write(dir.join(ENDPOINT_FILE), lines.concat()) {
+    if let Err(error) = private::write(&dir.join(ENDPOINT_FILE), lines.concat().as_bytes()) {
         tracing::warn!(%error, "cannot write the file endpoint: the stop check reads the settings");
     }
 }

@@ -110,7 +110,7 @@ impl Changes {
 }
 
 fn read(file: &Path) -> Result<Values, String> {
-    let text = std::fs::read_to_string(file).map_err(|error| error.to_string());
+    let text = sources::read_file(file).map_err(|error| error.to_string());
     text.and_then(|text| parse(&text)).map_err(|why| format!("{}: {why}", file.display()))
 }
 

@@ -20,6 +20,7 @@ thread_local! {
 pub(crate) enum Part {
     Users,
     Tls,
+    Exposure,
     CaughtUp,
     PlannedStop,
     Settings,

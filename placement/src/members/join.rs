@@ -4,7 +4,8 @@
 //! same list, and only the first of them does. Silence proves nothing: the cluster may be down.
 //! Members that expect one of theirs at this address greet it, and are followed even without
 //! `--members`: the first member of a cluster that has grown may still have its old command line.
-//! With `--bootstrap never`, it also needs an administrator's permission (`founding.rs`).
+//! With `--bootstrap never`, which is the default beyond loopback, it also needs an administrator's
+//! permission (`founding.rs`).
 
 use super::GREETING_INTERVAL;
 use super::peers::{DOWN_AFTER, greet, is_original};
@@ -117,7 +118,7 @@ impl Newcomer {
         let caller = expected_by.filter(|(at, _)| at.elapsed() < DOWN_AFTER).map(|(_, from)| from);
         let answers = greet_all(&self.own, self.own.seeds.iter().chain(&caller)).await;
         if !self.may_found() {
-            expect_member(&answers, self.list)?;
+            expect_member(&self.own, &answers, self.list)?;
         }
         match choose(&self.own, &answers, self.list)? {
             None => Ok(None),
@@ -153,17 +154,21 @@ async fn greet_all(own: &Greeting, addresses: impl Iterator<Item = &String>) -> 
 }
 
 /// For a newcomer that must not found a cluster. The error says what to wait for.
-fn expect_member(answers: &[Answer], list: List) -> Result<(), String> {
+fn expect_member(own: &Greeting, answers: &[Answer], list: List) -> Result<(), String> {
     if answers.iter().any(|(_, answer)| answer.as_ref().is_ok_and(|other| other.member != 0)) {
         return Ok(());
     }
     let failure =
         |(at, answer): &Answer| Some(format!(" ({}: {})", list.port(at), answer.as_ref().err()?));
     let failure = answers.iter().find_map(failure).unwrap_or_default();
+    let members =
+        if own.seeds.is_empty() { std::slice::from_ref(&own.address) } else { &own.seeds };
+    let members = Vec::from_iter(members.iter().map(|member| list.entry(member))).join(",");
+    let root = if flotilla_server::tls::is_required() { " --tls-dir DIR/users/root" } else { "" };
     Err(format!(
-        "no listed member answers with a cluster{failure}, and --bootstrap is never: start a \
-         member, or list a running one; a new cluster waits for `kv init DIR --create`, or needs \
-         --bootstrap auto for its first start"
+        "no listed member answers with a cluster{failure}, and --bootstrap is never: this data \
+         directory is empty, so if the cluster exists, check that its volume is mounted, or start a \
+         member; a new cluster waits for `kv init --create --placement {members}{root}`"
     ))
 }
 
@@ -272,9 +277,11 @@ mod tests {
     #[test]
     fn a_newcomer_that_must_not_found_says_so_until_a_member_answers() {
         let beside_silent = |b| [("b".into(), Ok(b)), ("c".into(), Err("silent".into()))];
-        let expect_member = |answers: &[Answer]| expect_member(answers, List::Members);
+        let expect_member =
+            |answers: &[Answer]| expect_member(&newcomer("a"), answers, List::Members);
         let why = expect_member(&beside_silent(newcomer("b"))).unwrap_err();
         assert!(why.contains("(c: silent), and --bootstrap is never"), "{why}");
+        assert!(why.ends_with("`kv init --create --placement a,b,c`"), "{why}");
         assert!(expect_member(&[]).is_err());
         assert_eq!(expect_member(&beside_silent(member("b", 1))), Ok(()));
     }

@@ -9,6 +9,7 @@ use crate::pb::Greeting;
 use crate::recover::{self, RecoveredState};
 use flotilla_raftstore::ClusterId;
 use flotilla_server::health::Health;
+use flotilla_server::users::users;
 use std::time::UNIX_EPOCH;
 
 /// Gives an empty folder its identity: as a member of a cluster that runs, or as the first of one
@@ -56,7 +57,14 @@ pub(super) async fn open_folder(
             identity.cluster
         )));
     }
+    let files = locked.files().clone();
     let folder = locked.open(identity)?;
+    // Only a founder begins without a lineage.
+    let founds = identity.lineage.is_none() && !identity.recovering && !folder.log_dir().exists();
+    // The store of a peer has already saved its mark.
+    if founds || !settings.in_stores {
+        users().save_first_mark(founds).map_err(files.failed("writing", "roles"))?;
+    }
     if !settings.in_stores {
         crate::hold::log_effect(settings.hold_feature_level, folder.format_file().prepared());
     }

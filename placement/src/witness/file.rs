@@ -75,7 +75,7 @@ pub(super) fn write(files: &DataFolder, record: Record) -> Result<(), FolderErro
 
 fn replace(dir: &Path, record: Record) -> io::Result<()> {
     let unfinished = dir.join(FILE).with_extension("new");
-    let mut file = File::create(&unfinished)?;
+    let mut file = flotilla_base::private::create_file(&unfinished)?;
     let stored = Stored { format: FORMAT, place: place(&file)?, record };
     file.write_all(&serde_json::to_vec(&stored)?)?;
     durable::synced(file.sync_all())?;

@@ -3,6 +3,7 @@
 //! Everything here blocks on the disk. The error of a failed sync keeps its kind and holds a
 //! [`SyncFailed`].
 
+use crate::private;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::path::Path;
@@ -29,7 +30,7 @@ pub fn sync(path: &Path) -> io::Result<()> {
 }
 
 /// Replaces `file` by `content`, durably: a crash leaves the old or the new file, whole. Until the
-/// new one is complete it has the extension `unfinished`.
+/// new one is complete it has the extension `unfinished`. Only its owner can read it.
 pub fn replace(file: &Path, unfinished: &str, content: &[u8]) -> io::Result<()> {
     write_and_rename(file, unfinished, content)?;
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
@@ -39,7 +40,7 @@ pub fn replace(file: &Path, unfinished: &str, content: &[u8]) -> io::Result<()> 
 /// As [`replace`], for many files: the caller syncs their folder once, after the last one.
 pub fn write_and_rename(file: &Path, unfinished: &str, content: &[u8]) -> io::Result<()> {
     let new = file.with_extension(unfinished);
-    let mut out = File::create(&new)?;
+    let mut out = private::create_file(&new)?;
     out.write_all(content)?;
     synced(out.sync_all())?;
     fs::rename(&new, file)
@@ -48,7 +49,7 @@ pub fn write_and_rename(file: &Path, unfinished: &str, content: &[u8]) -> io::Re
 /// Locks `folder` until the returned file is closed, even by `kill -9`. `None`: it is in use.
 pub fn lock(folder: &Path) -> io::Result<Option<File>> {
     let path = folder.join(LOCK_FILE);
-    let file = File::options().create(true).truncate(false).write(true).open(path)?;
+    let file = private::file().create(true).truncate(false).write(true).open(path)?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),

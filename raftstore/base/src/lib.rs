@@ -11,6 +11,7 @@ pub mod fuzz;
 #[cfg(feature = "http2")]
 pub mod http2;
 mod ids;
+pub mod listen;
 pub mod mutant;
 #[doc(hidden)]
 pub mod ports;

@@ -64,7 +64,7 @@ impl<M: StateMachine> StateFiles<M> {
     /// The folder cannot be used, a file has a newer format, or the state machine rejects one.
     pub fn open(dir: &Path, machine: M) -> Result<Arc<Self>, Fatal> {
         let failed = |e: io::Error| Fatal::new(format!("open the states in {}", dir.display()), e);
-        fs::create_dir_all(dir).map_err(failed)?;
+        flotilla_base::private::create_dir(dir).map_err(failed)?;
         // The log is truncated up to the state that is read here, so file names must be durable,
         // too.
         durable::sync(dir).map_err(failed)?;

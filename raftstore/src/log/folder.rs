@@ -52,7 +52,7 @@ pub(super) struct LockedFolder {
 impl LockedFolder {
     /// Locks `dir` and checks that it has this `format`. Creates the folder if it is missing.
     pub fn open(dir: &Path, format: Format) -> Result<LockedFolder, LogError> {
-        fs::create_dir_all(dir).map_err(|e| io("create", dir, &e))?;
+        flotilla_base::private::create_dir(dir).map_err(|e| io("create", dir, &e))?;
         let lock = durable::lock(dir).map_err(|e| io("write to", &dir.join(LOCK_FILE), &e))?;
         let lock = lock.ok_or_else(|| in_use(dir))?;
         let sync = |dir: &Path| durable::sync(dir).map_err(|e| LogError::Io(e.to_string()));

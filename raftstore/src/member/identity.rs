@@ -21,6 +21,11 @@ use std::path::{Path, PathBuf};
 const FORMAT: u8 = 1;
 const FILE: &str = "MEMBER";
 pub(super) const LOG_DIR: &str = "log";
+pub(super) const SNAPSHOTS_DIR: &str = "snapshots";
+pub(super) const STATE_DIR: &str = "state";
+/// All that a member writes. Its program may keep other files beside them.
+const ENTRIES: [&str; 6] =
+    [FILE, "MEMBER.new", durable::LOCK_FILE, LOG_DIR, SNAPSHOTS_DIR, STATE_DIR];
 const REPLACE: &str = "join with an empty directory and a new id, and remove the old member";
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -110,6 +115,9 @@ impl Identity {
                 "it is empty: set `create` for a new cluster; if member {id} has lost its data, \
                  {REPLACE}"
             )));
+        }
+        if let Err(error) = flotilla_base::private::restrict(dir, |name| ENTRIES.contains(&name)) {
+            tracing::warn!(%error, "other accounts can read the data: make this account its owner");
         }
         record.starts += 1;
         record.set_address(id, &settings.address);

@@ -3,7 +3,7 @@
 use super::directory::{DIRECTORY, FIRST_GROUP};
 use super::error::{Error, StopSignal, catch};
 use super::events::{Callback, Events};
-use super::identity::{Identity, LOG_DIR, cluster_bytes};
+use super::identity::{Identity, LOG_DIR, SNAPSHOTS_DIR, STATE_DIR, cluster_bytes};
 use super::machine::NewState;
 use super::network::Network;
 use super::replicas::Replicas;
@@ -181,7 +181,7 @@ impl Launch {
         transport.features().raise(FEATURE_LEVEL);
 
         let replicas = Replicas::new(self.new_state, events.clone());
-        let replicas = StateFiles::open(&dir.join("state"), replicas).map_err(text)?;
+        let replicas = StateFiles::open(&dir.join(STATE_DIR), replicas).map_err(text)?;
         let stop = self.stop.clone();
         let builder = StoreBuilder {
             config: raft.clone(),
@@ -189,7 +189,7 @@ impl Launch {
             clock: Arc::new(SystemClock),
             transport: transport.clone(),
             log: log::open(&dir.join(LOG_DIR), None, LogOptions::default()).map_err(text)?.0,
-            snapshots: SnapshotDir::open(&dir.join("snapshots")).map_err(text)?,
+            snapshots: SnapshotDir::open(&dir.join(SNAPSHOTS_DIR)).map_err(text)?,
             state_machine: replicas.clone(),
             on_fatal: Arc::new(move |fatal| {
                 scope::current().inspect(|scope| scope.halt());

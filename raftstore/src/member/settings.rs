@@ -2,6 +2,7 @@
 
 use super::error::Error;
 use crate::Config;
+use flotilla_base::listen::is_loopback;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use tonic::codegen::http::uri::Authority;
@@ -34,6 +35,9 @@ pub struct Settings {
     /// A directory with `ca.pem`, `cert.pem` and `key.pem`. With it, all connections need mutual
     /// TLS. New connections use changed files. Default: no TLS.
     pub tls_dir: Option<PathBuf>,
+    /// Permits a member without `tls_dir` that listens beyond loopback. Everybody who reaches its
+    /// port can then write. It does not turn TLS off. Default: `false`.
+    pub insecure: bool,
     /// The DNS name that the certificate of every member has. Default: `"node.flotilla"`.
     pub tls_name: String,
     /// The time limit of each request, with all its attempts. Default: 10 s.
@@ -61,11 +65,18 @@ impl Settings {
             create: Vec::new(),
             join: Vec::new(),
             tls_dir: None,
+            insecure: false,
             tls_name: "node.flotilla".to_owned(),
             timeout_ms: 10_000,
             first_start_timeout_ms: 300_000,
             raft: Config::default(),
         }
+    }
+
+    /// Sets the field `insecure`.
+    #[must_use]
+    pub fn insecure(self, insecure: bool) -> Self {
+        Settings { insecure, ..self }
     }
 
     /// Reads a TOML file whose keys are the names of the fields.
@@ -110,6 +121,13 @@ impl Settings {
             if !(1..=TIMEOUT_MS_MAX).contains(&value) {
                 return Err(format!("{field} = {value}: must be from 1 to {TIMEOUT_MS_MAX}"));
             }
+        }
+        let listen = self.listen.as_ref().unwrap_or(&self.address);
+        if self.tls_dir.is_none() && !self.insecure && !is_loopback(listen) {
+            return Err(format!(
+                "other machines can reach {listen}, and without TLS anybody could write: set \
+                 tls_dir, or set insecure = true to permit that"
+            ));
         }
         self.raft.validate().map_err(|why| format!("raft.{why}"))
     }

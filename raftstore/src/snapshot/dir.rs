@@ -150,7 +150,7 @@ impl SnapshotDir {
 /// Creates the folder and checks that it is writable: the store's folder may belong to the user of
 /// the process while this one does not.
 fn create_writable(dir: &Path) -> io::Result<()> {
-    fs::create_dir_all(dir)?;
+    flotilla_base::private::create_dir(dir)?;
     let probe = dir.join("probe");
     match File::create(&probe) {
         // A store must start on a full disk, too.

@@ -44,6 +44,10 @@ pub(super) struct Cluster<'a> {
     pub security: Security,
     /// The core count of all servers; `None` is that of this machine.
     cores: Option<usize>,
+    /// Whether it has TLS and roles from its first start. Otherwise its servers need `--insecure`.
+    is_closed: bool,
+    /// Once it exists, no server may create another one.
+    exists: bool,
     directory: PathBuf,
     /// The servers of each machine. A stopped machine has none.
     servers: Vec<Vec<ChildProcess>>,
@@ -69,9 +73,19 @@ impl<'a> Cluster<'a> {
         if secure {
             security.stage = Stage::Clients;
         }
-        let mut cluster =
-            Cluster { network, members, deployment, security, cores, directory, servers };
+        let mut cluster = Cluster {
+            network,
+            members,
+            deployment,
+            security,
+            cores,
+            is_closed: secure,
+            exists: false,
+            directory,
+            servers,
+        };
         cluster.start_all()?;
+        cluster.exists = true;
         cluster.wait_healthy().await?;
         if secure {
             cluster.require_tls_and_roles().await?;
@@ -146,6 +160,8 @@ impl<'a> Cluster<'a> {
         if let Some(dir) = self.security.tls_dir(machine) {
             command.arg("--tls-dir").arg(dir);
         }
+        command.args((!self.is_closed).then_some("--insecure"));
+        command.args((!self.exists).then_some("--bootstrap=auto"));
         command.envs(self.cores.map(|count| (cores::SERVER_VARIABLE, count.to_string())));
         command.args(flags).stdout(log.try_clone()?).stderr(log);
         tie_to_parent(&mut command);

@@ -87,7 +87,8 @@ fn flags<A: Args>() -> String {
     let mut text = "| flag | default | meaning |\n|---|---|---|\n".to_owned();
     for argument in A::augment_args(Command::new("run")).get_arguments() {
         let flag = argument.get_long().expect("every setting is a flag");
-        let named = argument.get_possible_values();
+        let mut named = argument.get_possible_values();
+        named.retain(|value| !value.is_hide_set());
         let value = match named.as_slice() {
             [] => argument.get_value_names().expect("it takes a value").join(" "),
             named => named.iter().map(|value| value.get_name()).collect::<Vec<_>>().join("\\|"),

@@ -92,7 +92,7 @@ fn wrong_settings_are_named() {
     let file = file.to_str().unwrap();
     let a = free_address();
     wrong_usage(&["--dir", d, "--addr", "nonsense"], &["--addr", "nonsense"]);
-    refused(&["--dir", d, "--addr", "192.0.2.1:7"], &["--addr", "192.0.2.1:7"]);
+    refused(&["--dir", d, "--addr", "192.0.2.1:7", "--insecure"], &["--addr", "192.0.2.1:7"]);
     wrong_usage(&["--dir", d], &["--addr"]);
     wrong_usage(&["--addr", &a], &["--dir"]);
     wrong_usage(&["--dir", d, "--addr", &a, "--config", file], &["no_such_field"]);

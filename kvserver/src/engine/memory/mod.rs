@@ -67,7 +67,7 @@ impl Images {
 impl MemoryBase {
     /// Loads the last dumps of `dir`, which is created if it does not exist.
     pub fn open(dir: &Path) -> Result<MemoryBase, OpenError> {
-        std::fs::create_dir_all(dir).map_err(|e| OpenError::io(dir, e))?;
+        flotilla_base::private::create_dir(dir).map_err(|e| OpenError::io(dir, e))?;
         let lock = durable::lock(dir).map_err(|e| OpenError::io(dir, e))?;
         let lock = lock.ok_or_else(|| OpenError::InUse { dir: dir.to_owned() })?;
         // A crash may have come between a dump's rename and the sync of the folder. The log may be

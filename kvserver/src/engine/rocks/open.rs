@@ -37,7 +37,7 @@ impl RocksEngine {
         limits: RocksLimits,
         disk_bytes: u64,
     ) -> Result<RocksEngine, OpenError> {
-        std::fs::create_dir_all(dir).map_err(|e| OpenError::io(dir, e))?;
+        flotilla_base::private::create_dir(dir).map_err(|e| OpenError::io(dir, e))?;
         page_cache::sync_and_drop_database(dir).map_err(|e| OpenError::io(dir, e))?;
         let options = db_options().map_err(|e| open_error(dir, e))?;
         // A newer version may have more column families: all must be named to open the database and

@@ -82,7 +82,7 @@ impl Watches {
 
     /// Writes [`Self::save`] to `file`, after the last apply. A failure is only logged. Blocks on the disk.
     pub fn save_to(&self, file: &Path) {
-        if let Err(error) = std::fs::write(file, self.save()) {
+        if let Err(error) = flotilla_base::private::write(file, &self.save()) {
             tracing::warn!(%error, file = %file.display(), "the history for watchers is not saved");
         }
     }

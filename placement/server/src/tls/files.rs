@@ -2,6 +2,7 @@
 
 use super::certificate::Certificate;
 use super::settings::{Mode, TlsSettings};
+use crate::exposure;
 use crate::peer::Certified;
 use clap::ValueEnum;
 use flotilla_client::security::{CA_FILE, CERT_FILE, Pem, certificate_problem, provider};
@@ -108,6 +109,12 @@ impl TlsSettings {
         Ok(())
     }
 
+    /// The mode in which a server would start now.
+    pub(crate) fn mode(&self) -> Result<Mode, String> {
+        let Some(dir) = &self.tls_dir else { return Ok(Mode::Off) };
+        Ok(read_mode(&dir.join(MODE_FILE))?.or(self.tls_mode).unwrap_or(Mode::Require))
+    }
+
     /// Reads the mode and the files. Files that equal those `in_use` are not checked again, so the
     /// mode can still be changed after the certificate has expired.
     pub(super) fn read(
@@ -115,7 +122,15 @@ impl TlsSettings {
         dir: &Path,
         in_use: Option<&Arc<Files>>,
     ) -> Result<(Mode, Arc<Files>), String> {
-        let mode = read_mode(&dir.join(MODE_FILE))?.or(self.tls_mode).unwrap_or(Mode::Require);
+        let mode = self.mode()?;
+        if mode != Mode::Require && exposure::is_closed() {
+            return Err(format!(
+                "the TLS mode {} accepts plaintext, and other machines can reach this server: write \
+                 require into {}, or restart the server with --insecure",
+                mode.name(),
+                dir.join(MODE_FILE).display()
+            ));
+        }
         let pem = Pem::read_dir(dir)?;
         match in_use.filter(|files| files.pem == pem) {
             Some(files) => Ok((mode, Arc::clone(files))),

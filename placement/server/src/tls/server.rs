@@ -135,6 +135,16 @@ impl ServerTls {
         Task(self.runtime.spawn(watched(work)))
     }
 
+    /// As [`Self::spawn`], and blocks until the work has ended. `None` if the node has ended first.
+    pub(crate) fn block_on<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        let (sender, result) = std::sync::mpsc::channel();
+        let _task = self.spawn(async move { drop(sender.send(work.await)) });
+        result.recv().ok()
+    }
+
     /// Resolves when the mode changes from another one to `require`.
     pub(super) fn until_required(&self) -> Task<()> {
         let mut states = self.state.subscribe();

@@ -1,5 +1,6 @@
-//! The TLS flags that all servers have.
+//! The flags for TLS and roles that all servers have.
 
+use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
 use flotilla_client::security::NODE_NAME;
 use serde::{Deserialize, Serialize};
@@ -50,10 +51,17 @@ pub struct TlsSettings {
     /// revocation then does not reach a server that is cut off. Otherwise it serves them for 30 s
     #[arg(long, env = "FLOTILLA_STALE_USERS", value_name = "BOOL")]
     pub stale_users: Option<bool>,
-    /// With true, roles are on in a cluster in which `kv auth` has changed nothing yet. So a new
-    /// cluster is never open. Give it to all servers. It needs the TLS mode require
+    /// With true, roles are on in a cluster in which `kv auth` has changed nothing yet, also in one
+    /// that exists. It needs the TLS mode require. A new cluster needs it only on loopback, or with
+    /// --insecure
     #[arg(long, env = "FLOTILLA_ROLES_FROM_START", value_name = "BOOL")]
     pub roles_from_start: Option<bool>,
+    /// Permit callers without an identity, although other machines can reach this server. Without
+    /// this flag, a server that listens beyond loopback needs the TLS mode require, and roles. The
+    /// flag turns neither of them off
+    #[arg(long, env = "FLOTILLA_INSECURE", value_name = "BOOL", num_args = 0..=1,
+          default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub insecure: Option<bool>,
 }
 
 impl TlsSettings {
@@ -66,6 +74,7 @@ impl TlsSettings {
             tls_node_name: self.tls_node_name.or(file.tls_node_name),
             stale_users: self.stale_users.or(file.stale_users),
             roles_from_start: self.roles_from_start.or(file.roles_from_start),
+            insecure: self.insecure.or(file.insecure),
         }
     }
 

@@ -5,11 +5,12 @@
 //! the head. If the two versions are equal, the copy is trusted until [`LEASE`] after the noted time.
 //!
 //! The server's record outlives its lease. So a change is in force when every record shows its version.
-//! A cluster that never had users gets no records.
+//! A cluster that never had users gets no records, except those of closed servers.
 
-use super::mark::{Mark, Writer};
+use super::mark::{self, Mark, Writer};
 use super::records::{self, HEAD, Head, SERVERS};
 use super::{Accounts, Users, now};
+use crate::exposure;
 use flotilla_client::auth::{LEASE, REVOCATION_BOUND};
 use flotilla_client::{Client, Condition, KvError, Op, Result, Txn, pb};
 use prost::Message;
@@ -109,9 +110,11 @@ impl Follower<'_> {
             self.kv.txn(unchanged.then(Op::put(HEAD, head.encode_to_vec()))).await?;
             return Ok(());
         }
+        let needs_roles = exposure::is_closed();
         if self.loaded.is_none_or(|(old, time)| old != version || now() >= time + RELOAD_INTERVAL) {
             // The users are read after the head, so they have all changes up to its version.
             let all = records::read_all(self.kv.prefix_scanner(records::user_key(""))).await?;
+            let head = if needs_roles { self.keep_on(head, version) } else { head };
             self.mark = Mark::new(head, &all);
             self.users.remember(&self.mark);
             self.users.replace(head.mode(), Accounts::new(all));
@@ -120,9 +123,10 @@ impl Follower<'_> {
         if let Some(writer) = &mut self.writer {
             writer.save(&self.mark).await;
         }
-        let record = pb::UsersServer { address: address.to_owned(), version, tls_required };
+        let record =
+            pb::UsersServer { address: address.to_owned(), version, tls_required, needs_roles };
         let is_current = |(old, time): &(_, _)| *old == record && now() < *time + RENEW_INTERVAL;
-        if version == 0 || self.recorded.as_ref().is_some_and(is_current) {
+        if (version == 0 && !needs_roles) || self.recorded.as_ref().is_some_and(is_current) {
             return Ok(());
         }
         let asked = now();
@@ -138,5 +142,20 @@ impl Follower<'_> {
             self.recorded = Some((record, asked));
         }
         Ok(())
+    }
+
+    /// The head that counts on a closed server.
+    fn keep_on(&self, head: Head, version: u64) -> Head {
+        if head.is_on() {
+            return head;
+        }
+        // A new cluster has no head until its founder has stored one.
+        if version != 0 || self.loaded.is_some() {
+            tracing::error!(
+                "roles are not on in the cluster, but this server enforces them, because other \
+                 machines can reach it: run `kv auth mode on`, or restart it with --insecure"
+            );
+        }
+        mark::unconfirmed()
     }
 }

@@ -14,9 +14,15 @@ use std::time::Duration;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
-pub(super) const FILE: &str = "roles";
+pub(crate) const FILE: &str = "roles";
 /// A stalled disk must not cost the server its lease.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Roles are on for the server that has this head. It is older than every change, so it never
+/// corrects the head of the cluster.
+pub(super) fn unconfirmed() -> Head {
+    Head::new(AuthMode::On, 0)
+}
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Mark {
@@ -45,7 +51,22 @@ impl Mark {
         }
         let mark = std::fs::read(file).ok().and_then(|bytes| Mark::decode(&bytes[..]).ok());
         let mark = mark.filter(|mark| mark.head != Head::default());
-        Some(mark.unwrap_or_else(|| Mark::new(Head::new(AuthMode::On, 0), &[])))
+        Some(mark.unwrap_or_else(|| Mark::new(unconfirmed(), &[])))
+    }
+
+    /// What a server with the data directory `dir` begins with. `from_start` is the setting
+    /// `roles_from_start`: the server acts as if it had seen a first change that turned roles on. So a
+    /// missing head opens nothing, and every stored change takes precedence.
+    pub(super) fn at_start(dir: Option<&Path>, from_start: bool) -> Option<Mark> {
+        let stored = dir.and_then(|dir| Mark::read(&dir.join(FILE)));
+        match stored.as_ref().is_some_and(|mark| mark.head.sequence > 0) || !from_start {
+            true => stored,
+            false => Some(Mark::new(Head::first_with_roles(), &[])),
+        }
+    }
+
+    pub(super) fn write(&self, file: &Path) -> std::io::Result<()> {
+        durable::replace(file, "new", &self.encode_to_vec())
     }
 }
 
@@ -69,9 +90,7 @@ impl Writer {
         }
         let writing = self.writing.get_or_insert_with(|| {
             let (file, mark) = (self.file.clone(), mark.clone());
-            spawn_blocking(watched_call(move || {
-                durable::replace(&file, "new", &mark.encode_to_vec()).map(|()| mark)
-            }))
+            spawn_blocking(watched_call(move || mark.write(&file).map(|()| mark)))
         });
         let Ok(ended) = timeout(WRITE_TIMEOUT, writing).await else { return };
         let written = ended.unwrap_or_else(|error| Err(error.into()));

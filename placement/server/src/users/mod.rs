@@ -2,18 +2,21 @@
 //!
 //! `records` has the stored format and `accounts` the form for look-ups. `follow` keeps the copy current
 //! under a lease. `change` decides what a change does, and `manage` commits it.
-//! `guard` and `mark` ensure that nothing else turns roles off.
+//! `guard` and `mark` ensure that nothing else turns roles off. `closed` refuses that too, while
+//! a server runs that must enforce them.
 //!
 //! A server without TLS can verify nobody. It never starts its copy, and its roles are off.
 
 mod accounts;
 mod change;
+mod closed;
 mod follow;
 pub mod guard;
 pub mod manage;
 mod mark;
 mod records;
 
+use crate::exposure;
 use crate::tenant::{self, Part};
 pub use accounts::{Account, Accounts};
 use flotilla_base::scope::watched;
@@ -21,6 +24,7 @@ use flotilla_base::{Clock, SystemClock};
 use flotilla_client::auth::AuthMode;
 use flotilla_client::{Client, Error, Result};
 pub use follow::Server;
+pub(crate) use mark::FILE as MARK_FILE;
 use mark::Mark;
 use parking_lot::Mutex;
 use records::Head;
@@ -59,6 +63,11 @@ pub fn state() -> State {
 #[must_use]
 pub fn generation() -> u64 {
     tenant::with(Part::Users, |users: &Arc<Users>| users.generation())
+}
+
+/// Whether a server with the data directory `dir` begins with roles on.
+pub(crate) fn are_on_at_start(dir: Option<&Path>, roles_from_start: bool) -> bool {
+    Mark::at_start(dir, roles_from_start).is_some_and(|mark| mark.head.is_on())
 }
 
 #[derive(Default)]
@@ -111,31 +120,38 @@ impl Users {
     }
 
     /// Reads the mark in the data directory `dir`, and keeps it current once the copy is started.
-    ///
-    /// # Errors
-    /// Roles were on, and this server has no TLS.
-    pub(crate) fn open_mark(&self, dir: &Path) -> std::result::Result<(), String> {
-        let file = self.mark_file.get_or_init(|| dir.join(mark::FILE));
-        if let Some(mark) = Mark::read(file) {
+    pub(crate) fn open_mark(&self, dir: Option<&Path>, roles_from_start: bool) {
+        if let Some(dir) = dir {
+            self.mark_file.get_or_init(|| dir.join(MARK_FILE));
+        }
+        if let Some(mark) = Mark::at_start(dir, roles_from_start) {
             self.remember(&mark);
         }
-        if self.were_on() && self.client.get().is_none() {
-            return Err(format!(
-                "roles are on in this cluster, and a server without TLS would let everybody in: start \
-                 it with --tls-dir; if `kv auth mode off` has run since this server stopped, remove {}",
-                file.display()
-            ));
+        if exposure::is_closed() && !self.were_on() {
+            self.remember(&Mark::new(mark::unconfirmed(), &[]));
         }
-        Ok(())
     }
 
-    /// The setting `roles_from_start`: the server acts as if it had seen a first change that turned
-    /// roles on. So a missing head opens nothing, and every stored change takes precedence.
-    pub(crate) fn begin_with_roles(&self) {
-        if self.last_known.lock().as_ref().is_some_and(|(head, _)| head.sequence > 0) {
-            return;
+    /// A closed server calls it when it has locked its directory, before it opens its log. Otherwise
+    /// its next start could take the directory for one that has run without roles. If it `founds` the
+    /// cluster, it will also store that roles are on. Blocks on the disk.
+    ///
+    /// # Errors
+    /// The mark cannot be written.
+    pub fn save_first_mark(&self, founds: bool) -> std::io::Result<()> {
+        let Some(file) = self.mark_file.get().filter(|_| exposure::is_closed()) else {
+            return Ok(());
+        };
+        let known = self.last_known.lock().as_ref().map(|(head, _)| *head);
+        let mut mark = Mark::new(known.unwrap_or_else(mark::unconfirmed), &[]);
+        if founds && mark.head.sequence == 0 {
+            mark.head = Head::first_with_roles();
+            self.remember(&mark);
         }
-        self.remember(&Mark::new(Head::first_with_roles(), &[]));
+        match Mark::read(file) {
+            Some(stored) if stored.head == mark.head => Ok(()),
+            _ => mark.write(file),
+        }
     }
 
     /// Whether other servers may need this one to read the users. They never need a gate.
@@ -299,10 +315,13 @@ mod tests {
     fn roles_from_the_start_yield_to_every_stored_change_and_keep_a_later_mark() {
         let users = Users::default();
         let is_on = |sequence| users.corrected(Head::new(AuthMode::Off, sequence)).is_on();
-        users.begin_with_roles();
+        users.open_mark(None, true);
         assert_eq!([0, 1, 2].map(is_on), [true, false, false]);
-        users.remember(&Mark::new(Head::new(AuthMode::On, 5), &[]));
-        users.begin_with_roles();
+        let dir = std::env::temp_dir().join(format!("flotilla-mark-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        Mark::new(Head::new(AuthMode::On, 5), &[]).write(&dir.join(MARK_FILE)).unwrap();
+        users.open_mark(Some(&dir), true);
+        std::fs::remove_dir_all(&dir).unwrap();
         assert!(is_on(4));
     }
 

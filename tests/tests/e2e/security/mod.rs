@@ -3,6 +3,7 @@
 mod budget;
 mod certs;
 mod doors;
+mod exposure;
 mod hygiene;
 mod renewals;
 mod roles;
