@@ -59,7 +59,7 @@ def test_a_store_that_has_failed_gets_no_put_until_it_answers_a_probe(
         with suppress(UnknownOutcomeError, UnavailableError):
             kv.put("suspect", "1", timeout=1)
     assert sent.called
-    assert call(leader) not in sent.call_args_list
+    assert leader not in [each.args[0] for each in sent.call_args_list]
     until(lambda: not kv._router.is_suspect(leader))
 
 

@@ -170,9 +170,9 @@ def test_follower_reads_go_to_followers(kv: Client, monkeypatch: pytest.MonkeyPa
     write(kv, "spread", "x")
     way_to, asked = kv._router.way_to, set()
 
-    def noting(address: str) -> object:
+    def noting(address: str, *patience: float) -> object:
         asked.add(address)
-        return way_to(address)
+        return way_to(address, *patience)
 
     monkeypatch.setattr(kv._router, "way_to", noting)
     until(lambda: kv.get("spread", consistency="follower") and len(asked) > 1)

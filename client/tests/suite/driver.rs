@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::mq::{MqClient, MqError, pb};
-use flotilla_client::security::{CA_FILE, CERT_FILE, KEY_FILE};
+use flotilla_client::security::{CA_FILE, CERT_FILE, KEY_FILE, REVOKED_FILE};
 use flotilla_client::watch::{Event, Keys, WatchError, Watcher};
 use flotilla_client::{
-    Cache, CallReport, Client, Condition, ConnectionState, Credentials, KeyValue, KvError,
-    LockGuard, Op, Session, SessionState, Taken, Txn,
+    Cache, CallReport, Client, Condition, ConnectionState, Credentials, Keep, KeyRange, KeyValue,
+    KvError, LockGuard, Op, Session, SessionState, Taken, Txn,
 };
 use futures::future::join_all;
 use futures::{FutureExt, TryStreamExt};
@@ -30,7 +30,8 @@ const NOT_APPLIED: Outcome = Outcome("not_applied", String::new());
 impl Outcome {
     fn new(kind: &'static str, error: &dyn Error) -> Outcome {
         eprintln!("{error}");
-        let is_named = ["invalid", "cross_region", "denied", "unknown"].contains(&kind);
+        let is_named =
+            ["invalid", "cross_region", "denied", "protected", "unknown"].contains(&kind);
         Outcome(if is_named { kind } else { "not_applied" }, error.to_string())
     }
 }
@@ -73,12 +74,24 @@ fn event_row(event: &Event) -> Value {
     row(&event.key, event.value.as_deref().unwrap_or_default(), event.mod_revision)
 }
 
+fn keep(request: &Value) -> Keep {
+    let has = |option: &str| request.as_array().is_some_and(|all| all.contains(&json!(option)));
+    Keep::default()
+        .services(has("keep_services"))
+        .locks(has("keep_locks"))
+        .sequences(has("keep_sequences"))
+        .include_services(has("include_services"))
+        .include_locks(has("include_locks"))
+        .include_sequences(has("include_sequences"))
+}
+
 fn credentials(security: &Value) -> flotilla_client::Result<Credentials> {
     if security["ca"].is_null() {
         return Ok(Credentials::plaintext());
     }
     let dir = tempfile::tempdir().expect("a directory");
-    for (field, name) in [("ca", CA_FILE), ("cert", CERT_FILE), ("key", KEY_FILE)] {
+    let own = [("cert", CERT_FILE), ("key", KEY_FILE), ("revoked", REVOKED_FILE)];
+    for (field, name) in [("ca", CA_FILE)].into_iter().chain(own) {
         if let Some(file) = security[field].as_str() {
             std::fs::copy(file, dir.path().join(name)).expect("a PEM file");
         }
@@ -146,6 +159,10 @@ impl Worker {
                 None => number = client.put(key, value).await?.revision,
             },
             "delete" => number = client.delete(key).await?.revision,
+            "delete_prefix" => {
+                let range = KeyRange::prefix(key);
+                number = client.delete_range_keeping(range, keep(request)).await?.records;
+            }
             "increment" => return commit(client, Op::add(key, 1).into()).await,
             "read_all" => return commit(client, Op::get(key).prefix().into()).await,
             "swap" => {
