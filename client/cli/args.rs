@@ -47,8 +47,9 @@ pub struct Cli {
 }
 
 const EXIT_CODES: &str = "\
-In keys and values, the escapes \\n \\t \\\\ \\xNN work. With --raw, there are no escapes. With --hex,
-keys and values are hexadecimal. Put -- before one that starts with a dash: kv put key -- -value
+A key or value with a backslash needs --raw, which takes it as typed, or --escapes, which replaces
+\\n \\t \\\\ \\xNN. Output has these escapes. With --hex, keys and values are hexadecimal.
+Put -- before one that starts with a dash: kv put key -- -value
 
 Exit codes:
   0  success (also when a deleted key did not exist)
@@ -198,13 +199,14 @@ pub struct ShellArgs {
 }
 
 impl Mode {
-    /// `kv cert` and `kv init` must work while the files that a variable names are missing or invalid.
+    /// `kv cert` and `kv init DIR` must work while the files that a variable names are missing or invalid.
     pub fn uses_credentials(&self) -> bool {
         match self {
             Mode::Command(command) => match &**command {
                 Command::Backup(args) => args.needs_cluster(),
                 Command::Store(StoreCommand::EndWait(_)) => false,
-                other => !matches!(other, Command::Cert(_) | Command::Init(_)),
+                Command::Init(args) => !args.has_directory(),
+                other => !matches!(other, Command::Cert(_)),
             },
             Mode::Shell(_) => true,
             Mode::Completions { .. } => false,

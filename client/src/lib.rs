@@ -96,6 +96,9 @@ mod key_value;
 mod kv_error;
 pub mod limits;
 pub mod mq;
+#[cfg(feature = "settings")]
+#[doc(hidden)]
+pub mod networks;
 mod observer;
 mod once;
 mod operation;

@@ -1,8 +1,10 @@
-//! `init --create`: lets the peers create their cluster, and waits until it serves.
+//! `init --create`: lets empty servers create their cluster, and waits until it serves.
 //!
-//! The file `cluster-id` in the directory has the id of that cluster. While the file exists, the command
-//! gives no further permission, so a script can repeat it even after all peers have lost their disks.
+//! With a directory of `kv init`, its file `cluster-id` has the id of that cluster. While the file
+//! exists, the command gives no further permission, so a script can repeat it even after all peers
+//! have lost their disks. Without a directory, `--cluster-id` has the same effect.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
@@ -12,69 +14,76 @@ use flotilla_base::durable;
 use flotilla_client::auth::AuthMode;
 use flotilla_client::authority::{Authority, ROOT};
 use flotilla_client::pb::founding_client::FoundingClient;
-use flotilla_client::{
-    Address, Addresses, Channel, Client, Credentials, Error, member_address, pb,
-};
+use flotilla_client::{Addresses, Channel, Client, Credentials, Error, member_address, pb};
 use futures::future::join_all;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status};
 
 use super::plan::PEERS_FILE;
-use crate::failure::{Failure, print_note};
+use crate::common::Common;
+use crate::failure::Failure;
 use crate::output::Output;
 
 const ID_FILE: &str = "cluster-id";
-const FILE_BYTES_MAX: u64 = 64 << 10;
+/// Nine peers with the longest host names need less.
+const FILE_BYTES_MAX: usize = 4 << 10;
+const ID_BYTES_MAX: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub async fn run(
+/// Addresses and credentials come only from `dir`. The caller's variables may be those of another
+/// cluster.
+pub async fn with_directory(
     dir: &Path,
     wait: Duration,
     call_timeout: Duration,
     out: &mut Output,
 ) -> Result<(), Failure> {
-    let peers = Peers::read(dir, call_timeout)?;
+    let mut servers = Servers::of_directory(dir, call_timeout)?;
     let (id_file, deadline) = (dir.join(ID_FILE), Instant::now() + wait);
     let failed = |error| Failure::file(&id_file, &error);
-    let (cluster, is_new) = match read_line(&id_file) {
+    let (cluster, is_new) = match read_id(&id_file) {
         Ok(cluster) => (cluster, false),
         Err(error) if error.kind() == ErrorKind::NotFound => {
             // No cluster is created whose id cannot be recorded.
             tempfile::tempfile_in(dir).map_err(failed)?;
-            let cluster =
-                repeat_until(deadline, async || peers.found().await).await.map_err(|why| {
-                    let message = format!(
-                        "no cluster exists yet: {why}; all peers must run with the files of this \
-                     directory, with both ports open; then run this command again"
-                    );
-                    Error::Unavailable { message }
-                })?;
+            let remedy = "all peers must run with the files of this directory";
+            let cluster = servers.create(deadline, remedy).await?;
             durable::replace(&id_file, "new", format!("{cluster}\n").as_bytes()).map_err(failed)?;
             (cluster, true)
         }
         Err(error) => return Err(failed(error)),
     };
-    let checked = repeat_until(deadline, async || peers.check(&cluster, is_new).await).await;
-    let mode = checked.map_err(|why| {
-        let message = format!(
-            "cluster {cluster} was created, but is not ready: {why}; check the peers and the mounts \
-             of their disks; only if all disks are lost for good, remove {} to create an empty cluster",
-            id_file.display()
-        );
-        Error::Unavailable { message }
-    })?;
-    if mode != AuthMode::On {
-        print_note(out.json, "roles are not on, so everybody has access: run `kv auth mode on`");
-    }
-    let state = if is_new { "is created" } else { "exists already" };
-    let line = format!("cluster {cluster} {state}, and serves");
-    out.result(&json!({"cluster": cluster, "created": is_new}), &line)
+    let remedy = format!("remove {}", id_file.display());
+    servers.wait_until_ready(&cluster, is_new, deadline, &remedy).await?;
+    servers.report(&cluster, is_new, out)
+}
+
+/// Addresses and credentials come from the flags of every command.
+pub async fn with_addresses(
+    common: &Common,
+    wait: Duration,
+    out: &mut Output,
+) -> Result<(), Failure> {
+    let addresses = common.placement.iter().flatten().map(ToString::to_string).collect();
+    let mut servers = Servers::new(addresses, Credentials::process_default(), common.timeout);
+    let deadline = Instant::now() + wait;
+    let (cluster, remedy) = match &common.cluster_id {
+        Some(cluster) => (cluster.clone(), "omit --cluster-id"),
+        None => {
+            let remedy = "all servers of --peers or --members must run, and be in --placement";
+            (servers.create(deadline, remedy).await?, "run this command again")
+        }
+    };
+    let is_new = servers.were_empty;
+    servers.wait_until_ready(&cluster, is_new, deadline, remedy).await?;
+    servers.report(&cluster, is_new, out)
 }
 
 /// The error is that of the last attempt.
 async fn repeat_until<T>(
     deadline: Instant,
-    attempt: impl AsyncFn() -> Result<T, String>,
+    mut attempt: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T, String> {
     loop {
         match attempt().await {
@@ -84,81 +93,154 @@ async fn repeat_until<T>(
     }
 }
 
-fn read_line(path: &Path) -> io::Result<String> {
-    Ok(io::read_to_string(File::open(path)?.take(FILE_BYTES_MAX))?.trim().to_owned())
+/// The error never has the file's content, which may be anything.
+fn read_file<T>(path: &Path, what: &str, parse: impl Fn(&str) -> Option<T>) -> io::Result<T> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    let text = str::from_utf8(&bytes).ok().filter(|text| text.len() <= FILE_BYTES_MAX);
+    text.and_then(|text| parse(text.trim())).ok_or_else(|| {
+        io::Error::new(ErrorKind::InvalidData, format!("it does not contain {what}"))
+    })
 }
 
-/// Addresses and credentials come only from the directory. The caller's variables may be those of
-/// another cluster.
-struct Peers {
-    /// The addresses of their placement members.
-    members: Vec<String>,
-    root: Credentials,
+fn read_id(path: &Path) -> io::Result<String> {
+    read_file(path, "the id of a cluster, as `kv status` prints it", |text| {
+        let is_id = (1..=ID_BYTES_MAX).contains(&text.len())
+            && text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+        is_id.then(|| text.to_owned())
+    })
+}
+
+/// The peers, or the members of a separate placement.
+struct Servers {
+    addresses: BTreeSet<String>,
+    credentials: Credentials,
     call_timeout: Duration,
+    /// Each has a store, so the cluster needs no further server.
+    are_peers: bool,
+    /// All that answered had no cluster when this command began.
+    were_empty: bool,
 }
 
-impl Peers {
-    fn read(dir: &Path, call_timeout: Duration) -> Result<Peers, Failure> {
+impl Servers {
+    fn new(addresses: BTreeSet<String>, credentials: Credentials, call_timeout: Duration) -> Self {
+        Servers { addresses, credentials, call_timeout, are_peers: false, were_empty: false }
+    }
+
+    fn of_directory(dir: &Path, call_timeout: Duration) -> Result<Servers, Failure> {
         let file = dir.join(PEERS_FILE);
-        let list = read_line(&file).map_err(|error| error.to_string());
-        let stores = list.and_then(|list| list.parse::<Addresses>()).map_err(|why| {
+        let parse = |text: &str| text.parse::<Addresses>().ok();
+        let stores = read_file(&file, "a list of HOST:PORT", parse).map_err(|why| {
             let file = file.display();
             Failure::Usage(format!("{file}: {why}; name the directory that `kv init` has written"))
         })?;
-        let members = stores.iter().map(Address::as_str).filter_map(member_address).collect();
+        let members = stores.iter().filter_map(|store| member_address(store.as_str())).collect();
         let root = Credentials::from_dir(Authority::at(dir).user_dir(ROOT))?;
-        Ok(Peers { members, root, call_timeout })
+        Ok(Servers { are_peers: true, ..Servers::new(members, root, call_timeout) })
     }
 
-    /// Returns the cluster's id as soon as one peer has it.
-    async fn found(&self) -> Result<String, String> {
-        let answers = join_all(self.members.iter().map(|member| self.permit(member))).await;
-        let (mut failures, mut waiting) = (Vec::new(), Vec::new());
-        for (member, answer) in self.members.iter().zip(answers) {
+    /// Returns the cluster's id as soon as one server has it.
+    async fn create(&mut self, deadline: Instant, remedy: &str) -> Result<String, Error> {
+        repeat_until(deadline, async || self.permit_all().await).await.map_err(|why| {
+            let message = format!(
+                "no cluster exists yet: {why}; {remedy}; a peer needs both ports open; then run \
+                 this command again"
+            );
+            Error::Unavailable { message }
+        })
+    }
+
+    async fn permit_all(&mut self) -> Result<String, String> {
+        let answers = join_all(self.addresses.iter().map(|address| self.permit(address))).await;
+        let (mut failures, mut waiting, mut cluster) = (Vec::new(), Vec::new(), None);
+        for (address, (answer, is_store)) in self.addresses.iter().zip(answers) {
+            self.are_peers |= is_store && answer.is_ok();
             match answer {
-                Ok(answer) if !answer.cluster.is_empty() => return Ok(answer.cluster),
-                Ok(answer) => waiting.push(format!("{member}: {}", answer.waiting)),
-                Err(why) => failures.push(format!("{member}: {why}")),
+                Ok(answer) if !answer.cluster.is_empty() => cluster = Some(answer.cluster),
+                Ok(answer) => waiting.push(format!("{address}: {}", answer.waiting)),
+                Err(status) => failures.push(format!("{address}: {}", cause(&status))),
             }
         }
-        Err(if failures.is_empty() { waiting } else { failures }.join("; "))
+        self.were_empty |= cluster.is_none() && !waiting.is_empty();
+        cluster.ok_or_else(|| if failures.is_empty() { waiting } else { failures }.join("; "))
     }
 
-    async fn permit(&self, member: &str) -> Result<pb::FoundResponse, String> {
-        let mut client = FoundingClient::new(Channel::lazy(member, &self.root)?);
-        match timeout(self.call_timeout, client.found(pb::FoundRequest::default())).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) => {
-                let first = std::error::Error::source(&status);
-                let cause = std::iter::successors(first, |&error| error.source()).last();
-                Err(cause.map_or_else(|| status.message().to_owned(), ToString::to_string))
-            }
-            Err(_) => Err("no answer in time".to_owned()),
+    /// Also returns whether `address` is that of a store. A peer's member has the next port.
+    async fn permit(&self, address: &str) -> (Result<pb::FoundResponse, Status>, bool) {
+        let answer = self.call(address).await;
+        // Silence is no reason to try the next port, because another cluster may have it.
+        let is_store = answer.as_ref().is_err_and(|status| {
+            matches!(status.code(), Code::Unimplemented | Code::Unavailable)
+                && std::error::Error::source(status).is_none()
+        });
+        match member_address(address).filter(|_| is_store) {
+            Some(member) => (self.call(&member).await, true),
+            None => (answer, false),
         }
     }
 
-    /// A new cluster must also have all its voters, and roles on. An administrator can have changed
-    /// both since.
-    async fn check(&self, cluster: &str, is_new: bool) -> Result<AuthMode, String> {
+    async fn call(&self, member: &str) -> Result<pb::FoundResponse, Status> {
+        let channel = Channel::lazy(member, &self.credentials).map_err(Status::invalid_argument)?;
+        let mut client = FoundingClient::new(channel);
+        let answer = timeout(self.call_timeout, client.found(pb::FoundRequest::default())).await;
+        Ok(answer.map_err(|_| Status::deadline_exceeded("no answer in time"))??.into_inner())
+    }
+
+    /// `remedy` says how to create another cluster.
+    async fn wait_until_ready(
+        &self,
+        cluster: &str,
+        is_new: bool,
+        deadline: Instant,
+        remedy: &str,
+    ) -> Result<(), Error> {
+        repeat_until(deadline, async || self.check(cluster, is_new).await).await.map_err(|why| {
+            let message = format!(
+                "cluster {cluster} was created, but is not ready: {why}; check the servers and the \
+                 mounts of their disks; only if all disks are lost for good, {remedy} to create an \
+                 empty cluster"
+            );
+            Error::Unavailable { message }
+        })
+    }
+
+    /// A new cluster must also have all its voters. An administrator can have changed them since.
+    async fn check(&self, cluster: &str, is_new: bool) -> Result<(), String> {
         let text = |error: Error| error.message().to_owned();
-        let builder = Client::builder().credentials(self.root.clone()).timeout(self.call_timeout);
-        let client = builder.cluster(cluster).connect(&self.members).await.map_err(text)?;
-        let mode = client.auth().list().await.map_err(text)?.mode();
-        if !is_new {
-            // After an interrupted creation, the servers enforce roles before they store the mode.
-            return Ok(client.auth().whoami().await.map_err(text)?.mode());
-        }
+        let builder = Client::builder().credentials(self.credentials.clone());
+        let builder = builder.timeout(self.call_timeout).cluster(cluster);
+        let client = builder.connect(&Vec::from_iter(&self.addresses)).await.map_err(text)?;
         let members = client.admin().placement_members().await.map_err(text)?;
         let mut voters = members.iter().filter(|member| member.role == "voter").count();
-        for region in client.routes().await.map_err(text)?.regions {
-            voters = voters.min(region.replicas.iter().filter(|it| it.role == "voter").count());
+        if self.are_peers {
+            // The users are records, so this read also shows that a region serves.
+            let stored = client.auth().list().await.map_err(text)?.mode();
+            // The servers enforce roles before they store the mode.
+            let enforced = client.auth().whoami().await.map_err(text)?.mode();
+            if is_new && enforced == AuthMode::On && stored != AuthMode::On {
+                return Err("the servers have not stored yet that roles are on".to_owned());
+            }
+            for region in client.routes().await.map_err(text)?.regions {
+                voters = voters.min(region.replicas.iter().filter(|it| it.role == "voter").count());
+            }
         }
-        if voters < self.members.len() {
-            return Err(format!("a Raft group has {voters} of {} voters", self.members.len()));
+        if is_new && voters < self.addresses.len() {
+            return Err(format!("a Raft group has {voters} of {} voters", self.addresses.len()));
         }
-        match mode {
-            AuthMode::On => Ok(mode),
-            _ => Err("roles are not on".to_owned()),
-        }
+        Ok(())
     }
+
+    fn report(&self, cluster: &str, is_new: bool, out: &mut Output) -> Result<(), Failure> {
+        let state = if is_new { "is created" } else { "exists already" };
+        let serves = if self.are_peers { "serves" } else { "its placement serves" };
+        let line = format!("cluster {cluster} {state}, and {serves}");
+        out.result(&json!({"cluster": cluster, "created": is_new}), &line)
+    }
+}
+
+/// The innermost cause says what happened.
+fn cause(status: &Status) -> String {
+    let first = std::error::Error::source(status);
+    let cause = std::iter::successors(first, |&error| error.source()).last();
+    cause.map_or_else(|| status.message().to_owned(), ToString::to_string)
 }

@@ -3,13 +3,14 @@
 //! 1. `plan` checks the flags, and has the text of each file.
 //! 2. `write` creates the directory with these files and the certificates, in one step.
 //! 3. The administrator starts the stores. Their settings forbid them to create a cluster.
-//! 4. `create` permits that once, and records the cluster's id in the directory.
+//! 4. `create` permits that once, and records the cluster's id in the directory. This step also works
+//!    alone, for servers with other settings.
 
 mod create;
 mod plan;
 mod write;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -24,25 +25,32 @@ use plan::{Plan, Shape, quoted};
 pub const HELP: &str = "\
 With --hosts, the command writes DIR, and needs no server. It never changes an existing file. The
 stores require TLS, and have roles on from their first start. Copy the files of DIR/nodes/HOST to
-/etc/flotilla on each host, and start the stores. They wait until you run the command with --create.
-So stores that have lost their disks never create a second cluster.
+/etc/flotilla on each host, and start the stores.
 
 Keep DIR safe, and off the servers: it has the key of the CA. `kv cert` takes it as its directory.
+
+Empty servers wait until you run the command with --create. So servers that have lost their disks
+never create a second cluster. With DIR, the command creates a cluster only once. Without DIR, give
+--placement the list of --peers or of --members, and give the flags for TLS if the servers have it.
+Each such run can create a cluster, unless it has --cluster-id, so do not repeat it from a script.
 
 Examples:
   kv init cluster --hosts 10.0.0.1,10.0.0.2,10.0.0.3
   kv init cluster --create
-  . cluster/admin.env && kv status";
+  . cluster/admin.env && kv status
+  kv init --create --placement 10.0.0.1:7110,10.0.0.2:7110,10.0.0.3:7110";
 
 #[derive(Args, Debug)]
 pub struct Init {
-    /// A new or empty directory. With --create, the directory that this command has written
-    dir: PathBuf,
+    /// A new or empty directory. With --create, the directory that this command has written, if
+    /// there is one
+    #[arg(required_unless_present = "create")]
+    dir: Option<PathBuf>,
     #[command(flatten)]
     shape: Shape,
     #[command(flatten)]
     lifetime: Lifetime,
-    /// Let the running stores of DIR create the cluster, and wait until it serves
+    /// Let the running, empty servers create the cluster, and wait until it serves
     #[arg(long, conflicts_with_all = ["Shape", "valid_for"])]
     create: bool,
     /// How long --create waits
@@ -52,13 +60,20 @@ pub struct Init {
 }
 
 impl Init {
+    pub fn has_directory(&self) -> bool {
+        self.dir.is_some()
+    }
+
     pub async fn run(&self, common: &Common, out: &mut Output) -> Result<(), Failure> {
+        let Some(dir) = &self.dir else {
+            return create::with_addresses(common, self.wait, out).await;
+        };
         if self.create {
-            return create::run(&self.dir, self.wait, common.timeout, out).await;
+            return create::with_directory(dir, self.wait, common.timeout, out).await;
         }
-        let plan = Plan::new(&self.shape, &self.dir)?;
+        let plan = Plan::new(&self.shape, dir)?;
         write::directory(&plan, self.lifetime.validity())?;
-        self.report(&plan, out)?;
+        self.report(dir, &plan, out)?;
         out.flush()?;
         if plan.survives == 0 {
             print_note(out.json, "this cluster survives no failure: production needs 3 hosts");
@@ -77,7 +92,7 @@ impl Init {
         Ok(())
     }
 
-    fn report(&self, plan: &Plan<'_>, out: &mut Output) -> Result<(), Failure> {
+    fn report(&self, dir: &Path, plan: &Plan<'_>, out: &mut Output) -> Result<(), Failure> {
         let (peers, stores, survives) = (plan.peers(), &plan.stores, plan.survives);
         if out.json {
             let dir = &plan.dir;
@@ -85,7 +100,7 @@ impl Init {
                 &json!({"dir": dir, "peers": peers, "stores": stores, "survives": survives}),
             );
         }
-        let dir = quoted(&self.dir.to_string_lossy());
+        let dir = quoted(&dir.to_string_lossy());
         out.line(&format!(
             "wrote {dir}, with TLS and roles on; keep it: its keys are in no backup"
         ))?;

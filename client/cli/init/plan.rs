@@ -1,9 +1,10 @@
 //! The stores of a new cluster, and the text of their files. Nothing here touches a disk.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use flotilla_client::networks::NetworkGrants;
 use flotilla_client::{Address, member_address};
 use serde_json::json;
 
@@ -18,6 +19,8 @@ const STATE_DIR: &str = "/var/lib/flotilla";
 const ROCKETMQ_PORT: u16 = 9876;
 const OXIA_PORT: u16 = 6648;
 const HOSTS_MAX: usize = 1_000;
+/// The limit of DNS.
+const HOST_BYTES_MAX: usize = 253;
 /// More than five replicas slow writes down, and are rarely needed.
 const SURVIVES_DEFAULT_MAX: usize = 2;
 
@@ -37,7 +40,8 @@ pub struct Shape {
     #[arg(long)]
     rocketmq: bool,
     /// Grants for RocketMQ's programs that have no certificate, such as 10.1.0.0/16=mq-broker:prod
-    #[arg(long, requires = "rocketmq", value_name = "NETWORK=GRANT,…", value_parser = one_line)]
+    #[arg(long, requires = "rocketmq", value_name = "NETWORK=GRANT,…",
+          value_parser = network_grants)]
     rocketmq_network_grants: Option<String>,
     /// Serve Oxia's clients, such as Pulsar, on port 6648
     #[arg(long)]
@@ -97,7 +101,7 @@ impl<'a> Plan<'a> {
 
     /// On its own machine, a host name often resolves to a loopback address.
     fn listen_address(&self, store: &Address, port: u16) -> String {
-        let is_usable = self.shape.in_place || store.host().parse::<IpAddr>().is_ok();
+        let is_usable = self.shape.in_place || ip_of(store).is_some();
         with_port(if is_usable { store.host() } else { "0.0.0.0" }, port)
     }
 
@@ -188,22 +192,57 @@ impl Shape {
         for given in self.hosts.iter().map(|host| host.trim()).filter(|host| !host.is_empty()) {
             let ip = given.trim_matches(['[', ']']).parse::<IpAddr>();
             let host = ip.map_or_else(|_| given.to_owned(), |ip| ip.to_string());
-            let address =
-                with_port(&host, self.port).parse().ok().filter(Address::reaches_one_host);
+            let address = with_port(&host, self.port).parse().ok().filter(is_one_machine);
             let address = address.ok_or_else(|| {
+                let given = &given[..given.floor_char_boundary(80)];
                 format!(
                     "--hosts: {given:?} is not the name or IP address of one machine: write it \
                      like 10.0.0.1, and give a port with --port"
                 )
             })?;
             let name = host.trim_end_matches('.');
-            if all.iter().any(|it| it.host().trim_end_matches('.').eq_ignore_ascii_case(name)) {
+            let ip = ip_of(&address);
+            let is_same = |other: &Address| {
+                other.host().trim_end_matches('.').eq_ignore_ascii_case(name)
+                    || (ip.is_some() && ip == ip_of(other))
+            };
+            if all.iter().any(is_same) {
                 return Err(format!("--hosts has {host} twice: name each machine once"));
             }
             all.push(address);
         }
-        Ok(all)
+        let is_loopback = |address: &&Address| ip_of(address).is_some_and(|ip| ip.is_loopback());
+        match (all.iter().find(is_loopback), all.iter().find(|it| !is_loopback(it))) {
+            (Some(own), Some(other)) => Err(format!(
+                "--hosts: {} cannot reach another machine as {}: give that machine's address in \
+                 the network",
+                other.host(),
+                own.host()
+            )),
+            _ => Ok(all),
+        }
     }
+}
+
+/// The IP address of a host, if that needs no DNS. Names below `localhost` are loopback (RFC 6761).
+fn ip_of(address: &Address) -> Option<IpAddr> {
+    let last_label = address.host().trim_end_matches('.').rsplit('.').next()?;
+    match last_label.eq_ignore_ascii_case("localhost") {
+        true => Some(Ipv4Addr::LOCALHOST.into()),
+        false => address.host().parse().ok().map(|ip: IpAddr| ip.to_canonical()),
+    }
+}
+
+fn is_one_machine(address: &Address) -> bool {
+    let is_many =
+        |ip: IpAddr| ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST;
+    address.host().len() <= HOST_BYTES_MAX && !ip_of(address).is_some_and(is_many)
+}
+
+/// Keeps the text, for the settings.
+fn network_grants(text: &str) -> Result<String, String> {
+    text.parse::<NetworkGrants>()?;
+    Ok(one_line(text)?)
 }
 
 fn survives(hosts: usize, asked: Option<u8>) -> Result<usize, String> {

@@ -23,6 +23,7 @@ use super::plan::{PEERS_FILE, Plan, SECRETS_KEY_FILE};
 use crate::failure::Failure;
 
 const PRIVATE: u32 = 0o600;
+/// For `store.toml`, which has no secret. On its host, root owns it, and the store's user reads it.
 const PUBLIC: u32 = 0o644;
 
 pub fn directory(plan: &Plan<'_>, validity: Validity) -> Result<(), Failure> {
@@ -70,8 +71,8 @@ fn fill(dir: &Path, plan: &Plan<'_>, validity: Validity) -> Result<(), Failure> 
         create(&node.join("backup.env"), &plan.backup_environment(store), PRIVATE)?;
         sync(&node)?;
     }
-    create(&dir.join("admin.env"), &plan.admin_environment(), PUBLIC)?;
-    create(&dir.join(PEERS_FILE), &(plan.peer_list() + "\n"), PUBLIC)?;
+    create(&dir.join("admin.env"), &plan.admin_environment(), PRIVATE)?;
+    create(&dir.join(PEERS_FILE), &(plan.peer_list() + "\n"), PRIVATE)?;
     sync(dir)
 }
 

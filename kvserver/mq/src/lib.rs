@@ -28,7 +28,6 @@ pub mod keys;
 pub mod log;
 mod memory;
 pub mod metering;
-mod networks;
 pub mod offsets;
 #[doc(hidden)]
 pub mod oxia;
@@ -49,6 +48,8 @@ pub mod write_fence;
 
 #[doc(hidden)]
 pub use disk_reserve::may_use_disk_reserve;
+use flotilla_client::networks;
+#[doc(inline)]
 pub use networks::NetworkGrants;
 pub use port_settings::{Networks, StaleRoutes, TlsMode};
 pub use rocketmq::remoting;

@@ -83,7 +83,8 @@ impl Site {
 /// The blocks of commands below a heading of the guide, with loopback addresses.
 fn commands<const N: usize>(heading: &str) -> [String; N] {
     let page = fs::read_to_string("../docs/guides/deploy.md").unwrap();
-    let section = page.split("\n##").find(|it| it.trim_start().starts_with(heading)).unwrap();
+    let mut sections = page.split("\n##").map(|it| it.trim_start_matches(['#', ' ']));
+    let section = sections.find(|it| it.starts_with(heading)).unwrap();
     let blocks = section.split("```").skip(1).step_by(2);
     let blocks = blocks.map(|block| block["sh".len()..].trim().replace("10.0.0.", "127.0.0."));
     blocks.collect::<Vec<_>>().try_into().unwrap()
@@ -106,6 +107,48 @@ fn five_steps_give_a_closed_cluster_with_backups_and_wiped_peers_create_no_secon
 
     site.expect("rm cluster/cluster-id; kv init cluster --create", 0, "is created");
     site.expect("kv restore 'a b'; kv get a", 0, "kept\n$");
+}
+
+#[test]
+fn servers_without_the_files_of_init_are_created_by_their_addresses() {
+    let mut site = Site::new();
+    let [certificates, start, create] = commands("Peers without `kv init`");
+    // On loopback, empty servers wait only if they are told to.
+    let start = |flags: &str| {
+        let run = start.replace("/data/store", "data/$n").replace("--addr 127.0.0.1", "--addr $n");
+        let run = run.replace("--tls-dir /etc/flotilla/tls", flags).replace("7110", "$PORT");
+        format!(
+            "for n in {}; do {run} --bootstrap never >$n.log 2>&1 & echo $! >$n.pid; done",
+            HOSTS.replace(',', " ")
+        )
+    };
+    let wipe =
+        "kill -KILL $(cat *.pid); for lock in data/*/LOCK; do flock $lock true; done; rm -r data";
+    let create = create.replace("7110", "$PORT");
+    site.ok(&format!(
+        "{certificates}\n{}",
+        start("--tls-dir certs/nodes/$n --roles-from-start true")
+    ));
+    site.wait_until_peers_refuse();
+    let anonymous = create.replace("--tls-dir certs/users/root", "--tls-ca certs/ca.pem");
+    site.expect(&format!("{anonymous} --wait 1s"), 5, "no cluster exists yet");
+    let created = site.expect(&create, 0, "is created, and serves");
+    site.expect(&create, 0, "exists already, and serves");
+
+    site.ok(&format!("{wipe}\n{}", start("")));
+    site.wait_until_peers_refuse();
+    let (plain, id) = (create.replace("--tls-dir certs/users/root", ""), created.split(' ').nth(1));
+    let only_check = format!("{plain} --cluster-id {} --wait 1s --timeout 1s", id.unwrap());
+    site.expect(&only_check, 5, "omit --cluster-id");
+    site.wait_until_peers_refuse();
+    site.expect(&plain, 0, "is created, and serves");
+    site.ok("kv --placement 127.0.0.1:$PORT put a 1");
+
+    // Separate placement needs no store for its creation.
+    site.ok(&format!(
+        "{wipe}\nplacement run --dir data/p --addr 127.0.0.1:$PORT --bootstrap never >p.log 2>&1 &"
+    ));
+    site.expect("kv init --create --placement 127.0.0.1:$PORT", 0, "is created, and its placement");
 }
 
 #[test]
@@ -153,6 +196,17 @@ fn init_writes_everything_or_nothing_and_replaces_no_file() {
         ("--hosts ../a", "not the name"),
         ("--hosts 0.0.0.0", "not the name"),
         ("--hosts a,b,127.1", "not a host name"),
+        ("--hosts 224.0.0.1", "not the name"),
+        ("--hosts $(seq -s, -f h%g 1001)", "at most 1000"),
+        ("--hosts $(printf %0100000d 0)x", "^.{0,300}\n$"),
+        ("--hosts localhost,10.0.0.2,10.0.0.3", "cannot reach another machine as localhost"),
+        ("--hosts a,b,::ffff:127.0.0.1", "cannot reach another machine"),
+        ("--hosts localhost,127.0.0.1,127.0.0.2", "twice"),
+        (
+            "--hosts a --rocketmq --rocketmq-network-grants 10.1.0.0/16=mq-brocker:a",
+            "NETWORK=GRANT",
+        ),
+        ("--hosts a --rocketmq --rocketmq-network-grants 10.1.0.0/33=admin", "NETWORK=GRANT"),
         ("--hosts a --backup-copy-command $'a\\nb'", "one line"),
         ("--hosts a --create", "cannot be used with"),
         ("--create", "the directory that `kv init` has written"),
@@ -163,7 +217,7 @@ fn init_writes_everything_or_nothing_and_replaces_no_file() {
     site.expect("(trap '' XFSZ; ulimit -f 0; kv init c --hosts a) 2>&1 | cat", 0, "too large");
     assert_eq!(site.ok("ls -A"), "");
 
-    let racing = site.ok("mkdir c; for n in 1 2 3; do kv init c --hosts a,b,::1 & done; wait");
+    let racing = site.ok("mkdir c; for n in 1 2 3; do kv init c --hosts a,b,fd00::1 & done; wait");
     assert_eq!(racing.matches("wrote c").count(), 1, "{racing}");
     let all_files = "find . -type f | sort | xargs sha256sum";
     let before = site.ok(all_files);
@@ -172,6 +226,15 @@ fn init_writes_everything_or_nothing_and_replaces_no_file() {
     assert_eq!(site.ok(all_files), before);
     assert_eq!(site.ok("ls -A; stat -c %a c; find c -name '*key*' ! -perm 600"), "c\n700\n");
     site.ok("cmp c/nodes/{a,b}/secrets.key; kv cert renew c");
+    assert_eq!(site.ok("find c -type d ! -perm 700; stat -c %a c/admin.env c/peers"), "600\n600\n");
+
+    // No damaged file is printed, or read to its end.
+    for file in ["cluster-id", "peers"] {
+        for damage in ["yes secret | head -c 3000 >", "truncate -s 2G"] {
+            let script = format!("{damage} c/{file}; kv init c --create");
+            assert!(!site.expect(&script, 2, "^.*does not contain.*\n$").contains("secret"));
+        }
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Grants for source networks. RocketMQ's programs send no identity, unless they have a certificate.
+//! The gates and `kv init` both parse them here.
 
-use flotilla_client::auth::Grant;
+use crate::auth::Grant;
 use ipnet::IpNet;
 use serde::Deserialize;
 use std::net::IpAddr;
@@ -13,7 +14,7 @@ pub struct NetworkGrants(Vec<(IpNet, Grant)>);
 
 impl NetworkGrants {
     /// The grants of all networks that have `address`.
-    pub(crate) fn of(&self, address: IpAddr) -> impl Iterator<Item = &Grant> {
+    pub fn of(&self, address: IpAddr) -> impl Iterator<Item = &Grant> {
         let address = address.to_canonical();
         self.0.iter().filter(move |(network, _)| network.contains(&address)).map(|(_, grant)| grant)
     }
@@ -31,6 +32,7 @@ impl FromStr for NetworkGrants {
         };
         let entries = text.split(',').map(|text| {
             entry(text).ok_or_else(|| {
+                let text = &text[..text.floor_char_boundary(80)];
                 format!("{text:?}: write NETWORK=GRANT, as in 10.1.0.0/16=mq-broker:prod or 10.9.0.7/32=admin")
             })
         });
