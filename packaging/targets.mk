@@ -15,11 +15,11 @@ PACKAGING_SCRIPTS := packaging/build packaging/image packaging/tests/base packag
 package: dist ## build a tarball and a .deb from the programs of `make dist`, into dist/
 	@packaging/build '$(DIST)' '$(PACKAGE_OUT)'
 
-test-packages: released ## test the output of `make package`: units, Helm chart, upgrade from 0.4; needs root
+test-packages: released ## test the output of `make package`: units, Helm chart, upgrade from the latest release; needs root
 	@packaging/tests/run '$(PACKAGE_OUT)' '$(CARGO_TARGET_DIR)/kubernetes'
 	@rm -rf '$(UNPACKED)' && mkdir '$(UNPACKED)'
 	@tar -xf '$(PACKAGE_OUT)'/flotilla-[0-9]*.tar.gz -C '$(UNPACKED)' --strip-components=1
-	FLOTILLA_BIN='$(UNPACKED)/bin' FLOTILLA_RELEASED='$(CARGO_TARGET_DIR)/released' $(E2E) upgrade::from_0_4
+	FLOTILLA_BIN='$(UNPACKED)/bin' FLOTILLA_RELEASED='$(CARGO_TARGET_DIR)/released' $(E2E) upgrade::rolling
 
 test-shipped: ## restart peers of PACKAGE_OUT under load: the .deb under systemd, the image under podman; needs root
 	@packaging/tests/run --shipped '$(PACKAGE_OUT)' '$(CARGO_TARGET_DIR)/shipped'
@@ -46,7 +46,7 @@ FOR_PART = $(if $(filter $(1),$(WITHOUT)),,$(2))
 BUILD_RELEASE = $(WITH_TOOLS) python packaging/release/build.py --without='$(WITHOUT)' --trial='$(TRIAL)' \
   '$(or $(RELEASE_PROGRAMS),$(DIST))' '$(RELEASE_OUT)'
 
-.PHONY: release release-inputs release-check release-artifacts-check semver advisories lint-workflows
+.PHONY: release release-inputs release-check release-artifacts-check advisories lint-workflows
 
 release-inputs:
 	@$(call NEED,python $(call FOR_PART,chart,helm))
@@ -55,18 +55,13 @@ release-inputs:
 release: release-inputs $(if $(RELEASE_PROGRAMS),,dist) ## write all artifacts of a release into dist/release; uploads nothing
 	@$(BUILD_RELEASE)
 
-release-check: lint-workflows release-artifacts-check $(call FOR_PART,crates,semver) ## check the output of `make release`, the API and the workflows
+release-check: lint-workflows release-artifacts-check ## check the output of `make release`, and the workflows
 
 release-artifacts-check: $(call FOR_PART,crates,prepare-source) ## install each artifact outside the checkout, and run put and get
 	@$(call NEED,python $(call FOR_PART,chart,helm) $(call FOR_PART,crates,oldest-rust))
 	@$(WITH_TOOLS) RELEASE_OUT='$(RELEASE_OUT)' OLDEST_RUST='$(RELEASE_TOOLS)/oldest-rust' \
 	  CHECK_TARGET_DIR='$(CARGO_TARGET_DIR)/release-check' \
 	  pytest packaging/release/checks -k '$(or $(CHECKS),test)$(foreach part,$(WITHOUT), and not test_$(part))'
-
-semver: prepare ## compare the API of the client, raftstore and mq with that of the version RELEASE
-	@$(call NEED,cargo-semver-checks)
-	$(WITH_TOOLS) RUSTC_WORKSPACE_WRAPPER= cargo-semver-checks semver-checks --release-type minor \
-	  --baseline-rev "$$(scripts/released $(RELEASE) --commit)" $(addprefix --package flotilla-,client raftstore mq)
 
 advisories: ## look for known vulnerabilities in the Rust dependencies; downloads RustSec's database
 	@$(call NEED,cargo-deny)

@@ -32,13 +32,14 @@ from sandbox import (
 )
 
 CHART = PACKAGING / "helm/flotilla"
+RELEASED = PACKAGING.parent / "tests/fixtures/0.5/chart"
 Object = dict[str, Any]
 
 
 def build_image() -> Path:
     """Builds the Containerfile, and returns the image's file system.
 
-    The test downloads no image. Its base has only four programs and libraries of this machine.
+    The test downloads no image. Its base has only five programs and libraries of this machine.
     """
     buildah: list[Word] = ["buildah", "--storage-driver=vfs", f"--root={new_directory()}"]
     buildah += [f"--runroot={new_directory()}"]
@@ -50,7 +51,7 @@ def build_image() -> Path:
     container, base = mount("scratch")
     # apt-get needs the same libraries for C and C++ as the programs.
     libraries = re.findall(r"/\S+", run("ldd", "/usr/bin/install") + run("ldd", "/usr/bin/apt-get"))
-    programs = ["/usr/bin/install", "/usr/bin/ln", "/usr/bin/env", "/bin/sh"]
+    programs = ["/usr/bin/install", "/usr/bin/ln", "/usr/bin/env", "/usr/bin/date", "/bin/sh"]
     run("cp", "--parents", "--dereference", *programs, *set(libraries), base)
     run(*buildah, "commit", "--quiet", container, "base")
     flags = ["--pull-never", "--isolation=chroot", "--build-arg=BASE=localhost/base"]
@@ -151,6 +152,7 @@ class Release:
         self.api, self.image, self.namespace = api, image, namespace
         self.pods: dict[int, Pod] = {}
         self.claims = new_directory()
+        self.finished_jobs: set[str] = set()
         labels = {"pod-security.kubernetes.io/warn": "restricted"}
         api.call("/api/v1/namespaces", {"metadata": {"name": namespace, "labels": labels}})
 
@@ -165,14 +167,42 @@ class Release:
         self.api.call(f"/api/v1/namespaces/{self.namespace}/secrets", secret)
 
     def apply(self, chart: Path = CHART, /, **values: object) -> str:
-        """Installs or upgrades the release, and returns its notes. It starts no pod."""
+        """Installs or upgrades the release, and returns its notes. It starts no pod.
+
+        Without a Secret, the release is insecure.
+        """
+        if chart != RELEASED and "tls" not in values:
+            values = {"insecure": True, **values}
         file = new_directory() / "values.json"
         file.write_text(json.dumps({"image": {"repository": "flotilla"}, **values}))
         flags = ["--install", f"--namespace={self.namespace}", f"--values={file}"]
         notes = self.api.helm("upgrade", "flotilla", chart, *flags)
         assert "warning" not in notes.lower(), notes
-        self.spec: Object = self.get("statefulsets", group="apis/apps/v1")["spec"]
+        self.refresh()
         return notes
+
+    def helm(self, *words: Word) -> str:
+        """Runs a Helm command that changes the release."""
+        output = self.api.helm(*words, f"--namespace={self.namespace}")
+        self.refresh()
+        return output
+
+    def refresh(self) -> None:
+        """Reads the StatefulSet again."""
+        self.spec: Object = self.get("statefulsets", group="apis/apps/v1")["spec"]
+
+    def jobs(self, kind: str) -> list[Object]:
+        """The Jobs `create` or `restore`."""
+        found = self.get("jobs", "", "apis/batch/v1")["items"]
+        return [job for job in found if job["metadata"]["name"].startswith(f"flotilla-{kind}")]
+
+    def run_creation(self) -> str:
+        """Runs the Job that creates the cluster, unless it has run. Returns its output."""
+        for job in self.jobs("create"):
+            if job["metadata"]["uid"] not in self.finished_jobs:
+                self.finished_jobs.add(job["metadata"]["uid"])
+                return Pod(self, "create", job["spec"]["template"]).wait_success()
+        return ""
 
     def run_job(self, name: str) -> str:
         """Runs the pod of a CronJob once. It must succeed. Returns its output."""
@@ -200,6 +230,8 @@ class Release:
         for number in range(self.spec["replicas"]):
             if number not in self.pods:
                 self.start(number)
+        self.publish(ready=[])
+        self.run_creation()
         self.wait_ready()
         for number in sorted(self.pods, reverse=True):
             if self.pods[number].template != self.spec["template"]:
@@ -262,11 +294,12 @@ class Pod(Host):
 
     def mount(self, release: Release, claims: Sequence[str]) -> Path:
         """Mounts the image, read-only, and the volumes in it."""
-        volumes = {v["name"]: self.project(release, v) for v in self.template["spec"]["volumes"]}
+        listed = self.template["spec"].get("volumes", [])
+        volumes = {volume["name"]: self.project(release, volume) for volume in listed}
         volumes |= {name: self.claim(release, f"{name}-{self.pod_name}") for name in claims}
         root = new_directory()
         bind(release.image, root)
-        for entry in self.container["volumeMounts"]:
+        for entry in self.container.get("volumeMounts", []):
             path = entry["mountPath"].lstrip("/")
             (release.image / path).mkdir(parents=True, exist_ok=True)
             bind(volumes[entry["name"]], root / path, writable=not entry.get("readOnly"))

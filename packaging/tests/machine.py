@@ -69,6 +69,11 @@ class Machine(Host):
             assert count == 1, f"{name} has no sample of {key}"
         file.write_text(text)
 
+    def allow_insecure(self) -> None:
+        """Lets all servers of the machine run without TLS and roles."""
+        files = [f"/etc/flotilla/{name}" for name in ("store.toml", "placement.toml", "mqgate.env")]
+        self.run("sed", "-i", "-E", "s/^#(insecure = |FLOTILLA_INSECURE=)/\\1/", *files)
+
 
 class Service(Process):
     """The command of an installed unit."""

@@ -339,6 +339,7 @@ class Deb(Scenarios, unittest.TestCase):
         with (settings / "placement.toml").open("a") as file:
             address = f"{machine.address}:{member}"
             file.write(f'addr = "{address}"\nmembers = ["{address}"]\n')
+            file.write('insecure = true\nbootstrap = "auto"\n')
         for unit, port in [("flotilla-mqgate", gate), ("flotilla-placement", member), (UNIT, PORT)]:
             with self.cluster.logs_of_failure():
                 machine.run("systemctl", "start", unit)

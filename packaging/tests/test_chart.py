@@ -11,7 +11,7 @@ import urllib.error
 from pathlib import Path
 
 from clients import GET_CONTROLLER, http_get, read_through_gates, rocketmq, write_through_gates
-from kubernetes import CHART, ApiServer, Pod, Release, build_image
+from kubernetes import CHART, RELEASED, ApiServer, Pod, Release, build_image
 from sandbox import PATIENCE, eventually, new_directory, run
 
 ON = {"enabled": True}
@@ -44,12 +44,16 @@ def wait_until_unready(pod: Pod) -> None:
 
 class Values(unittest.TestCase):
     def test_helm_accepts_the_chart(self) -> None:
-        run("helm", "lint", "--strict", CHART, "--set=image.repository=flotilla")
+        run("helm", "lint", "--strict", CHART, "--set=image.repository=flotilla,insecure=true")
 
-    def test_the_values_of_each_release_are_accepted(self) -> None:
-        for version in ("0.3", "0.4"):
-            values = Path(__file__).parents[2] / f"tests/fixtures/{version}/values.yaml"
-            run("helm", "template", CHART, f"--values={values}", "--set=image.repository=flotilla")
+    def test_no_rendering_creates_a_cluster_or_turns_roles_on(self) -> None:
+        # Argo CD renders like this for every sync. The released values have bootstrap: auto.
+        values = [f"--values={RELEASED / 'values.yaml'}", "--set=image.repository=a"]
+        for security in ("--set=insecure=true", "--set=tls.secretName=t"):
+            text = run("helm", "template", CHART, *values, security)
+            assert "--bootstrap=never" in text
+            assert ("FLOTILLA_INSECURE" in text) == ("insecure" in security)
+            assert not re.search(r"(?i)kind: Job|--create|roles.from.start", text), text
 
     def test_the_node_name_reaches_every_caller(self) -> None:
         values = "image.repository=a,tls.secretName=t,monitoring.prometheus=true,restore.path=b"
@@ -64,31 +68,33 @@ class Values(unittest.TestCase):
         assert '{key: "r", path: revoked.pem}' in run("helm", "template", CHART, values)
 
     def test_a_dry_run_never_confirms_the_recovery(self) -> None:
-        values = "--set=image.repository=a,recovery.survivor=flotilla-0"
+        values = "--set=image.repository=a,insecure=true,recovery.survivor=flotilla-0"
         for more in ("dryRun=true", "dryRun=true,recovery.name=a", "flags={--dry-run}"):
             text = run("helm", "template", CHART, f"{values},recovery.{more}")
             assert text.count("--dry-run") == 1, text
             assert "--yes" not in text
 
     def test_the_recovery_gets_the_lost_stores(self) -> None:
-        values = "--set=image.repository=a,recovery.survivor=flotilla-0,recovery.name=a"
-        assert "--only-named" not in run("helm", "template", CHART, values)
+        values = (
+            "--set=image.repository=a,insecure=true,recovery.survivor=flotilla-0,recovery.name=a"
+        )
+        assert "--only-named" in run("helm", "template", CHART, values)
         lost = '--set-json=recovery.lostStores=["flotilla-1", 10000002, "host:7110"]'
         text = run("helm", "template", "flotilla", CHART, "--namespace=mq", values, lost)
         pod = "flotilla-1.flotilla-peers.mq.svc.cluster.local:7110"
         assert f'"--lost-stores={pod},10000002,host:7110"' in text, text
         assert "--only-named" in text
-        with self.assertRaisesRegex(AssertionError, "needs an image of version"):
-            run("helm", "template", CHART, f"{values},image.tag=0.4.0", lost)
 
     def test_the_peers_and_their_recovery_hold_the_feature_level(self) -> None:
-        values = "--set=image.repository=a,recovery.survivor=flotilla-0,recovery.name=a"
+        values = (
+            "--set=image.repository=a,insecure=true,recovery.survivor=flotilla-0,recovery.name=a"
+        )
         assert "HOLD_FEATURE_LEVEL" not in run("helm", "template", CHART, values)
-        text = run("helm", "template", CHART, f"{values},holdFeatureLevel=5")
-        assert text.count('FLOTILLA_HOLD_FEATURE_LEVEL, value: "5"') == 2, text
+        text = run("helm", "template", CHART, f"{values},holdFeatureLevel=6")
+        assert text.count('FLOTILLA_HOLD_FEATURE_LEVEL, value: "6"') == 2, text
 
     def test_the_copy_command_gets_its_image_and_its_secret(self) -> None:
-        values = "--set=image.repository=a,backup.enabled=true,backup.claimName=c"
+        values = "--set=image.repository=a,insecure=true,backup.enabled=true,backup.claimName=c"
         assert "podFailurePolicy" not in run("helm", "template", CHART, values)
         copy = json.dumps({"command": 'a "$(HOME)"\nb', "image": "tools:1", "secretName": "s"})
         text = run("helm", "template", CHART, values, f"--set-json=backup.copy={copy}")
@@ -99,7 +105,7 @@ class Values(unittest.TestCase):
         # Helm reads the numbers of JSON and of a values file as floats.
         names = ["minReadySeconds", "stopWaitSeconds", "podSecurityContext.runAsUser"]
         numbers = [f"--set-json={name}=2000000" for name in names]
-        text = run("helm", "template", CHART, "--set=image.repository=a", *numbers)
+        text = run("helm", "template", CHART, "--set=image.repository=a,insecure=true", *numbers)
         assert re.findall(r".*\de\+\d.*", text) == []
 
     def test_wrong_values_are_named(self) -> None:
@@ -114,8 +120,10 @@ class Values(unittest.TestCase):
             ("flotilla", "recovery.dryRun=true", "set recovery.survivor"),
             ("flotilla", "recovery.dryRun=no", "dryRun"),
             ("flotilla", "recovery.lostStores={a b}", "lostStores"),
-            ("flotilla", "holdFeatureLevel=4", "holdFeatureLevel"),
-            ("flotilla", "backup.enabled=true,backup.copy.command=a,image.tag=0.4.0", "copy.image"),
+            ("flotilla", "holdFeatureLevel=5", "holdFeatureLevel"),
+            ("flotilla", "insecure=false", "set tls.secretName"),
+            ("flotilla", "insecure=no", "insecure"),
+            ("flotilla", "insecure=false,tls.secretName=t,tls.mode=dial", "set insecure=true"),
             ("flotilla", "backup.keep=0", "keep"),
             ("flotilla", "backup.schedule=daily", "schedule"),
             ("flotilla", "storage.size=100Mi", "size"),
@@ -123,13 +131,16 @@ class Values(unittest.TestCase):
             ("flotilla", "tls.mode=accept", "set tls.secretName"),
             ("x" * 50, "replicas=3", "shorter release name"),
         ]:
-            command = ["helm", "template", name, str(CHART), f"--set=image.repository=a,{values}"]
+            flag = f"--set=image.repository=a,insecure=true,{values}"
+            command = ["helm", "template", name, str(CHART), flag]
             done = subprocess.run(command, capture_output=True, text=True)
             assert done.returncode != 0, values
             assert message in done.stderr, done.stderr
 
 
-class Pods(unittest.TestCase):
+class WithPods(unittest.TestCase):
+    """The base of the tests that run pods."""
+
     api: ApiServer
     image: Path
 
@@ -145,15 +156,17 @@ class Pods(unittest.TestCase):
         return release
 
     def add_certificates(self, release: Release) -> Path:
-        """Creates the Secret flotilla-tls, and returns the CA's certificate."""
+        """Creates the Secret flotilla-tls, and returns the TLS directory of the user root."""
         certs, domain = new_directory(), f"{release.namespace}.svc.cluster.local"
         kv, service = self.image / "usr/local/bin/kv", f"flotilla.{domain}"
         hosts = [service, *(f"flotilla-{number}.flotilla-peers.{domain}" for number in range(3))]
         run(kv, "cert", "init", certs, "--hosts", service)
         run(kv, "cert", "node", certs, "peers", "--hosts", ",".join(hosts))
         release.create_secret("flotilla-tls", certs / "nodes/peers")
-        return certs / "ca.pem"
+        return certs / "users/root"
 
+
+class Pods(WithPods):
     def test_the_api_server_accepts_the_scheduling_values(self) -> None:
         release = self.release("values")
         spread = {"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule"}
@@ -234,7 +247,7 @@ class Pods(unittest.TestCase):
 
         def apply(**recovery: object) -> str:
             named = {"name": "first", "survivor": "flotilla-0"}
-            return release.apply(bootstrap="never", recovery=named | recovery)
+            return release.apply(recovery=named | recovery)
 
         def files() -> dict[Path, str]:
             found = (release.claims / "data-flotilla-0").rglob("*")
@@ -274,9 +287,13 @@ class Pods(unittest.TestCase):
         for number in (0, 1):
             pods[number].wait_for("livenessProbe")
 
-        # The dry runs have not used up the name.
-        assert "can lose acknowledged writes" in apply(dryRun=False)
+        # The dry runs have not used up the name, and neither has a refusal.
+        assert "can lose acknowledged writes" in apply(dryRun=False, lostStores=["flotilla-1"])
         release.delete(0)
+        with self.assertRaisesRegex(AssertionError, "is not in --lost-stores"):
+            release.initialize(0)
+        release.delete(0)
+        apply(dryRun=False, lostStores=["flotilla-1", "flotilla-2"])
         assert "recovered: " in release.initialize(0)
         release.roll_out()
         assert eventually(lambda: pods[1].kv("get", "greeting")) == "hello\n"
@@ -310,8 +327,12 @@ class Pods(unittest.TestCase):
         shutil.rmtree(release.claims / "data-flotilla-0")
         (backup,) = (release.claims / "backups/flotilla").glob("backup-*")
         release.apply(restore={"path": f"flotilla/{backup.name}"}, **values)
+        for number in range(3):
+            release.start(number)
+        release.publish(ready=[])
+        pods[0].kv("init", "--create")
         release.roll_out()
-        (job,) = release.get("jobs", "", "apis/batch/v1")["items"]
+        (job,) = release.jobs("restore")
         eventually(lambda: Pod(release, "restore", job["spec"]["template"]).wait_success())
         assert eventually(lambda: pods[1].kv("get", "greeting")) == "hello\n"
 
@@ -382,7 +403,7 @@ class Pods(unittest.TestCase):
         eventually(lambda: pods[0].kv("store", "end-wait"))
         assert hooks[0].child.wait(PATIENCE) == 3
 
-    def test_the_default_cluster_grows_moves_to_tls_and_shrinks(self) -> None:
+    def test_an_insecure_cluster_grows_moves_to_tls_and_shrinks(self) -> None:
         release, service = self.release("plain"), "flotilla.plain.svc.cluster.local"
         release.apply()
         release.roll_out()
@@ -396,8 +417,11 @@ class Pods(unittest.TestCase):
         assert pods[0].process.log.read_text().startswith("{")
 
         self.add_certificates(release)
+        with self.assertRaisesRegex(AssertionError, "never turns roles on"):
+            release.apply(replicas=4, tls={"secretName": "flotilla-tls"})
         for mode in ("accept", "dial", "require"):
-            release.apply(replicas=4, tls={"secretName": "flotilla-tls", "mode": mode})
+            tls = {"secretName": "flotilla-tls", "mode": mode}
+            release.apply(replicas=4, tls=tls, insecure=True)
             release.roll_out()
             wait_for_status(pods[0], rf"store \d+ at \S+ {mode},", count=4)
             if mode == "accept":
@@ -408,6 +432,7 @@ class Pods(unittest.TestCase):
         eventually(lambda: pods[0].kv("store", "retire", last))
         assert pods[3].process.child.wait(PATIENCE) == 4
         release.delete(3)
+        pods[0].kv("auth", "mode", "on")
         release.apply(tls={"secretName": "flotilla-tls"})
         release.roll_out()
         eventually(lambda: check_can_stop(pods[0]))
@@ -415,7 +440,7 @@ class Pods(unittest.TestCase):
 
     def test_both_gates_with_tls_keep_their_data_through_restarts(self) -> None:
         release, keys = self.release("mq"), new_directory()
-        ca = self.add_certificates(release)
+        certs = self.add_certificates(release)
         run(self.image / "usr/local/bin/kv", "mq", "key", "add", keys / "secrets.key")
         release.create_secret("keys", keys)
         notes = release.apply(
@@ -438,14 +463,14 @@ class Pods(unittest.TestCase):
         # Any file with one line can be a secret. The server encrypts it with the secrets key.
         put_user = ["mq", "user", "put", "alice", "--secret-file=/etc/nsswitch.conf"]
         eventually(lambda: pods[0].kv(*put_user))
-        eventually(lambda: write_through_gates(service, "before", ca))
+        eventually(lambda: write_through_gates(service, "before", certs))
 
         def check(key: str) -> None:
             assert pods[1].kv("--placement", f"{service}:7110", "get", "greeting") == "hello\n"
             for gate in gates:
                 host = gate.removesuffix(":9876")
-                read_through_gates(host, key, ca)
-                assert rocketmq(host, GET_CONTROLLER, ca)["controllerLeaderAddress"] == gate
+                read_through_gates(host, key, certs)
+                assert rocketmq(host, GET_CONTROLLER, certs)["controllerLeaderAddress"] == gate
 
         eventually(lambda: check("before"))
         with self.assertRaises((AssertionError, ConnectionError)):
@@ -454,7 +479,7 @@ class Pods(unittest.TestCase):
         # Two peers keep serving. A peer without a majority leaves the Service, and stays alive.
         release.delete(0, signal.SIGKILL)
         release.wait_ready()
-        eventually(lambda: write_through_gates(service, "after", ca))
+        eventually(lambda: write_through_gates(service, "after", certs))
         assert release.delete(1) == 0
         wait_until_unready(pods[2])
         pods[2].probe("livenessProbe")

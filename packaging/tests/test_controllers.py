@@ -4,16 +4,14 @@ No pod runs here. The tests set the status of the pods, as a kubelet would.
 """
 
 import re
-import shutil
 import signal
 import unittest
 import urllib.error
 from pathlib import Path
 
-from kubernetes import CHART, ApiServer, Object, Release
-from sandbox import PACKAGING, eventually, new_directory, run
+from kubernetes import CHART, RELEASED, ApiServer, Object, Release
+from sandbox import eventually, new_directory, run
 
-RELEASED = PACKAGING.parent / "tests/fixtures/0.3"
 YEAR_SECONDS = 365 * 86_400
 
 
@@ -140,7 +138,8 @@ class Controllers(unittest.TestCase):
         # Kubernetes stores these sizes as 1536Mi, 1181116006400m and 2G.
         for number, size in enumerate(["1.5Gi", "1.1Gi", "2000M"]):
             release = Release(self.api, new_directory(), f"same-{number}")
-            flags = [f"--namespace=same-{number}", f"--set=image.repository=a,storage.size={size}"]
+            values = f"--set=image.repository=a,insecure=true,storage.size={size}"
+            flags = [f"--namespace=same-{number}", values]
             for command in ("install", "upgrade"):
                 self.api.helm(command, "flotilla", CHART, *flags)
         with self.assertRaisesRegex(AssertionError, "shrink to 1Gi: set storage.size to 2G"):
@@ -173,17 +172,16 @@ class Controllers(unittest.TestCase):
 
     def test_an_upgrade_does_not_repeat_a_restore(self) -> None:
         release, jobs = Release(self.api, new_directory(), "restored"), set()
-        for tag, bootstrap in (("1", "auto"), ("2", "never")):
+        for tag in ("1", "2"):
             release.apply(
                 image={"repository": "flotilla", "tag": tag},
-                bootstrap=bootstrap,
                 backup={"claimName": "backups"},
                 restore={"path": "last"},
             )
-            (job,) = release.get("jobs", "", "apis/batch/v1")["items"]
+            (job,) = release.jobs("restore")
             jobs.add(job["metadata"]["uid"])
         assert len(jobs) == 1
-        assert "--bootstrap=never" in release.spec["template"]["spec"]["containers"][0]["args"]
+        assert release.spec["template"]["spec"]["containers"][0]["image"] == "flotilla:2"
 
     def test_the_hooks_can_hold_a_rollback_to_one_peer(self) -> None:
         release, pods = self.install("rollback", peers=1)
@@ -193,18 +191,13 @@ class Controllers(unittest.TestCase):
         self.api.helm("rollback", "flotilla", "1", "--namespace=rollback")
         assert all(pods.wait_terminating(number) > YEAR_SECONDS for number in (1, 2))
 
-    def test_the_chart_of_version_0_3_is_upgraded(self) -> None:
-        old = new_directory() / "flotilla"
-        shutil.copytree(RELEASED / "chart", old)
-        shutil.copy(RELEASED / "values.yaml", old)
-        release, pods = self.install("old", old)
+    def test_the_released_chart_is_upgraded(self) -> None:
+        release, pods = self.install("old", RELEASED)
         # With this flag, the new chart gets the old defaults and none of its new values.
-        flags = ["--namespace=old", "--reuse-values", "--dry-run=server"]
-        assert f"--wait={YEAR_SECONDS}s" in self.api.helm("upgrade", "flotilla", CHART, *flags)
-        release.apply()
+        release.helm("upgrade", "flotilla", CHART, "--reuse-values", "--set=insecure=true")
         for number in (2, 1, 0):
             pods.wait_terminating(number)
             pods.finish(number)
             (container,) = pods.get(number)["spec"]["containers"]
-            assert container["readinessProbe"]["httpGet"]["path"] == "/readyz?caught-up"
+            assert "--bootstrap=never" in container["args"]
             pods.report(number, ready=True)

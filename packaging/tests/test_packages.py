@@ -42,6 +42,10 @@ def kv(machine: Machine, *words: str) -> str:
     return eventually(lambda: machine.run("kv", "--placement", address, *words))
 
 
+def create(machine: Machine, addresses: str, *flags: str) -> None:
+    machine.run("kv", "init", "--create", f"--wait={PATIENCE}s", "--placement", addresses, *flags)
+
+
 def check_can_stop(service: Service) -> None:
     service.check_running()
     code, output = service.before_stop()
@@ -53,12 +57,12 @@ def check_reload(service: Service, settings: str, port: int) -> None:
     """Changes a setting of a server with TLS, and waits until the server has loaded it."""
     service.machine.edit(settings, log_level="warn")
     service.reload()
-    ca = service.machine.root / "etc/flotilla/tls/ca.pem"
+    tls = service.machine.root / "etc/flotilla/tls"
+    curl = ["curl", "-sS", "--cacert", f"{tls}/ca.pem"]
+    curl += ["--cert", f"{tls}/cert.pem", "--key", f"{tls}/key.pem"]
 
     def check() -> None:
-        metrics = run(
-            "curl", "-sS", "--cacert", ca, f"https://{service.machine.address}:{port}/metrics"
-        )
+        metrics = run(*curl, f"https://{service.machine.address}:{port}/metrics")
         assert 'flotilla_settings_reloads_total{result="ok"} 1' in metrics
 
     eventually(check)
@@ -237,6 +241,7 @@ class Units(unittest.TestCase):
         machine.edit("store.toml", addr=address, peers=address)
         machine.edit("placement.toml", addr=address, members=address)
         machine.edit("mqgate.env", FLOTILLA_ADDR=address, FLOTILLA_PLACEMENT=address)
+        machine.allow_insecure()
         machine.run("ip", "address", "flush", "dev", "eth0")
         for name in ("store", "placement", "mqgate"):
             service = Service(machine, name)
@@ -247,6 +252,7 @@ class Units(unittest.TestCase):
             assert 5 * int(service.unit["RestartSec"][0]) >= 10, name
         machine.run("ip", "address", "add", f"{machine.address}/24", "dev", "eth0")
         store = Service(machine, "store")
+        create(machine, address)
         wait_ready(store, 7110)
         store.finish()
 
@@ -258,14 +264,20 @@ class Units(unittest.TestCase):
         service.child.wait(PATIENCE)
         assert "chown" in "".join(service.rejected_calls())
 
-    def test_three_peers_run_after_one_edit(self) -> None:
+    def test_three_peers_run_without_tls_only_if_they_are_insecure(self) -> None:
         machines = first, second, third = [with_deb(), with_deb(), with_tarball()]
         peers = ",".join(f"{machine.address}:7110" for machine in machines)
         for machine in machines:
             machine.edit("store.toml", addr=f"{machine.address}:7110", peers=peers)
+        refused = Service(first, "store")
+        assert str(refused.child.wait(PATIENCE)) not in ["0", *refused.final_codes()]
+        assert "--insecure" in refused.log.read_text()
+        for machine in machines:
+            machine.allow_insecure()
         # A data directory can be the root of a file system.
         first.run("install", "-d", "--mode=700", "/var/lib/flotilla/store/lost+found")
         stores = [Service(machine, "store") for machine in machines]
+        create(first, peers)
         for store in stores:
             wait_ready(store, 7110)
         kv(first, "put", "greeting", "hello")
@@ -315,6 +327,7 @@ class Units(unittest.TestCase):
             machine.edit("store.toml", addr=f"{host}:7110", peers=peers, tls_dir=tls)
             machine.run("sed", "-i", "s/^wait_seconds=.*/wait_seconds=3/", BEFORE_STOP)
         stores = [Service(machine, "store") for machine in machines]
+        create(first, peers, "--tls-dir", tls)
         for store in stores:
             wait_ready(store, 7110)
         kv(first, "--tls-dir", tls, "put", "greeting", "hello")
@@ -352,8 +365,10 @@ class Units(unittest.TestCase):
         addresses = [f"{machine.address}:7100" for machine in machines]
         for machine, address in zip(machines, addresses, strict=True):
             machine.edit("placement.toml", addr=address, members='", "'.join(addresses))
+            machine.allow_insecure()
             machine.run("sed", "-i", "s/^wait_seconds=.*/wait_seconds=3/", BEFORE_STOP)
         members = [Service(machine, "placement") for machine in machines]
+        create(machines[0], ",".join(addresses))
         eventually(lambda: check_can_stop(members[0]))
         members[0].finish()
         code, output = members[1].before_stop()
@@ -373,10 +388,11 @@ class Units(unittest.TestCase):
         machine.edit("store.toml", addr=f"{host}:7110", placement=f"{host}:7100", tls_dir=tls)
         machine.edit("store.toml", rocketmq_addr=f"{host}:9876", oxia_addr=f"{host}:6648")
         placement, store = Service(machine, "placement"), Service(machine, "store")
+        create(machine, f"{host}:7100", "--tls-dir", tls)
         wait_ready(placement, 7100)
         wait_ready(store, 7110)
-        ca = machine.root / "tmp/certs/ca.pem"
-        eventually(lambda: write_through_gates(host, "key", ca))
-        eventually(lambda: read_through_gates(host, "key", ca))
+        root = machine.root / "tmp/certs/users/root"
+        eventually(lambda: write_through_gates(host, "key", root))
+        eventually(lambda: read_through_gates(host, "key", root))
         store.finish()
         placement.finish()

@@ -82,6 +82,8 @@ class Rollout(unittest.TestCase):
         pods, kubelet = release.pods, Kubelet(release)
         self.addCleanup(lambda: [pod.process.stop(signal.SIGKILL) for pod in pods.values()])
         release.apply()
+        kubelet.step()
+        release.run_creation()
         kubelet.roll_out()
         eventually(lambda: pods[0].kv("put", "greeting", "hello"))
         kubelet.step()

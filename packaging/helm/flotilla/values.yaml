@@ -11,11 +11,12 @@ image:
 # Before you lower it, remove the last peer with `kv store retire`.
 replicas: 3
 
-# auto: peers with empty volumes may create a cluster. Set it to never when the cluster runs.
-bootstrap: auto
+# Without tls.secretName, or with a tls.mode below require, the chart needs true. Every pod that reaches
+# the ports can then read and change all data, until you turn on TLS and roles. It turns neither off.
+insecure: false
 
 # Keeps the cluster at this feature level, so that `helm rollback` to the earlier version works.
-# 5 is the level of version 0.4, and 0 holds nothing. See docs/guides/upgrade.md.
+# 6 is the level of version 0.5, and 0 holds nothing. See docs/guides/upgrade.md.
 holdFeatureLevel: 0
 
 # The DNS domain of the Kubernetes cluster.
@@ -38,7 +39,7 @@ resources:
     memory: 2Gi
 
 tls:
-  # A Secret with one node certificate for all peers. Without it, the cluster has no TLS.
+  # A Secret with one node certificate for all peers. A new cluster then has TLS and roles, unless it is insecure.
   secretName: ""
   # accept, dial or require. To move a running cluster to TLS, upgrade once with each, in this order.
   mode: require
@@ -90,8 +91,7 @@ recovery:
   name: ""
   # A pod that still has its volume, such as flotilla-0.
   survivor: ""
-  # Optional: the lost stores, as names of pods, store ids or HOST:PORT. The recovery then gives up no
-  # other store. A lost pod that has no DNS name, for example a Pending one, must be in this list.
+  # The lost stores, as names of pods, store ids or HOST:PORT. The recovery gives up no other store.
   lostStores: []
   # More flags of `kvserver recover-cluster`, such as --create-empty.
   flags: []
@@ -100,7 +100,7 @@ recovery:
 restore:
   # The directory of one backup, in the volume of backup.claimName.
   path: ""
-  # More flags of `kv restore`.
+  # More flags of `kv restore`, such as --with-users.
   flags: []
 
 # A CronJob that runs `kv backup`.
@@ -138,7 +138,7 @@ monitoring:
   dashboard: false
   # More labels for these objects, such as the one by which your Prometheus selects them.
   labels: {}
-  # If roles are on: a Secret whose key `token` has the token of a user with the grant `monitor`.
+  # Required if roles are on: a Secret whose key `token` has the token of a user with the grant `monitor`.
   tokenSecretName: ""
   # The address under which you publish the directory `docs`, with a final slash.
   runbookBaseUrl: ""

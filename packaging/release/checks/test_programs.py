@@ -48,7 +48,8 @@ def test_image(tmp_path: Path) -> None:
 
 def test_chart() -> None:
     """`make test-packages` installs the chart's sources, and runs the peers."""
-    chart, value = artifact("flotilla-*.tgz"), "--set=image.repository=localhost/flotilla"
+    chart = artifact("flotilla-*.tgz")
+    value = "--set=image.repository=localhost/flotilla,tls.secretName=flotilla-tls"
     run("helm", "lint", "--strict", chart, value)
     manifests = run("helm", "template", "flotilla", chart, value)
     assert "kind: StatefulSet" in manifests

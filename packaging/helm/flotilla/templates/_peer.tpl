@@ -11,9 +11,7 @@ args:
   - --addr=0.0.0.0:7110
   - --advertise-addr={{ $host }}:7110
   - --peers={{ include "flotilla.addresses" (list . 7110 ",") }}
-  {{- if eq (.Values.bootstrap | default "auto") "never" }}
   - --bootstrap=never
-  {{- end }}
   - --allowed-hosts={{ concat $serviceNames .Values.allowedHosts | join "," }}
   {{- if .Values.tls.secretName }}
   - --tls-mode={{ .Values.tls.mode }}
@@ -34,8 +32,11 @@ env:
   # For `kv` in `kubectl exec`. A peer ignores this variable.
   - {name: FLOTILLA_PLACEMENT, value: "127.0.0.1:7110"}
   {{- with .Values.holdFeatureLevel }}
-  # Version 0.4 ignores this variable, but it would reject a flag or a setting.
   - {name: FLOTILLA_HOLD_FEATURE_LEVEL, value: {{ quote . }}}
+  {{- end }}
+  {{- if .Values.insecure }}
+  # Version 0.5 ignores this variable, but it would reject a flag or a setting.
+  - {name: FLOTILLA_INSECURE, value: "true"}
   {{- end }}
   {{- if .Values.tls.secretName }}
   # For the peer and for `kv`.

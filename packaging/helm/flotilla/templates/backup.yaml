@@ -1,17 +1,14 @@
 {{- if .Values.backup.enabled }}
 {{- $name := include "flotilla.name" . }}
 {{- $backup := printf "%s-backup" ($name | trunc 45 | trimSuffix "-") }}
-{{- /* The volume of an older release may be too small for hourly backups, and `kv` 0.3 cannot thin them out. */}}
+{{- /* The volume of an older release may be too small for hourly backups. */}}
 {{- $daily := "0 2 * * *" }}
 {{- $present := dig "spec" "schedule" "" (lookup "batch/v1" "CronJob" .Release.Namespace $backup) }}
-{{- $staysDaily := or (eq $present $daily) (hasPrefix "0.3." .Values.image.tag) }}
-{{- $schedule := .Values.backup.schedule | default (ternary $daily "" $staysDaily) }}
+{{- $schedule := .Values.backup.schedule | default (ternary $daily "" (eq $present $daily)) }}
 {{- $copy := .Values.backup.copy | default dict }}
 {{- $container := include "flotilla.container" . | fromYaml }}
 {{- if and $copy.command $copy.image }}
 {{- $_ := set $container "image" $copy.image }}
-{{- else if and $copy.command (regexMatch `^0\.[34]\.` .Values.image.tag) }}
-{{- fail "backup.copy.command needs the kv of version 0.5: set backup.copy.image" }}
 {{- end }}
 apiVersion: batch/v1
 kind: CronJob

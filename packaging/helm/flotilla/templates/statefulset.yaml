@@ -1,6 +1,4 @@
-{{- if and (ne .Values.tls.mode "require") (not .Values.tls.secretName) }}
-{{- fail "tls.mode has no effect without a certificate: set tls.secretName" }}
-{{- end }}
+{{- include "flotilla.checkSecurity" . }}
 {{- include "flotilla.checkStorage" . }}
 {{- $name := include "flotilla.name" . }}
 {{- /* A retired peer exits with 4, so any other that runs still belongs to the cluster. */}}
@@ -15,10 +13,7 @@
 {{- end }}
 {{- end }}
 {{- end }}
-{{- /* The `kv` of version 0.3 has no --hook, so it would hold an uninstall for the whole time. */}}
-{{- $isOld := hasPrefix "0.3." .Values.image.tag }}
 {{- $wait := int64 (include "flotilla.stopWait" .) }}
-{{- $wait = ternary (min 60 $wait) $wait $isOld }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -71,10 +66,10 @@ spec:
             {{- end }}
             - recover
             {{- with include "flotilla.lostStores" $ }}
-            {{- if regexMatch `^0\.[34]\.` $.Values.image.tag }}
-            {{- fail "recovery.lostStores needs an image of version 0.5: remove this value" }}
-            {{- end }}
             - {{ printf "--lost-stores=%s" . | quote }}
+            {{- end }}
+            {{- if or (eq $mode "recover") $.Values.recovery.lostStores }}
+            # Without this flag, an image of version 0.5 would also give up other stores.
             - --only-named
             {{- end }}
             {{- range without ($.Values.recovery.flags | default list) "--dry-run" }}
@@ -115,7 +110,7 @@ spec:
             preStop:
               exec:
                 # In the TLS mode accept, other peers may have no TLS.
-                command: [{{ if eq .Values.tls.mode "accept" }}env, FLOTILLA_TLS_DIR=, {{ end }}kv, store, can-stop, "127.0.0.1:7110", "--wait={{ $wait }}s"{{ if not $isOld }}, --hook=kubernetes{{ end }}]
+                command: [{{ if eq .Values.tls.mode "accept" }}env, FLOTILLA_TLS_DIR=, {{ end }}kv, store, can-stop, "127.0.0.1:7110", "--wait={{ $wait }}s", --hook=kubernetes]
           {{- end }}
       volumes:
         - name: settings
