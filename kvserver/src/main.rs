@@ -57,13 +57,14 @@ Exit codes:
     Check(Box<RunArgs>),
     /// Recover a cluster that has permanently lost the majority of its stores or peers.
     ///
-    /// Stop any surviving store, and run this with that store's usual settings. Leave all other
-    /// survivors running: without --only-named, a store that does not answer counts as lost. Each
+    /// Stop any surviving store, and run this with that store's usual settings. Every other store
+    /// must answer, or be in --lost-stores. --dry-run lists those that do not answer. Each
     /// region, and placement, continues from its newest copy on any survivor. The command prints what
     /// may be lost, and asks before it changes anything. Afterwards, start the store as usual.
     #[command(after_help = "\
-Example:
-  kvserver recover-cluster --config /etc/flotilla/store.toml
+Examples:
+  kvserver recover-cluster --config /etc/flotilla/store.toml --dry-run
+  kvserver recover-cluster --config /etc/flotilla/store.toml --lost-stores 2,3
 
 Exit codes:
   0  recovered, or nothing to recover
@@ -87,7 +88,7 @@ Exit codes:
     ///
     /// Step 4: Make placement reject the lost stores:
     /// `kv admin group recover --force --lost-stores …`. Never start a lost store again with its
-    /// old data directory.
+    /// old data directory. During a held upgrade, the recovered regions serve only after this step.
     ///
     /// If a replica is damaged, or was destroyed for a rebuild, and its store is not lost, name the
     /// replica in --gone-replicas.

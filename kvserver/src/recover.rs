@@ -2,8 +2,10 @@
 //! where no cluster is left that `kv admin group recover` could ask.
 
 use crate::folder::Folder;
-use crate::kv::reshape::Raise;
+use crate::kv::reshape::{self, Raise, ReshapeCommand, Step};
+use crate::kv::{Epoch, sequences};
 use crate::node::NodeError;
+use bytes::Bytes;
 use clap::Args;
 use flotilla_client::admin::max_replica_id;
 use flotilla_raftstore::log::{self, LogOptions};
@@ -20,14 +22,16 @@ note: if this store has missed a split or a merge, its regions will serve keys t
 where another store is left, `kvserver recover-cluster` prevents that
 note: a split at the end of a log makes groups that need a recovery too: start the store, and if \
 regions stay without a leader, stop it and run this again
-note: sequences can repeat numbers until you run `kv seq skip --by N`, and a broker set can get an \
-outdated master
 note: `kvserver recover-cluster` has none of these limits, so use it if it can run";
 
-/// For a cluster whose programs may not know the command that raises revisions.
-const NOT_RAISED_NOTE: &str = "\
-note: the cluster is below feature level 4, so revisions are not raised: fencing tokens can be given \
-out again, and watchers must start again from a snapshot";
+const FENCED_NOTE: &str = "\
+note: the cluster is below feature level 7, so a recovered region does not serve yet: start the \
+store, and run `kv admin group recover GROUP`, with --lost-stores if stores are lost for good; if \
+placement has no majority, run `kvserver recover-cluster` instead";
+
+/// For a cluster whose programs may not know the commands that move sequences.
+const OLD_SEQUENCES_NOTE: &str = "\
+note: the cluster is below feature level 5, so sequences are not moved: run `kv seq skip --by N`";
 
 /// Flags of `kvserver recover`.
 #[derive(Args, Debug)]
@@ -120,16 +124,31 @@ pub fn run(args: &RecoverArgs) -> Result<(), RecoverError> {
     let identity = folder.identity();
     let (log, _) = log::open(&folder.log_dir(), Some(identity.log_engine), LogOptions::default())?;
     let own = identity.member.as_ref().map(|member| member.store);
-    let raise = (folder.starts().level() >= Raise::LEVEL).then(Raise::of_recovery);
-    recover(&*log, own, raise, args, &mut std::io::stdout())
+    recover(&*log, own, folder.starts().level(), args, &mut std::io::stdout())
 }
 
-/// As [`run`], with an opened log. `own` is this store's id, if it has one. Each recovered region
-/// applies `raise` before it serves.
+/// The command that keeps a recovered region from serving until it has left the numbers and the
+/// broker masters of the lost history behind, and the notes about it.
+fn last_command(level: u32) -> (Option<Bytes>, &'static [&'static str]) {
+    if let Some(raise) = Raise::of_offline_recovery(level).filter(|raise| raise.renumbers) {
+        return (Some(raise.encode()), &[]);
+    }
+    // The region stays fenced until an online recovery resumes it.
+    let fence = ReshapeCommand { epoch: Epoch::default(), step: Step::Fence }.encode();
+    match level {
+        sequences::LEVEL.. => (Some(fence), &[FENCED_NOTE]),
+        reshape::LEVEL.. => (Some(fence), &[FENCED_NOTE, OLD_SEQUENCES_NOTE]),
+        // Such a cluster has no locks, sequences or broker sets.
+        _ => (None, &[]),
+    }
+}
+
+/// As [`run`], with an opened log. `own` is this store's id, if it has one. `level` is the cluster's
+/// feature level.
 fn recover(
     log: &dyn LogStore,
     own: Option<StoreId>,
-    raise: Option<Raise>,
+    level: u32,
     args: &RecoverArgs,
     out: &mut dyn Write,
 ) -> Result<(), RecoverError> {
@@ -169,7 +188,7 @@ fn recover(
             writeln!(out, "store {store} is in no group here")?;
         }
     }
-    let (mut failed, raise) = (0, raise.map(Raise::encode));
+    let (mut failed, (command, notes)) = (0, last_command(level));
     for one in &found {
         let GroupWithoutQuorum { desc, replica, last, damage, .. } = one;
         let (group, index, term) = (desc.group, last.index, last.term);
@@ -179,7 +198,7 @@ fn recover(
         let outcome = match damage {
             Some(damage) => Err(format!("damaged {place}: {damage}")),
             None if args.dry_run => Ok(format!("would go on {place}")),
-            None => match force_leader_after(log, one, &request, raise.as_ref()) {
+            None => match force_leader_after(log, one, &request, command.as_ref()) {
                 Ok(_) => Ok(format!("ok {place} operation={operation}")),
                 Err(error) => Err(format!("failed {place}: {error}")),
             },
@@ -193,9 +212,7 @@ fn recover(
     }
     if !found.is_empty() {
         writeln!(out, "{RESHAPE_NOTES}")?;
-        if raise.is_none() {
-            writeln!(out, "{NOT_RAISED_NOTE}")?;
-        }
+        notes.iter().try_for_each(|note| writeln!(out, "{note}"))?;
     }
     if args.dry_run {
         writeln!(out, "dry run: nothing was changed")?;
@@ -265,7 +282,7 @@ mod tests {
             id: None,
         };
         let mut out = Vec::new();
-        let outcome = recover(log, Some(StoreId(3)), None, &args, &mut out);
+        let outcome = recover(log, Some(StoreId(3)), 6, &args, &mut out);
         let error = outcome.map_or_else(|error| error.to_string(), |()| String::new());
         (String::from_utf8(out).unwrap(), error)
     }
@@ -290,7 +307,7 @@ mod tests {
         assert!(out.contains("damaged group=3") && error.is_empty(), "{out}{error}");
         let (out, error) = recovered(&log, &[1, 2], &[1], false);
         assert!(out.starts_with("ok group=1 ") && error.is_empty(), "{out}{error}");
-        assert!(out.contains("revisions are not raised"), "{out}");
+        assert!(out.contains("does not serve yet"), "{out}");
         let (out, error) = recovered(&log, &[1, 2], &[], false);
         assert!(out.starts_with("ok group=2 ") && out.contains("damaged group=3"), "{out}");
         assert!(error.contains("1 of 2 groups were not recovered"), "{error}");

@@ -3,7 +3,8 @@
 //!
 //! - Only the servers that have answered count for a quorum. So "nothing to recover" needs no
 //!   judgement of the others.
-//! - Before any step, every other server must count as lost, because it may hold a newer log.
+//! - Before any step, the administrator must have named every other server as lost, because it may
+//!   hold a newer log. A server that only reboots looks the same as a lost one.
 //! - The steps follow from the state of the cluster. So a run continues one that was killed.
 
 use super::evidence::{Absence, Answer, Evidence, Missing, Name};
@@ -24,13 +25,10 @@ pub struct Orders {
     /// Also give up surviving replicas that are damaged, although they may hold newer writes
     #[arg(long)]
     pub without_damaged: bool,
-    /// The ids or addresses of the lost stores. They count as lost also if their names do not
-    /// resolve, or their addresses accept connections. A store that answers is never given up
+    /// The ids or addresses of the permanently lost stores, and the addresses of lost members of a
+    /// separate placement. No other server is given up, and neither is one that answers
     #[arg(long, value_name = "STORE,…", value_delimiter = ',')]
     pub lost_stores: Vec<Name>,
-    /// Refuse if a server does not answer and is not in --lost-stores
-    #[arg(long)]
-    pub only_named: bool,
 }
 
 impl Orders {
@@ -76,6 +74,14 @@ pub struct Recovery {
 /// Returns `None` if there is nothing to recover.
 pub fn decide(evidence: &Evidence, orders: &Orders) -> Result<Option<Recovery>, Refusal> {
     decide_within(evidence, orders, None)
+}
+
+/// For a dry run without names: as [`decide`], as if each server that seems lost were named.
+pub(super) fn propose(evidence: &Evidence, orders: &Orders) -> Result<Option<Recovery>, Refusal> {
+    let mut orders = orders.clone();
+    let missing = evidence.missing_stores().into_iter().chain(evidence.missing_others());
+    orders.lost_stores.extend(missing.filter(|it| it.absence <= Absence::Silent).map(|it| it.name));
+    decide(evidence, &orders)
 }
 
 /// With an `approval`, only its servers may count as lost.
@@ -223,21 +229,24 @@ fn check_survivors(evidence: &Evidence) -> Result<(), Refusal> {
 }
 
 fn check_missing(evidence: &Evidence, missing: &[Missing], orders: &Orders) -> Result<(), Refusal> {
+    let mut unnamed = None;
     for one in missing {
         let Missing { name, addresses, absence, reason } = one.clone();
         planted!("recover_takes_doubt_for_death", let absence = Absence::Silent);
-        let needs_name = orders.only_named;
-        planted!("recover_gives_up_the_unnamed", let needs_name = false);
+        let is_named = orders.names(one);
+        planted!("recover_gives_up_the_unnamed", let is_named = is_named || absence == Absence::Silent);
+        planted!("recover_gives_up_the_unmounted", let is_named = is_named || absence == Absence::Replaced);
         match absence {
             Absence::Starting => {
                 let address = Vec::from_iter(addresses).join(" or ");
                 return Err(Refusal::Unready { address, reason });
             }
             _ if name == Name::Store(evidence.own) => return Err(Refusal::OwnAddress(reason)),
-            _ if orders.names(one) => {}
+            _ if is_named => {}
             Absence::Doubtful => return Err(Refusal::Doubt { name, reason }),
-            _ if needs_name => return Err(Refusal::Unnamed { name, reason }),
-            Absence::Replaced | Absence::Silent => {}
+            Absence::Replaced | Absence::Silent => {
+                unnamed.get_or_insert(Refusal::Unnamed { name, reason });
+            }
         }
     }
     let known = evidence.addresses();
@@ -250,6 +259,10 @@ fn check_missing(evidence: &Evidence, missing: &[Missing], orders: &Orders) -> R
         && let Some(name) = orders.lost_stores.iter().find(is_unknown)
     {
         return Err(Refusal::Unknown(name.clone()));
+    }
+    // A misspelt name is the better explanation, so it comes first.
+    if let Some(refusal) = unnamed {
+        return Err(refusal);
     }
     let mut heard = evidence.stores_in(State::Heard).into_iter().map(Name::Store);
     let heard = heard.find(|name| missing.iter().any(|it| it.name == *name));

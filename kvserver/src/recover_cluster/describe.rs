@@ -72,8 +72,8 @@ fn servers(evidence: &Evidence, recovery: &Recovery, orders: &Orders) -> Vec<Str
     }
     if !recovery.missing.iter().all(|missing| orders.names(missing)) {
         lines.push(format!(
-            "A server that is only stopped looks the same. To give up no other server than these, \
-             add: --lost-stores {} --only-named",
+            "A server that is only stopped looks the same, and may have newer writes. If these are \
+             lost for good, recover with: --lost-stores {}",
             names.join(",")
         ));
     }

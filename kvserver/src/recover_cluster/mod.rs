@@ -57,6 +57,10 @@ pub struct RecoverClusterArgs {
     pub yes: bool,
     #[command(flatten)]
     pub orders: Orders,
+    /// Has no effect: a recovery always gives up only the named stores. Runbooks give this flag,
+    /// because version 0.5 needs it for that.
+    #[arg(long, hide = true)]
+    pub only_named: bool,
     #[command(flatten, next_help_heading = "The store's usual settings")]
     pub store: RunArgs,
 }
@@ -89,7 +93,7 @@ pub fn run(args: &RecoverClusterArgs, settings: Settings) -> Result<(), Recovery
              directory",
         ));
     }
-    flotilla_server::start_security(&settings.tls, Some(&settings.dir)).map_err(refused)?;
+    settings.security().start().map_err(refused)?;
     let runtime = Runtime::new().map_err(refused)?;
     let unusable = |cause| runtime.block_on(refuse_directory(&settings, cause));
     let local = Local::find(&settings).map_err(unusable)?;
@@ -106,7 +110,7 @@ pub fn run(args: &RecoverClusterArgs, settings: Settings) -> Result<(), Recovery
         }
     };
     let (store, cluster) = (local.member.store, &local.member.cluster);
-    let (evidence, recovery) = runtime.block_on(look(&known, cluster, &args.orders))?;
+    let (evidence, recovery) = runtime.block_on(look(&known, cluster, args))?;
     let Some(recovery) = recovery else {
         if !args.dry_run && evidence.unfinished.is_some() && evidence.unfinished_run().is_none() {
             local.mark_finished().map_err(refused)?;
@@ -149,8 +153,10 @@ pub fn run(args: &RecoverClusterArgs, settings: Settings) -> Result<(), Recovery
 async fn look(
     known: &Evidence,
     cluster: &str,
-    orders: &Orders,
+    args: &RecoverClusterArgs,
 ) -> Result<(Evidence, Option<Recovery>), RecoveryError> {
+    let is_unnamed = args.dry_run && args.orders.lost_stores.is_empty();
+    let decide = if is_unnamed { decide::propose } else { decide };
     let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
         let evidence = ask::complete(known.clone(), Some(cluster)).await;
@@ -160,7 +166,7 @@ async fn look(
         {
             return Err(refused(format!("this store runs at {twin}: run this command there")));
         }
-        match decide(&evidence, orders) {
+        match decide(&evidence, &args.orders) {
             Ok(recovery) => return Ok((evidence, recovery)),
             Err(refusal) if refusal.may_pass() && Instant::now() < deadline => {
                 tokio::time::sleep(LOOK_PAUSE).await;
@@ -182,8 +188,7 @@ async fn refuse_directory(settings: &Settings, cause: Box<dyn Error>) -> Recover
 /// Turns the gates off, and keeps the feature level: the shell may lack the variable that holds it.
 fn for_recovery(mut settings: Settings, level: u32) -> Settings {
     settings.mq = flotilla_mq::Settings::default();
-    // No upgrade can be held below level 5.
-    settings.hold_feature_level = Some(level.max(5));
+    settings.hold_feature_level = Some(level.max(flotilla_placement::hold::LEVEL_MIN));
     if let Some(member) = &mut settings.placement_member {
         member.hold_feature_level = settings.hold_feature_level;
     }

@@ -10,7 +10,10 @@ pub enum Refusal {
          of this one; if it is lost, name it in --lost-stores"
     )]
     Doubt { name: Name, reason: String },
-    #[error("{name} is not in --lost-stores, but {reason}: start it, or name it too")]
+    #[error(
+        "{name} is not in --lost-stores, but {reason}: start it on its data directory; name it only \
+         if it is lost for good; --dry-run without --lost-stores lists all that do not answer"
+    )]
     Unnamed { name: Name, reason: String },
     #[error(
         "--lost-stores: no survivor knows {0}: --dry-run without that flag lists the lost ones"

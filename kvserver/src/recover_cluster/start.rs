@@ -8,7 +8,7 @@ use crate::node::{self, NodeError};
 
 /// As [`node::run`]. After an interrupted recovery, it first asks the other servers.
 pub fn run_store(settings: Settings) -> Result<(), NodeError> {
-    flotilla_server::start_security(&settings.tls, Some(&settings.dir)).map_err(NodeError::Tls)?;
+    settings.security().start().map_err(NodeError::Tls)?;
     check_majority(&settings)?;
     node::run_secured(settings, |_| {})
 }

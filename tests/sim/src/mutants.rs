@@ -377,6 +377,7 @@ pub const MUTANTS: &[Mutant] = &[
         20,
     ),
     mutant_in("api", "txn_range_unchecked", "a transaction reaches into the next region", 50),
+    mutant_in("api-ranges", "range_delete_takes_locks", "a range delete frees a held lock", 50),
     mutant_in(
         "client-locks",
         "fence_passes_without_lock",
@@ -629,6 +630,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant_in("mq", "offset_fence_cached", "a commit trusts the generation it remembers", 100),
     mutant_in("mq", "offset_forward_unguarded", "offsets go forward only from what was read", 100),
     mutant_in("mq", "offset_large_commit_unguarded", "a large commit has no condition", 400),
+    mutant_in("mq", "offset_commit_repeats", "a late or repeated commit is applied", 100),
     mutant_in("mq", "offset_reset_repeats", "a repeated reset is applied again", 200),
     mutant_in("mq", "offset_generation_goes_back", "a late generation replaces a newer one", 100),
     mutant_in("mq", "offset_expiry_unguarded", "a group expires after a new commit", 100),
@@ -695,7 +697,11 @@ pub const MUTANTS: &[Mutant] = &[
     recovery("recover_sees_only_its_store", "other stores' regions are not seen"),
     recovery("recover_takes_doubt_for_death", "a local error counts as a loss"),
     recovery("recover_believes_the_list", "a named store is lost though it answers"),
-    recovery("recover_gives_up_the_unnamed", "--only-named has no effect"),
+    recovery("recover_gives_up_the_unnamed", "a silent store is lost without its name"),
+    recovery(
+        "recover_gives_up_the_unmounted",
+        "a store that starts empty is lost without its name",
+    ),
     recovery("recover_adds_later_losses", "a store that stops meanwhile is lost"),
     recovery("recover_placement_anywhere", "placement continues on any member"),
     recovery("recover_placement_by_length", "placement's longest log wins"),

@@ -179,6 +179,11 @@ async fn a_lost_majority_is_recovered_and_stays_lost() {
     check(&client).await;
 }
 
+fn next_number(placement: &str) -> u64 {
+    let taken = kv(placement, &["--timeout=60s", "seq", "next", "ids"]);
+    taken.out.trim().parse().unwrap_or_else(|_| panic!("{taken:?}"))
+}
+
 fn kvserver_recover(cluster: &Cluster, index: u16, words: &[&str]) -> Output {
     let mut program = command("kvserver");
     program.arg("recover").arg("--dir").arg(cluster.store_dir(index)).args(words);
@@ -203,8 +208,12 @@ async fn a_stopped_store_is_recovered_without_the_others() {
     let starts = cluster.store_dir(0).join("starts");
     let knows_level = || fs::read_to_string(&starts).is_ok_and(|text| text.contains("level = 7"));
     wait::until(WAIT_MAX, knows_level).unwrap();
-    // This write is lost, and clients keep its revision.
+    let placement = cluster.placement_address();
+    next_number(&placement);
+    cluster.kv(&["store", "can-stop", "--wait=2m", &cluster.store_address(1)]);
+    // These writes are lost, and clients keep their numbers.
     cluster.kill_store(0);
+    let lost_number = next_number(&placement);
     let lost_revision = client.txn(Op::put("new", "lost")).await.expect("a put").revision;
     for index in 1..3 {
         cluster.kill_store(index);
@@ -232,9 +241,9 @@ async fn a_stopped_store_is_recovered_without_the_others() {
     check(&client).await;
     let revision = client.txn(Op::put("new", "x")).await.expect("a put").revision;
     assert!((lost_revision + 1_000_000..1 << 53).contains(&revision), "{revision}");
+    assert!(next_number(&placement) > lost_number);
 
     // No group needs recovery any more, so the lost stores are rejected with `--force` only.
-    let placement = cluster.placement_address();
     let give_up = ["admin", "group", "recover", "--lost-stores", &lost];
     let states = || objects(&kv(&placement, &["--json", "stores"]));
     let lost_now = || states().iter().filter(|store| store["state"] == "lost").count();
@@ -243,4 +252,38 @@ async fn a_stopped_store_is_recovered_without_the_others() {
     assert_eq!(lost_now(), 0);
     let gone = kv(&placement, &[&give_up[..], &["--force"]].concat());
     assert_eq!((gone.code, lost_now()), (0, 2), "{gone:?}");
+}
+
+/// The log of such a cluster cannot order a region to move its sequences by itself.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_offline_recovery_of_a_held_upgrade_serves_when_its_sequences_have_moved_long() {
+    let Some(programs) = crate::upgrade::old_programs("0.5") else { return };
+    let release = Some(&*programs.leak());
+    let mut cluster = Cluster::start(Options { regions: 1, release, ..Options::separate() }).await;
+    let placement = cluster.placement_address();
+    next_number(&placement);
+    cluster.kv(&["store", "can-stop", "--wait=2m", &cluster.store_address(1)]);
+    let starts = cluster.store_dir(0).join("starts");
+    let knows_level = || fs::read_to_string(&starts).is_ok_and(|text| text.contains("level = 6"));
+    wait::until(WAIT_MAX, knows_level).unwrap();
+    cluster.kill_store(0);
+    let lost_number = next_number(&placement);
+    (1..3).for_each(|index| cluster.kill_store(index));
+
+    let lost = format!("--lost-stores={},{}", store_id(&cluster, 1), store_id(&cluster, 2));
+    let output = kvserver_recover(&cluster, 0, &[&lost, "--all"]);
+    assert!(String::from_utf8_lossy(&output.stdout).contains("does not serve yet"), "{output:?}");
+    cluster.start_store(0);
+    let is_refused = || {
+        let taken = kv(&placement, &["--timeout=1s", "seq", "next", "ids"]);
+        assert_ne!(taken.code, 0, "{taken:?}");
+        wait::require(taken.err.contains("is being recovered"), taken.err)
+    };
+    wait::until(WAIT_MAX, is_refused).unwrap();
+    let resumes = || {
+        let run = kv(&placement, &["admin", "group", "recover", "1", &lost]);
+        wait::require(run.code == 0, format!("{run:?}"))
+    };
+    wait::until(WAIT_MAX, resumes).unwrap();
+    assert!(next_number(&placement) > lost_number);
 }

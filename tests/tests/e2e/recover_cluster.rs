@@ -42,6 +42,12 @@ pub fn command_on(cluster: &Cluster, index: u16, flags: &[&str]) -> Command {
     recover
 }
 
+/// The flag that names the stores with these indexes as lost.
+pub fn lost(cluster: &Cluster, indexes: impl IntoIterator<Item = u16>) -> String {
+    let addresses = Vec::from_iter(indexes.into_iter().map(|index| cluster.store_address(index)));
+    format!("--lost-stores={}", addresses.join(","))
+}
+
 /// Checks the exit code and a part of the output, and returns all of it.
 #[track_caller]
 pub fn expect(recover: Command, code: i32, text: &str) -> String {
@@ -115,14 +121,16 @@ async fn one_of_three_peers_continues_and_repeats_no_number() {
     recover(&cluster, &["--yes"], 0, "nothing to recover");
     assert!(!cluster.store_dir(0).join("recovering").exists());
     cluster.process(2).pause();
-    recover(&cluster, &["--yes"], 1, "may still run");
+    let (second, both) = (lost(&cluster, [1]), lost(&cluster, 1..3));
+    recover(&cluster, &["--yes", &second], 1, "may still run");
     cluster.kill_store(2);
     recover(&cluster, &["--dry-run"], 0, "2 of 2 regions of this store have no majority");
-    recover(&cluster, &[], 1, "give --yes");
+    recover(&cluster, &[&both], 1, "give --yes");
 
     // A supervisor has already started empty peers.
     replace_disks(&mut cluster, 1..3);
-    recover(&cluster, &["--yes"], 0, "What may be lost");
+    recover(&cluster, &["--yes", &second], 1, "is not in --lost-stores, but another server has");
+    recover(&cluster, &["--yes", &both], 0, "What may be lost");
     cluster.start_store(0);
     assert_eq!(eventually(&cluster, "get text#seq"), "kept\n");
     assert!(eventually(&cluster, "key-groups").contains("jobs/"));
@@ -150,6 +158,7 @@ async fn one_of_three_stores_continues_beside_a_separate_placement_long() {
     let mut recover = command("kvserver");
     recover.args(["recover-cluster", "--yes", "--addr", &cluster.store_address(0), "--placement"]);
     recover.arg(cluster.placement_address()).arg("--dir").arg(cluster.store_dir(0));
+    recover.arg(lost(&cluster, 1..3));
     let output = run_within(recover, 2 * WAIT_MAX);
     assert!(output.status.success(), "{output:?}");
     cluster.start_stores();
@@ -171,7 +180,8 @@ async fn two_of_five_peers_continue_with_the_newest_replica_long() {
     };
     let leader = wait::until(WAIT_MAX, || (1..4).find(leads).ok_or("no leader")).unwrap();
     (1..4).filter(|peer| *peer != leader).for_each(|peer| cluster.kill_store(peer));
-    recover(&cluster, &["--yes"], 0, "recovered");
+    let named = lost(&cluster, (1..5).filter(|peer| *peer != leader));
+    recover(&cluster, &["--yes", &named], 0, "recovered");
     cluster.start_store(0);
     assert_eq!(eventually(&cluster, "get late"), "1\n");
     for peer in (1..5).filter(|peer| *peer != leader) {
@@ -205,8 +215,9 @@ async fn a_range_without_a_survivor_is_created_empty_long() {
     eventually(&cluster, "rules remove away");
     wait_for_first_peer(&cluster);
     cluster.kill_stores();
-    recover(&cluster, &["--yes"], 3, "add --create-empty");
-    recover(&cluster, &["--yes", "--create-empty"], 0, "is created empty");
+    let named = lost(&cluster, 1..4);
+    recover(&cluster, &["--yes", &named], 3, "add --create-empty");
+    recover(&cluster, &["--yes", &named, "--create-empty"], 0, "is created empty");
     cluster.start_store(0);
     assert!(number(&cluster, "put m2 new") > token);
     assert_eq!(kv(&cluster.store_address(0), &["get", "m1"]).code, 1);

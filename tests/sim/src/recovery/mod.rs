@@ -1,4 +1,4 @@
-//! Shows that `kvserver recover-cluster` loses no acknowledged write that a reachable survivor holds.
+//! Shows that `kvserver recover-cluster` loses no acknowledged write that a survivor holds.
 //!
 //! 1. `cluster` draws a history of three or five founders, and the survivors.
 //! 2. An administrator runs the command on any survivor, and follows the remedy of each refusal. The
@@ -82,12 +82,18 @@ impl<'a> Incident<'a> {
         let other = survivors().filter(|at| *at != own).choose(rng);
         let mut orders = Orders { create_empty: rng.random(), ..Orders::default() };
         let (mut hidden, mut stops_later) = (None, None);
-        match rng.random_range(0..6) {
+        match rng.random_range(0..8) {
             0 => hidden = other.map(|at| (at, Absence::Doubtful)),
             1 => hidden = other.map(|at| (at, Absence::Starting)),
-            2 => (hidden, orders.only_named) = (other.map(|at| (at, Absence::Silent)), true),
-            3 => stops_later = other,
-            4 => orders.lost_stores.extend(other.map(Name::Store)),
+            // It reboots, or runs without its disk.
+            2 => hidden = other.map(|at| (at, Absence::Silent)),
+            3 => hidden = other.map(|at| (at, Absence::Replaced)),
+            4 => stops_later = other,
+            5 => orders.lost_stores.extend(other.map(Name::Store)),
+            6 => {
+                orders.lost_stores.extend(other.map(Name::Store));
+                stops_later = other;
+            }
             _ => {}
         }
         Incident { cluster, own, orders, hidden, stops_later, kill_after: Some(writes), run }
@@ -136,8 +142,10 @@ impl<'a> Incident<'a> {
     }
 
     fn follow(&mut self, refusal: Refusal) {
+        // The administrator knows of a reboot and of a missing disk, and else believes the command.
+        let hidden = self.hidden.filter(|(_, absence)| *absence <= Absence::Silent);
         let is_hidden = |name: &Name| {
-            self.hidden.is_some_and(|(hidden, _)| match name {
+            hidden.is_some_and(|(hidden, _)| match name {
                 Name::Store(store) => *store == hidden,
                 Name::Address(address) => machine_at(address) == hidden,
             })

@@ -1,7 +1,7 @@
 //! `kvserver recover-cluster` on the wrong store, and before the lost stores return.
 
 use crate::recover_cluster::{
-    WAIT_MAX, command_on, eventually, expect, recover, wait_caught_up, wait_for_first_peer,
+    WAIT_MAX, command_on, eventually, expect, lost, recover, wait_caught_up, wait_for_first_peer,
 };
 use crate::upgrade::old_programs;
 use flotilla_harness::child::ChildProcess;
@@ -25,7 +25,7 @@ async fn a_majority_that_returns_after_a_killed_recovery_keeps_serving_long() {
     (1..3).for_each(|peer| cluster.kill_store(peer));
     let (log, mark) = (cluster.dir().join("recovery.log"), cluster.store_dir(0).join("recovering"));
     let known = fs::read_to_string(cluster.store_dir(0).join("peers")).unwrap();
-    let mut command = command_on(&cluster, 0, &["--yes"]);
+    let mut command = command_on(&cluster, 0, &["--yes", &lost(&cluster, 1..3)]);
     command.stdout(fs::File::create(&log).unwrap());
     let mut run = ChildProcess::spawn("the recovery", &mut command).unwrap();
     let is_forced = || fs::read_to_string(&log).unwrap().contains("placement continues at");
@@ -71,18 +71,18 @@ async fn a_retired_peer_names_the_survivor_long() {
 /// <https://github.com/kubernetes/kubernetes/issues/54027>
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recovery_without_the_variable_keeps_an_upgrade_held_long() {
-    let Some(programs) = old_programs("0.4") else { return };
+    let Some(programs) = old_programs("0.5") else { return };
     let release = Some(&*programs.leak());
     let mut cluster = start(Options { release, ..Options::default() }).await;
     for peer in 0..3 {
         cluster.kill_store(peer);
         cluster.store(peer).set_release(None);
-        cluster.store(peer).set_variable("FLOTILLA_HOLD_FEATURE_LEVEL", "5");
+        cluster.store(peer).set_variable("FLOTILLA_HOLD_FEATURE_LEVEL", "6");
         cluster.start_store(peer);
         wait_caught_up(&cluster, peer);
     }
     cluster.kill_stores();
-    recover(&cluster, &["--yes"], 0, "recovered:");
+    recover(&cluster, &["--yes", &lost(&cluster, 1..3)], 0, "recovered:");
     cluster.store(0).set_release(release);
     cluster.start_store(0);
     assert_eq!(eventually(&cluster, "get a"), "1\n");

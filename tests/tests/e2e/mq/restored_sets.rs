@@ -3,7 +3,7 @@
 use super::harness::{Gate, PATIENCE, eventually};
 use super::mock_broker::{ask, ok};
 use super::mock_replica::{APPLY_ID, GET_REPLICA_INFO, Replica, recorded};
-use crate::recover_cluster::{recover, wait_for_first_peer};
+use crate::recover_cluster::{lost, recover, wait_for_first_peer};
 use flotilla_client::mq::election::{Broker, Member, MemberOptions, Role};
 use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::playground::kv;
@@ -106,7 +106,12 @@ async fn a_broker_set_continues_with_its_true_master_after_a_forced_recovery_lon
     wait_for_first_peer(&cluster);
 
     cluster.kill_stores();
-    recover(&cluster, &["--yes"], 0, "Each sequence in a recovered region skips");
+    recover(
+        &cluster,
+        &["--yes", &lost(&cluster, 1..3)],
+        0,
+        "Each sequence in a recovered region skips",
+    );
     cluster.start_store(0);
     insist(&cluster, "put serves 1", "");
     let gate = Gate::start(&cluster, &[]).await;

@@ -1,6 +1,6 @@
 //! What the command finds out before it acts, and where the cluster continues.
 
-use super::{WAIT_MAX, command_on, eventually, expect, recover, wait_for_first_peer};
+use super::{WAIT_MAX, command_on, eventually, expect, lost, recover, wait_for_first_peer};
 use crate::upgrade::old_programs;
 use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::wait;
@@ -30,7 +30,12 @@ async fn dry_runs_and_refusals_change_no_file() {
     (1..3).for_each(|index| cluster.kill_store(index));
     let check_plan = |cluster: &Cluster| {
         let plan = expect(command_on(cluster, 0, &["--dry-run"]), 0, "newest copy of 2 of");
-        for text in ["old: it has not heard", "The last backup that", "Placement continues"] {
+        for text in [
+            "old: it has not heard",
+            "The last backup that",
+            "Placement continues",
+            "recover with: --lost-stores ",
+        ] {
             assert!(plan.contains(text) && !plan.contains("No replica"), "{plan}");
         }
     };
@@ -41,7 +46,11 @@ async fn dry_runs_and_refusals_change_no_file() {
     cluster.store(0).terminate();
     let before = files(&cluster.store_dir(0));
     check_plan(&cluster);
-    recover(&cluster, &["--yes", "--only-named", "--lost-stores", &second], 1, &third);
+    // The third store may only be rebooting.
+    recover(&cluster, &["--yes"], 1, "is not in --lost-stores");
+    for flag in ["--yes", "--dry-run"] {
+        recover(&cluster, &[flag, "--lost-stores", &second], 1, &third);
+    }
     recover(&cluster, &["--yes", "--lost-stores=99"], 1, "no survivor knows store 99");
     recover(&cluster, &["--yes", "--lost-stores=two"], 2, "the ids or the addresses");
     recover(&cluster, &["--dry-run", "--only-named", &both], 0, "dry run");
@@ -53,7 +62,7 @@ async fn dry_runs_and_refusals_change_no_file() {
     // The lookup of an address without a port fails on this machine, and asks no resolver.
     let peers = cluster.store_dir(0).join("peers");
     fs::write(&peers, fs::read_to_string(&peers).unwrap().replace(&third, "127.0.0.1")).unwrap();
-    recover(&cluster, &["--yes"], 1, "this machine cannot resolve");
+    recover(&cluster, &["--yes", "--lost-stores", &second], 1, "this machine cannot resolve");
     recover(&cluster, &["--dry-run", &both], 0, "counts as lost: this machine cannot resolve");
 }
 
@@ -80,8 +89,8 @@ fn assert_late_changes_survive(cluster: &mut Cluster) {
 async fn killed_runs_on_a_stale_peer_keep_the_newest_placement_long() {
     let mut cluster = two_survivors(None).await;
     // The list wrongly names the other survivor too.
-    let named = Vec::from_iter((1..5).map(|peer| cluster.store_address(peer))).join(",");
-    let flags = ["--yes", "--only-named", "--lost-stores", &named];
+    let named = lost(&cluster, 1..5);
+    let flags = ["--yes", &named];
     let path = cluster.dir().join("recovery.log");
     for step in ["placement continues at", "continues on store"] {
         let (mut command, log) =
@@ -102,17 +111,11 @@ async fn killed_runs_on_a_stale_peer_keep_the_newest_placement_long() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newer_survivor_of_0_4_is_named_and_still_starts_with_0_4_long() {
-    let Some(programs) = old_programs("0.4") else { return };
+async fn survivors_of_0_5_are_recovered_and_still_start_with_0_5_long() {
+    let Some(programs) = old_programs("0.5") else { return };
     let mut cluster = two_survivors(Some(&*programs.leak())).await;
-    let named = format!("the peer at {} has the newest state", cluster.store_address(1));
-    recover(&cluster, &["--yes"], 1, &named);
+    recover(&cluster, &["--yes", &lost(&cluster, 2..5)], 0, "recovered");
     cluster.start_store(0);
-    cluster.store(1).terminate();
-    let listens = || std::net::TcpStream::connect(cluster.member_address(0)).is_ok();
-    wait::until(WAIT_MAX, listens).expect("the first peer runs");
-    expect(command_on(&cluster, 1, &["--yes"]), 0, "recovered");
-    cluster.start_store(1);
     assert_late_changes_survive(&mut cluster);
 }
 
@@ -126,7 +129,8 @@ async fn a_store_without_a_replica_or_a_member_recovers_the_others_long() {
     wait_for_first_peer(&cluster);
     super::wait_caught_up(&cluster, further);
     (1..=further).for_each(|index| cluster.kill_store(index));
-    let printed = expect(command_on(&cluster, further, &["--yes"]), 0, "recovered");
+    let named = lost(&cluster, 1..further);
+    let printed = expect(command_on(&cluster, further, &["--yes", &named]), 0, "recovered");
     assert!(printed.contains("0 of 0 regions of this store"), "{printed}");
     cluster.start_store(further);
     assert_late_changes_survive(&mut cluster);

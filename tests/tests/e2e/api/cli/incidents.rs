@@ -1,7 +1,7 @@
 //! Incidents that operators of other systems have reported, one after the other in the same cluster.
 
 use super::{User, WAIT_MAX, start, until};
-use crate::recover_cluster::{recover, wait_caught_up, wait_for_first_peer};
+use crate::recover_cluster::{lost, recover, wait_caught_up, wait_for_first_peer};
 use flotilla_client::pb::{self, backup_client::BackupClient};
 use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::process::write_file;
@@ -56,7 +56,7 @@ async fn a_cluster_is_backed_up_recovered_and_restored_after_failures_long() {
     wait_for_metric(&cluster, 0, "flotilla_disk_full 1");
     cluster.kill_stores();
     let full = format!("--config={}", cluster.dir().join("reserve.toml").display());
-    recover(&cluster, &["--yes", &full], 0, "recovered");
+    recover(&cluster, &["--yes", &full, &lost(&cluster, 1..3)], 0, "recovered");
     user.write("reserve.toml", "");
     cluster.start_store(0);
     replace_disks(&mut cluster, &[1, 2]);

@@ -1,7 +1,7 @@
 //! The audit log of `kvserver recover-cluster`.
 
 use super::{Site, WAIT_MAX, page};
-use crate::recover_cluster::{command_on, expect};
+use crate::recover_cluster::{command_on, expect, lost};
 use flotilla_harness::wait;
 use std::process::Command;
 
@@ -24,7 +24,7 @@ async fn a_recovery_on_a_terminal_writes_its_audit_lines_to_a_file_long() {
     page(&site.store(0), "/readyz?caught-up", &site.as_root(), 200, "").await;
     (0..3).for_each(|index| site.cluster.kill_store(index));
     let tls_dir = format!("--tls-dir={}", site.authority.node_dir("peer-0").display());
-    let recover = command_on(&site.cluster, 0, &["--yes", &tls_dir]);
+    let recover = command_on(&site.cluster, 0, &["--yes", &tls_dir, &lost(&site.cluster, 1..3)]);
     let mut python = Command::new("python3");
     python.args(["-c", ON_TERMINAL]).arg(recover.get_program()).args(recover.get_args());
 
