@@ -254,9 +254,13 @@ impl Settings {
         }
         self.primary_credentials().map_err(|error| format!("primary_*: {}", error.message()))?;
         if let Some(path) = &self.secrets_key_file {
-            key_file::read(path).map_err(|why| format!("secrets_key_file = {why}"))?;
+            key_file::read(path)
+                .and_then(|_| key_file::protect(path))
+                .map_err(|why| format!("secrets_key_file = {why}"))?;
         } else if let Some(path) = &self.fallback_key_file {
-            key_file::read(path).map_err(|why| format!("fallback_key_file = {why}"))?;
+            key_file::read(path)
+                .and_then(|_| key_file::protect(path))
+                .map_err(|why| format!("fallback_key_file = {why}"))?;
         }
         Ok(())
     }

@@ -12,12 +12,13 @@ use flotilla_base::listen::is_loopback;
 use flotilla_client::auth::AuthMode;
 use flotilla_client::pb::users_client::UsersClient;
 use flotilla_client::{Address, Channel, Credentials, pb};
-use futures::future::join_all;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use std::path::Path;
 use std::time::Duration;
 
 /// Silent servers must not keep this one from starting. It enforces roles in any case.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Stores and placement members have this subdirectory from their first run on.
 const LOG_DIR: &str = "log";
 
@@ -86,16 +87,19 @@ impl Security<'_> {
         Ok(Facts { exposed_at, insecure: self.tls.insecure == Some(true), tls, roles })
     }
 
-    /// A closed server never answers so, also while a new cluster has not stored its mode yet.
+    /// The first seed that answers, if it says that roles are not on. A closed server never says so,
+    /// not even while a new cluster has not stored its mode yet.
     fn seed_without_roles(&self) -> Option<String> {
         let ask = |seed: String| async move {
             let channel = Channel::lazy(&seed, &Credentials::process_default()).ok()?;
             let mut client = UsersClient::new(channel);
             let call = client.who_am_i(pb::WhoAmIRequest::default());
             let answer = tokio::time::timeout(ASK_TIMEOUT, call).await.ok()?.ok()?;
-            (answer.get_ref().mode() != AuthMode::On).then_some(seed)
+            Some((seed, answer.get_ref().mode()))
         };
-        let answers = join_all(self.seeds.iter().map(ToString::to_string).map(ask));
-        tls::server()?.block_on(answers)?.into_iter().flatten().next()
+        let calls: FuturesUnordered<_> = self.seeds.iter().map(|it| ask(it.to_string())).collect();
+        let mut answers = calls.filter_map(std::future::ready);
+        let (seed, mode) = tls::server()?.block_on(async move { answers.next().await })??;
+        (mode != AuthMode::On).then_some(seed)
     }
 }

@@ -273,7 +273,7 @@ async fn a_directory_that_existed_becomes_private() {
         member.unwrap().stop().await.unwrap();
         // The entries matter if another account owns the directory, which then keeps its mode.
         for dir in [&of_node, &of_node.join("placement"), &of_member] {
-            assert_eq!(shared(dir, 1), [PathBuf::new(); 0]);
+            assert_eq!(shared(dir, 1), Vec::<PathBuf>::new());
         }
     }
 
