@@ -28,7 +28,7 @@ use crate::text::{LINE_BYTES_MAX, Lines};
 
 pub const HELP: &str = "\
 Each region is read at one revision, and the regions are read one after another. Without --file, the
-output has only one line per record, so it does not preserve fencing tokens. The secrets of MQ users
+output has only one line per record, so a load cannot tell whether it is complete. The secrets of MQ users
 stay encrypted: to use them after a restore, you also need the servers' key file.
 
 Examples:
@@ -52,8 +52,8 @@ pub struct Dump {
     /// All keys that begin with START
     #[arg(long, requires = "start", conflicts_with = "end")]
     prefix: bool,
-    /// Write a dump that has checksums and each region's revision (this preserves fencing
-    /// tokens). The file is named PATH.unfinished until it is complete. `-` is standard output
+    /// Write a dump that has checksums, its time and each region's revision. The
+    /// file is named PATH.unfinished until it is complete. `-` is standard output
     #[arg(long, value_name = "PATH", value_parser = crate::files::local_path())]
     file: Option<PathBuf>,
     /// If PATH.unfinished exists, keep its complete regions and continue
@@ -111,12 +111,6 @@ impl Dump {
                 ));
             }
             dumper.on_screen = io::stdout().is_terminal();
-            if self.file.is_none() && !dumper.on_screen && io::stderr().is_terminal() {
-                print_note(
-                    dumper.json,
-                    "records only; --file writes a dump that preserves fencing tokens",
-                );
-            }
             return dumper.write(&mut io::stdout(), Failure::from).await;
         };
         if self.no_overwrite && path.exists() {

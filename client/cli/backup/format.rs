@@ -29,13 +29,13 @@ pub enum Line {
     Empty,
     Header(Header),
     Range(Range),
-    /// `edited`: a text differs from its base64, which counts. `edited_dump`: and `kv` has printed the line.
+    /// `edited`: a text differs from its base64, which counts. `mod_revision` is set if `kv` has printed the line.
     Record {
         key: Bytes,
         value: Bytes,
         ephemeral: bool,
         edited: bool,
-        edited_dump: bool,
+        mod_revision: Option<u64>,
     },
 }
 
@@ -154,7 +154,7 @@ impl Line {
             (1, _, Some(Value::Object(range))) => Range::read(range.into()).map(Line::Range),
             _ => {
                 let ephemeral = object.contains_key("session");
-                let is_dumped = object.contains_key("mod_revision");
+                let mod_revision = object.get("mod_revision").map(|it| it.as_u64().unwrap_or(0));
                 let mut fields = Fields::from(object);
                 let (key, key_edited) = fields.need("key", Fields::base64_or_text)?;
                 let (value, edited) = fields.need("value", Fields::base64_or_text)?;
@@ -166,7 +166,7 @@ impl Line {
                     ));
                 }
                 let edited = edited || key_edited;
-                Ok(Line::Record { key, value, ephemeral, edited, edited_dump: edited && is_dumped })
+                Ok(Line::Record { key, value, ephemeral, edited, mod_revision })
             }
         }
     }
@@ -258,24 +258,24 @@ mod tests {
 
     #[test]
     fn lines_are_read_with_text_or_base64() {
-        let pair = |key: &'static [u8], value: &'static [u8]| {
+        let pair = |key: &'static [u8], value: &'static [u8], mod_revision| {
             Ok(Line::Record {
                 key: key.into(),
                 value: value.into(),
                 ephemeral: false,
                 edited: false,
-                edited_dump: false,
+                mod_revision,
             })
         };
         let parse = Line::parse;
-        assert_eq!(parse(r#"{"key":"a","value":"b","mod_revision":3}"#), pair(b"a", b"b"));
+        assert_eq!(parse(r#"{"key":"a","value":"b","mod_revision":3}"#), pair(b"a", b"b", Some(3)));
         let details = r#"{"found":true,"key":"a","value":"b","version":2,"region":1,"revision":3}"#;
-        assert_eq!(parse(details), pair(b"a", b"b"));
+        assert_eq!(parse(details), pair(b"a", b"b", None));
         for field in ["range", "session", "ttl", "lease", "create_revision"] {
             let refused = parse(&json!({"key": "a", "value": "b", field: 1}).to_string());
             assert!(refused.unwrap_err().contains(&format!("the field {field:?}")), "{field}");
         }
-        assert_eq!(parse(r#"{"key_b64":"/w==","value_b64":""}"#), pair(b"\xff", b""));
+        assert_eq!(parse(r#"{"key_b64":"/w==","value_b64":""}"#), pair(b"\xff", b"", None));
         assert_eq!(parse("  "), Ok(Line::Empty));
         for bad in ["x", "[]", r#"{"key":"a"}"#, r#"{"key":1,"value":""}"#, r#"{"key_b64":"?"}"#] {
             assert!(parse(bad).is_err(), "{bad}");

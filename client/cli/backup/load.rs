@@ -1,7 +1,8 @@
 //! `load`: puts the records of dumps and backups, many at a time.
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, value_parser};
@@ -9,7 +10,7 @@ use flotilla_client::auth::{self, AuthMode};
 use flotilla_client::limits::{REVISIONS, VALUE_BYTES_MAX, check_key};
 use flotilla_client::mq::jobs::outside_job;
 use flotilla_client::mq::restored::outdate_broker_set;
-use flotilla_client::{Client, Credentials, Error, Expected, KvError, KvResult, Op};
+use flotilla_client::{Client, Credentials, Error, Expected, KeyRange, KvError, KvResult, Op};
 use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use indicatif::ProgressBar;
@@ -17,14 +18,15 @@ use serde_json::json;
 
 use super::bookmark::{Bookmark, Position};
 use super::format::{Line, Range};
-use super::reader::{Reader, wrong_line};
+use super::overwrites::Search;
+use super::reader::{Input, wrong_line};
 use super::secrets::{CURRENT_KEY, Secrets};
 use super::whole::users;
 use super::{jobs, numbers};
 use crate::common::{Common, at_least_one};
 use crate::data::{Context, sequence_number};
 use crate::failure::{Failure, print_note};
-use crate::files::{STDIO, regular};
+use crate::files::regular;
 use crate::progress;
 
 pub const HELP: &str = "\
@@ -34,15 +36,14 @@ Records with the same key are written in the order of
 their lines. After the first error, no further line is started, and earlier lines may or may not
 have been written. You can always load again.
 
-All files are checked before anything is written: their syntax, the sizes of keys and values, the
+All input is checked before anything is written: its syntax, the sizes of keys and values, the
 checksums of a dump (`kv dump --file`), and whether the stores have the keys of encrypted secrets.
-A pipe is checked while it is loaded.
+If a key has a value that the input does not have, the load is refused unless you give --force.
+A pipe waits in a temporary file for these checks. With --force, it is checked while it is loaded.
 
-After a dump from `kv dump --file` is loaded, revisions, and so fencing tokens, continue above those
-in the dump, and above the present time in microseconds.
-Locks and other records with a session or a time to live are skipped, and no sequence moves
-backwards. Plain lines overwrite sequences like any other record. While roles are on, the users and
-their mode are not loaded.
+No sequence moves backwards. After a dump is loaded, revisions, and so fencing tokens, continue above
+those of its cluster. Locks and other records with a session or a time to live are skipped. Users and
+queue users are skipped unless you give --with-users.
 
 Examples:
   kv load dump.jsonl
@@ -51,12 +52,20 @@ Examples:
 
 /// No further put starts while the values in flight have this size.
 const BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
+const RAISING: &str = "raising revisions (--records-only does without)";
 
 #[derive(Args, Debug)]
 pub struct Load {
     /// Files of JSON lines; `-` is standard input
     #[arg(required = true, value_name = "FILE", value_parser = crate::files::local_path())]
     files: Vec<PathBuf>,
+    /// Overwrite keys that have other values. Only a backup can bring those back
+    #[arg(long, conflicts_with = "check")]
+    force: bool,
+    /// Also load the users and the queue users. Tokens and grants that were revoked after the dump
+    /// are then valid again
+    #[arg(long, conflicts_with = "check")]
+    with_users: bool,
     /// The maximum number of puts in flight
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = at_least_one)]
     in_flight: usize,
@@ -66,8 +75,8 @@ pub struct Load {
     /// Only check that each file is a complete dump from `kv dump --file`. This needs no cluster
     #[arg(long, conflicts_with_all = ["resume", "records_only"])]
     check: bool,
-    /// Load a dump as plain records. This accepts a damaged dump, and does not preserve fencing
-    /// tokens
+    /// Load a dump as plain records. This accepts a damaged dump, and raises no revisions, so
+    /// fencing tokens can repeat in another cluster
     #[arg(long)]
     records_only: bool,
     /// Raise the revisions to at least this much above those in the dump. This is needed only if
@@ -76,9 +85,8 @@ pub struct Load {
     bump_revision: u64,
     /// Move each sequence of a dump ahead by this much, past the numbers that were taken after the
     /// dump was made. By default, a sequence that is absent or behind the dump moves by 1000000,
-    /// plus 1000 for each second of the dump's age; by 0 for a dump of a version before 0.4
-    #[arg(long, value_name = "N", conflicts_with = "records_only",
-          value_parser = value_parser!(i64).range(0..))]
+    /// plus 1000 for each second of the dump's age
+    #[arg(long, value_name = "N", value_parser = value_parser!(i64).range(0..))]
     skip_sequences: Option<i64>,
     /// Do not check the stores' key files, and leave out the record that names the current secrets
     /// key. Secrets under a missing key must then be set again
@@ -89,7 +97,9 @@ pub struct Load {
 impl Load {
     pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
         let json = cx.common.json;
-        let (records, secrets) = self.check_files(json).await?;
+        let keeps_pipes = !self.force && !self.check;
+        let inputs = Vec::from_iter(self.files.iter().map(|path| Input::new(path, keeps_pipes)));
+        let (records, secrets) = self.check_files(&inputs, json).await?;
         if self.check {
             return cx
                 .out
@@ -113,6 +123,19 @@ impl Load {
             (None, true) => return Err(Failure::Usage("--resume needs regular files".to_owned())),
             _ => Position::default(),
         };
+        let roles_are_on = Credentials::process_default().has_tls()
+            && client.auth().whoami().await?.mode() == AuthMode::On;
+        if !self.force {
+            let search = Search {
+                client: &client,
+                inputs: &inputs,
+                start: position,
+                is_loaded: &|key| self.leaves_out(key, roles_are_on).is_none(),
+                accepts_damage: self.records_only,
+                bar: self.bar(json, "comparing"),
+            };
+            search.refuse_any().await?;
+        }
         let mut loader = Loader {
             args: self,
             client: &client,
@@ -122,20 +145,13 @@ impl Load {
             puts: FuturesUnordered::new(),
             bytes_in_flight: 0,
             unconfirmed: HashMap::new(),
-            loaded: 0,
-            ephemeral: 0,
-            edited: 0,
-            has_plain_lines: false,
-            in_backup: false,
-            is_foreign: false,
-            has_sequences: false,
-            margin: 0,
-            outdates_masters: false,
-            keeps_users: None,
+            counts: Counts::default(),
+            file: FileState::default(),
+            roles_are_on,
             common: cx.common,
         };
-        let result = loader.run().await;
-        let Loader { loaded, ephemeral, edited, has_plain_lines, position, .. } = loader;
+        let result = loader.run(&inputs).await;
+        let loaded = loader.counts.loaded;
         // Programs find the position in the error message.
         if result.is_err() && !json {
             let resumable = matches!(result, Err(Failure::Client(_))) && loader.bookmark.is_some();
@@ -143,17 +159,19 @@ impl Load {
             eprintln!("kv: {loaded} records were loaded before the error{hint}");
         }
         result?;
-        if position == Position::default() {
+        if loader.position == Position::default() {
             print_note(json, "the input is empty, which a dump from `kv dump --file` never is");
         }
+        self.report(&loader.counts, json)?;
+        cx.out.result(&json!({ "loaded": loaded }), &format!("loaded {loaded} records"))
+    }
+
+    /// Says what was not loaded as the input has it. Fails if the input had only users.
+    fn report(&self, counts: &Counts, json: bool) -> Result<(), Failure> {
+        let Counts { loaded, ephemeral, edited, users, roles, has_plain_lines } = *counts;
         if has_plain_lines && self.bump_revision > 0 {
             let note = "--bump-revision has no effect on plain lines: it needs a dump from \
                         `kv dump --file`";
-            print_note(json, note);
-        }
-        if loader.has_sequences && self.skip() == 0 {
-            let note = "sequences may repeat the numbers that were taken after the dump: move them \
-                        ahead with `kv seq skip --by N`";
             print_note(json, note);
         }
         if edited > 0 {
@@ -163,12 +181,36 @@ impl Load {
             print_note(json, &note);
         }
         if ephemeral > 0 {
-            print_note(
-                json,
-                &format!("{ephemeral} records of sessions or with a time to live are left out"),
-            );
+            let note =
+                format!("{ephemeral} records of sessions or with a time to live are left out");
+            print_note(json, &note);
         }
-        cx.out.result(&json!({ "loaded": loaded }), &format!("loaded {loaded} records"))
+        if roles > 0 {
+            let note = "roles are on, so the users of the input are left out: to load them, run \
+                        `kv auth mode off`, and give --with-users";
+            print_note(json, note);
+        }
+        let why = format!(
+            "{users} users are left out, because their access may have been revoked since: give \
+             --with-users to load them"
+        );
+        match (users, loaded) {
+            (0, _) => {}
+            (_, 0) => return Err(Failure::refused(why)),
+            _ => print_note(json, &why),
+        }
+        Ok(())
+    }
+
+    /// Why the record of `key` is not written, if it is not.
+    fn leaves_out(&self, key: &[u8], roles_are_on: bool) -> Option<LeftOut> {
+        if self.without_secrets_key && key == CURRENT_KEY {
+            Some(LeftOut::SecretsKey)
+        } else if roles_are_on && key.starts_with(auth::PREFIX.as_bytes()) {
+            Some(LeftOut::Roles)
+        } else {
+            (!self.with_users && users::is_user(key)).then_some(LeftOut::User)
+        }
     }
 
     fn skip(&self) -> i64 {
@@ -180,16 +222,12 @@ impl Load {
         progress::bar(bytes, hidden).with_message(doing)
     }
 
-    /// Checks the files that can be read twice. Returns how many records they have, and their secrets.
-    async fn check_files(&self, json: bool) -> Result<(u64, Secrets), Failure> {
+    /// Checks the inputs that can be read twice. Returns how many records they have, and their secrets.
+    async fn check_files(&self, inputs: &[Input], json: bool) -> Result<(u64, Secrets), Failure> {
         let (bar, mut records, mut secrets) = (self.bar(json, "checking"), 0, Secrets::default());
-        // A file that is missing, or is a directory, fails when it is read.
-        let is_pipe = |path: &Path| {
-            path == Path::new(STDIO)
-                || path.metadata().is_ok_and(|is| !is.is_file() && !is.is_dir())
-        };
-        for path in self.files.iter().filter(|path| self.check || !is_pipe(path)) {
-            let (mut lines, mut in_backup) = (Reader::start(path, !self.records_only, &bar), false);
+        for input in inputs.iter().filter(|input| self.check || input.can_be_read_again()) {
+            let (path, mut in_backup) = (&input.path, false);
+            let mut lines = input.read(!self.records_only, &bar);
             while let Some(read) = lines.next().await {
                 let (number, line) = match read {
                     // The lines before the damage are what such a load is for.
@@ -200,7 +238,7 @@ impl Load {
                 if self.check && !in_backup {
                     break;
                 }
-                let checked = self.check_line(&line, in_backup, &mut secrets);
+                let checked = self.check_line(&line, &mut secrets);
                 checked.map_err(|why| wrong_line(path, number, &why))?;
                 records += u64::from(matches!(line, Line::Record { .. }));
             }
@@ -216,26 +254,14 @@ impl Load {
     }
 
     /// The error says why no cluster would take the line. `secrets` gets what only a cluster can check.
-    fn check_line(
-        &self,
-        line: &Line,
-        in_backup: bool,
-        secrets: &mut Secrets,
-    ) -> Result<(), String> {
+    fn check_line(&self, line: &Line, secrets: &mut Secrets) -> Result<(), String> {
         match line {
-            Line::Record { .. } if !in_backup && self.skip() > 0 => {
-                return Err(
-                    "--skip-sequences needs a dump from `kv dump --file`: load plain lines \
-                            without it, and then run `kv seq skip --by N`"
-                        .to_owned(),
-                );
-            }
             Line::Record { key, value, ephemeral: false, .. } => {
                 check_key("key", key)?;
                 if value.len() > VALUE_BYTES_MAX {
                     return Err(format!("value: {} bytes, at most {VALUE_BYTES_MAX}", value.len()));
                 }
-                let next = sequence_number(key, value).filter(|_| in_backup);
+                let next = sequence_number(key, value);
                 if next.is_some_and(|next| next.checked_add(self.skip()).is_none()) {
                     return Err(format!("--skip-sequences: this sequence would pass {}", i64::MAX));
                 }
@@ -255,6 +281,37 @@ impl Load {
     }
 }
 
+enum LeftOut {
+    SecretsKey,
+    /// A load must not turn roles off, or change who may use the cluster meanwhile.
+    Roles,
+    /// Nobody can tell whose access was revoked after the dump.
+    User,
+}
+
+/// Numbers of records.
+#[derive(Default)]
+struct Counts {
+    loaded: u64,
+    ephemeral: u64,
+    edited: u64,
+    users: u64,
+    roles: u64,
+    has_plain_lines: bool,
+}
+
+/// What is known of the file that is being loaded.
+#[derive(Default)]
+struct FileState {
+    has_header: bool,
+    /// It is a dump of another cluster.
+    is_foreign: bool,
+    /// From its header, or else from the time of the file.
+    age: Duration,
+    /// The revisions are high enough for the lines of a plain dump.
+    is_raised: bool,
+}
+
 struct Loader<'a> {
     args: &'a Load,
     client: &'a Client,
@@ -267,28 +324,16 @@ struct Loader<'a> {
     bytes_in_flight: usize,
     /// The keys of the puts that are in flight or have failed, with their lines and value sizes.
     unconfirmed: HashMap<Bytes, (Position, usize)>,
-    loaded: u64,
-    ephemeral: u64,
-    edited: u64,
-    has_plain_lines: bool,
-    in_backup: bool,
-    /// The file is a backup of another cluster.
-    is_foreign: bool,
-    /// Some sequence has got no default margin.
-    has_sequences: bool,
-    /// The default margin for the sequences of the file.
-    margin: i64,
-    /// A dump of a version before 0.4 is loaded unchanged.
-    outdates_masters: bool,
-    /// Known from the first record of the users on.
-    keeps_users: Option<bool>,
+    counts: Counts,
+    file: FileState,
+    roles_are_on: bool,
     common: &'a Common,
 }
 
 impl Loader<'_> {
     /// Puts in flight are awaited also after an error.
-    async fn run(&mut self) -> Result<(), Failure> {
-        let mut result = self.start_all().await;
+    async fn run(&mut self, inputs: &[Input]) -> Result<(), Failure> {
+        let mut result = self.start_all(inputs).await;
         while !self.puts.is_empty() {
             result = result.and(self.finish_one().await);
         }
@@ -301,22 +346,20 @@ impl Loader<'_> {
         result
     }
 
-    async fn start_all(&mut self) -> Result<(), Failure> {
-        for (file, path) in self.args.files.iter().enumerate() {
-            let mut lines = Reader::start(path, !self.args.records_only, &self.bar);
-            let is_unchecked = regular(path).is_none();
-            (self.in_backup, self.is_foreign, self.margin) = (false, false, 0);
+    async fn start_all(&mut self, inputs: &[Input]) -> Result<(), Failure> {
+        for (file, input) in inputs.iter().enumerate() {
+            let mut lines = input.read(!self.args.records_only, &self.bar);
+            let is_unchecked = !input.can_be_read_again();
+            let age = regular(&input.path).and_then(|it| it.modified().ok()?.elapsed().ok());
+            self.file = FileState { age: age.unwrap_or_default(), ..FileState::default() };
             loop {
                 tokio::select! {
                     done = self.finish_one(), if !self.puts.is_empty() => done?,
                     line = lines.next() => match line.transpose()? {
                         Some((_, Line::Header(header))) => {
-                            self.in_backup = !self.args.records_only;
-                            self.is_foreign = header.cluster != self.client.cluster_id();
-                            self.outdates_masters = header.unix_ms.is_some();
-                            let is_default = self.in_backup && self.args.skip_sequences.is_none();
-                            let age = header.unix_ms.filter(|_| is_default).map(numbers::age);
-                            self.margin = age.map_or(0, numbers::sequence_margin);
+                            self.file.has_header = true;
+                            self.file.is_foreign = header.cluster != self.client.cluster_id();
+                            self.file.age = header.unix_ms.map_or(self.file.age, numbers::age);
                         }
                         Some((number, _)) if (file, number) < self.position => {}
                         Some((number, line)) => {
@@ -338,80 +381,110 @@ impl Loader<'_> {
     /// Checks a line of a pipe, which [`Load::check_files`] has not seen.
     async fn check(&self, line: &Line) -> Result<(), Failure> {
         let ((file, number), mut secrets) = (self.position, Secrets::default());
-        let checked = self.args.check_line(line, self.in_backup, &mut secrets);
+        let checked = self.args.check_line(line, &mut secrets);
         checked.map_err(|why| wrong_line(&self.args.files[file], number, &why))?;
         secrets.check(self.client, self.common).await
     }
 
-    /// Whether the cluster has roles on. A load must not turn them off, or bring back a removed token.
-    async fn keeps_users(&mut self) -> Result<bool, Failure> {
-        if let Some(known) = self.keeps_users {
-            return Ok(known);
-        }
-        let keeps = Credentials::process_default().has_tls()
-            && self.client.auth().whoami().await?.mode() == AuthMode::On;
-        if keeps {
-            let note = "roles are on, so the users of the input are left out: to load them, run \
-                        `kv auth mode off` first";
-            print_note(self.common.json, note);
-        }
-        Ok(*self.keeps_users.insert(keeps))
-    }
-
     async fn start(&mut self, line: Line) -> Result<(), Failure> {
-        if matches!(&line, Line::Record { key, .. } if key.starts_with(auth::PREFIX.as_bytes()))
-            && self.keeps_users().await?
-        {
-            return Ok(());
-        }
         match line {
-            Line::Record { key, .. } if self.args.without_secrets_key && key == CURRENT_KEY => {}
-            Line::Record { ephemeral: true, .. } => self.ephemeral += 1,
-            Line::Record { key, mut value, edited, edited_dump, .. } => {
-                if edited_dump {
-                    self.check_edited(&key, &value).await?;
+            Line::Record { ephemeral: true, .. } => self.counts.ephemeral += 1,
+            Line::Record { key, value, edited, mod_revision, .. } => {
+                match self.args.leaves_out(&key, self.roles_are_on) {
+                    Some(LeftOut::SecretsKey) => {}
+                    Some(LeftOut::Roles) => self.counts.roles += 1,
+                    Some(LeftOut::User) => self.counts.users += 1,
+                    None => self.start_record(key, value, edited, mod_revision).await?,
                 }
-                let json = self.common.json;
-                if users::turns_roles_on(&key, &value) && !Credentials::process_default().has_tls()
-                {
-                    let note = "roles are on in the input, but they need TLS: everybody can read \
-                                and change the loaded records; see docs/guides/security.md";
-                    print_note(json, note);
-                }
-                if let Some(job) = outside_job(&key, &value).filter(|_| self.is_foreign) {
-                    jobs::pause(self.client, &job, json).await.map_err(Error::from)?;
-                }
-                if self.in_backup && self.outdates_masters {
-                    outdate_broker_set(&key, &mut value);
-                }
-                let is_sequence = numbers::sequence(&key, &value).is_some();
-                let margin = if is_sequence { self.margin } else { 0 };
-                self.has_sequences |= is_sequence && margin == 0;
-                self.edited += u64::from(edited);
-                self.has_plain_lines |= !self.in_backup;
-                while self.puts.len() >= self.args.in_flight
-                    || self.bytes_in_flight >= BYTES_IN_FLIGHT_MAX
-                    || self.unconfirmed.contains_key(&key)
-                {
-                    self.finish_one().await?;
-                }
-                self.bytes_in_flight += value.len();
-                self.unconfirmed.insert(key.clone(), (self.position, value.len()));
-                let (client, in_backup, skip) = (self.client, self.in_backup, self.args.skip());
-                self.puts.push(Box::pin(async move {
-                    let result = match in_backup {
-                        true => restore(client, key.clone(), value, skip, margin)
-                            .await
-                            .map_err(Error::from),
-                        false => put(client, &key, value, json).await,
-                    };
-                    (key, result)
-                }));
             }
             Line::Range(range) if !self.args.records_only => self.raise(range).await?,
             _ => {}
         }
         Ok(())
+    }
+
+    async fn start_record(
+        &mut self,
+        key: Bytes,
+        mut value: Bytes,
+        edited: bool,
+        mod_revision: Option<u64>,
+    ) -> Result<(), Failure> {
+        let (client, json, records_only) = (self.client, self.common.json, self.args.records_only);
+        let is_dumped = self.file.has_header || mod_revision.is_some();
+        let in_backup = self.file.has_header && !records_only;
+        if edited && mod_revision.is_some() {
+            self.check_edited(&key, &value).await?;
+        }
+        if let Some(revision) = mod_revision.filter(|_| !self.file.has_header && !records_only) {
+            self.raise_for_plain_dump(&key, revision).await?;
+        }
+        if users::turns_roles_on(&key, &value) && !Credentials::process_default().has_tls() {
+            let note = "roles are on in the input, but they need TLS: everybody can read and change \
+                        the loaded records; see docs/guides/security.md";
+            print_note(json, note);
+        }
+        if let Some(job) = outside_job(&key, &value).filter(|_| self.file.is_foreign) {
+            jobs::pause(client, &job, json).await.map_err(Error::from)?;
+        }
+        if is_dumped && !records_only {
+            outdate_broker_set(&key, &mut value);
+        }
+        let has_margin = is_dumped
+            && self.args.skip_sequences.is_none()
+            && numbers::sequence(&key, &value).is_some();
+        let margin = if has_margin { numbers::sequence_margin(self.file.age) } else { 0 };
+        self.counts.edited += u64::from(edited);
+        self.counts.has_plain_lines |= !in_backup;
+        while self.puts.len() >= self.args.in_flight
+            || self.bytes_in_flight >= BYTES_IN_FLIGHT_MAX
+            || self.unconfirmed.contains_key(&key)
+        {
+            self.finish_one().await?;
+        }
+        self.bytes_in_flight += value.len();
+        self.unconfirmed.insert(key.clone(), (self.position, value.len()));
+        let skip = self.args.skip();
+        self.puts.push(Box::pin(async move {
+            let result = match in_backup || sequence_number(&key, &value).is_some() {
+                true => {
+                    restore(client, key.clone(), value, skip, margin).await.map_err(Error::from)
+                }
+                false => put(client, &key, value, json).await,
+            };
+            (key, result)
+        }));
+        Ok(())
+    }
+
+    /// A plain dump names neither its cluster nor its range, so its first record decides. If this cluster
+    /// has that key from `mod_revision` or later, it continues the dump's history, or has left it behind.
+    async fn raise_for_plain_dump(
+        &mut self,
+        key: &Bytes,
+        mod_revision: u64,
+    ) -> Result<(), Failure> {
+        if std::mem::replace(&mut self.file.is_raised, true) {
+            return Ok(());
+        }
+        let live = match self.client.get(key.clone()).await {
+            Ok(live) if live.found() && live.mod_revision >= mod_revision => return Ok(()),
+            Ok(live) => Some(live),
+            Err(error) if error.is_denied() => None,
+            Err(error) => return Err(self.failed_at(self.position, error)),
+        };
+        let revision = numbers::first_revision(mod_revision, self.file.age, numbers::now_us());
+        match numbers::raise_ordinary_keys(self.client, KeyRange::all(), revision).await {
+            // The user may be loading deleted keys into their own cluster, which needs no raise.
+            Err(error)
+                if error.is_denied() && live.is_none_or(|it| it.revision >= mod_revision) =>
+            {
+                Ok(())
+            }
+            raised => {
+                raised.map_err(|error| self.failed_at(self.position, error.with_context(RAISING)))
+            }
+        }
     }
 
     /// Whoever has changed only the text of a line does not expect the original record to be written.
@@ -425,7 +498,7 @@ impl Loader<'_> {
                 );
                 Err(wrong_line(&self.args.files[self.position.0], self.position.1, &why))
             }
-            // A load needs no grant for reading.
+            // With --force, a load needs no grant for reading.
             Err(error) if !error.is_denied() => Err(self.failed_at(self.position, error)),
             _ => Ok(()),
         }
@@ -438,9 +511,9 @@ impl Loader<'_> {
         }
         let revision =
             range.revision.saturating_add(self.args.bump_revision).max(numbers::now_us());
-        self.client.raise_revision(range.keys, revision).await.map_err(|error| {
-            let doing = "raising revisions (--records-only does without)";
-            self.failed_at(self.position, Error::from(error).with_context(doing))
+        let raised = self.client.raise_revision(range.keys, revision).await;
+        raised.map_err(|error| {
+            self.failed_at(self.position, Error::from(error).with_context(RAISING))
         })
     }
 
@@ -451,7 +524,7 @@ impl Loader<'_> {
         result.map_err(|error| self.failed_at(position, error))?;
         self.bytes_in_flight -= bytes;
         self.unconfirmed.remove(&key);
-        self.loaded += 1;
+        self.counts.loaded += 1;
         if self.bookmark.as_ref().is_some_and(Bookmark::is_due) {
             self.save();
         }
@@ -476,7 +549,7 @@ async fn put(client: &Client, key: &Bytes, value: Bytes, json: bool) -> Result<(
     numbers::keep_key_order(client, key, written.revision, json).await
 }
 
-/// Puts a record of a backup: by a transaction, which outlasts a store's death. A sequence only grows.
+/// Puts a sequence, or a record of a backup: by a transaction, which outlasts a store's death. A sequence only grows.
 /// It reaches at least its value plus `skip`. If it was below that, it also gets `margin`.
 async fn restore(
     client: &Client,

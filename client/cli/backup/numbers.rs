@@ -14,6 +14,7 @@ use flotilla_client::{Client, Error, KeyRange, Refusal};
 use crate::data::sequence_number;
 use crate::failure::print_note;
 
+const OXIA: &str = "/oxia/";
 /// For a clock that is behind the time of the backup.
 const REVISION_MARGIN: u64 = 1_000_000_000;
 
@@ -31,6 +32,26 @@ pub fn age(unix_ms: u64) -> Duration {
 pub fn first_revision(highest: u64, age: Duration, now_us: u64) -> u64 {
     let margin = if age.is_zero() { REVISION_MARGIN } else { age.as_micros() as u64 };
     highest.saturating_add(margin).max(now_us)
+}
+
+/// Raises the regions of `keys` to `revision`, for records that come from another cluster's history.
+/// Fencing tokens and new sequences then continue above those of that history.
+///
+/// It spares the keys of Oxia's shards, whose clients would lose their sessions.
+pub async fn raise_ordinary_keys(
+    client: &Client,
+    keys: KeyRange,
+    revision: u64,
+) -> Result<(), Error> {
+    let (KeyRange { start, end }, oxia) = (keys, KeyRange::prefix(OXIA));
+    if start < oxia.start {
+        let end = if end.is_empty() { oxia.start.clone() } else { end.clone().min(oxia.start) };
+        client.raise_revision(KeyRange::new(start.clone(), end), revision).await?;
+    }
+    if end.is_empty() || oxia.end < end {
+        client.raise_revision(KeyRange::new(start.max(oxia.end), end), revision).await?;
+    }
+    Ok(())
 }
 
 /// The next number, if the record is an application's sequence.

@@ -1,9 +1,12 @@
 //! `kv oxia put` and `kv oxia delete`.
+//!
+//! Each request expects a version id. A request that has timed out may still be applied later, and then
+//! it cannot replace or delete a newer record.
 
 use std::path::PathBuf;
 
 use clap::Args;
-use flotilla_client::mq::{MESSAGE_BYTES_MAX, MqClient, pb};
+use flotilla_client::mq::{ErrorKind, MESSAGE_BYTES_MAX, MqClient, MqResult, pb};
 use serde_json::json;
 
 use super::{Scope, decode_key};
@@ -11,6 +14,11 @@ use crate::common::Common;
 use crate::failure::Failure;
 use crate::input;
 use crate::output::Output;
+
+/// The version id that expects no record.
+const ABSENT: i64 = -1;
+/// How often a command reads a record that other clients change meanwhile.
+const ATTEMPTS_MAX: usize = 16;
 
 #[derive(Args, Debug)]
 pub struct Target {
@@ -57,10 +65,15 @@ impl Put {
             key: decode_key(common, &self.target.key)?,
             value,
             partition_key: self.target.partition_key(common)?,
-            expected_version_id: self.target.if_version,
+            expected_version_id: None,
             modifications_count: self.modifications_count,
         };
-        let pb::OxiaRecord { key, shard, version_id, .. } = mq.put_oxia_record(request).await?;
+        let put = async |expected_version_id| {
+            mq.put_oxia_record(pb::PutOxiaRecordRequest { expected_version_id, ..request.clone() })
+                .await
+        };
+        let pb::OxiaRecord { key, shard, version_id, .. } =
+            self.target.change(mq, &request.key, put).await?;
         let object = json!({ "key": key, "shard": shard, "version_id": version_id });
         out.result(&object, &format!("version {version_id}"))
     }
@@ -77,10 +90,54 @@ impl Target {
             namespace: self.scope.namespace.clone(),
             key: decode_key(common, &self.key)?,
             partition_key: self.partition_key(common)?,
-            expected_version_id: self.if_version,
+            expected_version_id: None,
         };
-        let pb::OxiaRecord { key, shard, .. } = mq.delete_oxia_record(request).await?;
+        let delete = async |expected_version_id| {
+            let request = pb::DeleteOxiaRecordRequest { expected_version_id, ..request.clone() };
+            mq.delete_oxia_record(request).await
+        };
+        let pb::OxiaRecord { key, shard, .. } = self.change(mq, &request.key, delete).await?;
         out.result(&json!({ "key": key, "shard": shard }), "deleted")
+    }
+
+    /// Calls `send` with the version id of `--if-version`, or else with the one that the record has.
+    async fn change(
+        &self,
+        mq: &MqClient,
+        key: &str,
+        send: impl AsyncFn(Option<i64>) -> MqResult<pb::OxiaRecord>,
+    ) -> MqResult<pb::OxiaRecord> {
+        if self.if_version.is_some() {
+            return send(self.if_version).await;
+        }
+        let mut attempts = 1;
+        loop {
+            let mut versions = self.versions(mq, key).await?.into_iter().peekable();
+            while let Some(version) = versions.next() {
+                let is_last = attempts == ATTEMPTS_MAX && versions.peek().is_none();
+                match send(version).await {
+                    Err(error) if error.kind == ErrorKind::Conflict && !is_last => {}
+                    outcome => return outcome,
+                }
+            }
+            attempts += 1;
+        }
+    }
+
+    /// The version ids that the record may have: at least one. Only the server knows which shard a
+    /// partition key selects.
+    async fn versions(&self, mq: &MqClient, key: &str) -> MqResult<Vec<Option<i64>>> {
+        let (namespace, key) = (self.scope.namespace.clone(), key.to_owned());
+        let records = match mq.get_oxia_record(pb::GetOxiaRecordRequest { namespace, key }).await {
+            Ok(found) => found.records,
+            Err(error) if error.kind == ErrorKind::NotFound => Vec::new(),
+            // A damaged record has no version id, and only an unconditional delete removes it.
+            Err(error) if error.kind == ErrorKind::Refused => return Ok(vec![None]),
+            Err(error) => return Err(error),
+        };
+        let may_be_absent = records.is_empty() || self.partition_key.is_some();
+        let present = records.iter().map(|record| record.version_id);
+        Ok(present.chain(may_be_absent.then_some(ABSENT)).map(Some).collect())
     }
 
     fn partition_key(&self, common: &Common) -> Result<Option<String>, Failure> {

@@ -180,10 +180,12 @@ impl NamespaceCommand {
                 print_state(&patient.open_oxia_namespace(request).await?, out)
             }
             NamespaceCommand::Delete { name, force } => {
+                // Servers of version 0.5 do not check.
                 if !force {
                     require_empty(mq, name).await?;
                 }
-                let request = pb::DeleteOxiaNamespaceRequest { namespace: name.clone() };
+                let request =
+                    pb::DeleteOxiaNamespaceRequest { namespace: name.clone(), force: *force };
                 let deleted = patient.delete_oxia_namespace(request).await?;
                 out.result(&json!(deleted), &format!("deleted {name}"))
             }

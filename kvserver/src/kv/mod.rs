@@ -36,6 +36,7 @@ pub mod reader;
 pub mod record;
 mod region;
 mod region_map;
+pub mod renumber;
 pub mod reshape;
 #[cfg(feature = "mutants")]
 pub mod rules;

@@ -10,7 +10,7 @@ use super::request::error;
 use crate::directory::Directory;
 use crate::kv::answer::ApplyResult;
 use crate::kv::reshape::{self, Part, Raise, ReshapeCommand, Step};
-use crate::kv::{KvStateMachine, MergeState, RegionMeta, sequences};
+use crate::kv::{KvStateMachine, MergeState, RegionMeta, renumber, sequences};
 use bytes::Bytes;
 use flotilla_base::scope::watched_call;
 use flotilla_client::pb;
@@ -187,7 +187,7 @@ impl AdminService {
         let mut next = Some(meta.start.clone());
         while let Some(start) = next {
             let (machine, region) = (Arc::clone(&self.core.machine), Arc::clone(meta));
-            let search = move || sequences::page(&machine, &region, &start, sequences::MARGIN);
+            let search = move || renumber::page(&machine, &region, &start, sequences::MARGIN);
             let page = tokio::task::spawn_blocking(watched_call(search))
                 .await
                 .expect("a search does not panic");

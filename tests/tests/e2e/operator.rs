@@ -40,7 +40,7 @@ impl Shell {
     }
 
     fn region(&self, key: &str) -> Value {
-        let [region] = self.json(&format!("regions --key {key}")).try_into().unwrap();
+        let [region] = self.json(&format!("regions --escapes --key {key}")).try_into().unwrap();
         region
     }
 
@@ -124,16 +124,19 @@ fn load_dump_and_import_are_right_while_regions_split_and_merge() {
     std::thread::scope(|scope| {
         let changes = scope.spawn(|| {
             for key in ["k0100", &within, "k0200"] {
-                shell.ok(&format!("region split --at {key}"));
+                shell.ok(&format!("region split --escapes --at {key}"));
                 shell.ok(&format!("region merge {}", shell.region(key)["region"]));
             }
         });
         for round in (0..).take_while(|_| !changes.is_finished()).map(|n: u32| n.to_string()) {
             let lines = records(250, "overwritten") + &records(250, &round);
-            shell.ok(&format!("load {}", write_file(dir.path(), "records", &lines).display()));
+            shell.ok(&format!(
+                "load --force {}",
+                write_file(dir.path(), "records", &lines).display()
+            ));
             let dumped = shell.json("dump k l");
             assert!(dumped.len() == 250 && dumped.iter().all(|record| record["value"] == round));
-            shell.ok(&format!("delete {within}"));
+            shell.ok(&format!("delete --escapes {within}"));
             shell.ok(import);
             assert_eq!(contents(), imported);
         }
@@ -199,7 +202,7 @@ fn every_member_serves_the_page_and_keys_are_shown_as_text() {
     let flags = ["--placements", "3", "--regions", "1"];
     let playground = Playground::start(&dir.path().join("data"), &flags);
     let shell = Shell(playground.placement());
-    shell.ok(&format!("region split --at {MARKUP}"));
+    shell.ok(&format!("region split --escapes --at {MARKUP}"));
     shell.ok("store labels 2 zone=north");
     shell.ok("rules set unmet --replicas 5 --force");
     let load = format!("load {}", write_file(dir.path(), "records", &records(300, "v")).display());

@@ -72,7 +72,7 @@ fn secrets_work_without_setup_and_survive_a_restart_and_a_backup() {
 
     // The second playground has another key, and must still start after it has loaded the backup.
     let playground = start(&second, &[]);
-    kv_until(&playground, &["load", &backup], succeeds);
+    kv_until(&playground, &["load", &backup, "--with-users"], succeeds);
     stop(playground);
     let playground = start(&second, &[]);
     secret_needs_key(&playground, root, &second, &first.join("secrets.key"));

@@ -8,7 +8,7 @@
 //!    `users`. After an interruption, it looks for `changes` that clients have made. The `gate`
 //!    keeps clients out meanwhile.
 //! 4. `partial` restores some records into a running cluster: those of a `prefix`, of `queues`, or of an
-//!    Oxia `namespace`. It asks first if the backup is `foreign`.
+//!    Oxia `namespace`. A `foreign` backup needs `--force`.
 //!
 //! The command's task talks to the cluster. Blocking threads compress, write and read the files.
 

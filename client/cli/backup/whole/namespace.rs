@@ -13,9 +13,10 @@ use flotilla_client::mq::{MqClient, pb};
 use serde_json::json;
 
 use self::saved::{Namespace, Reader};
+use super::connect;
+use super::foreign::Consent;
 use super::format::time_text;
 use super::verify::Archive;
-use super::{connect, foreign};
 use crate::data::Context;
 use crate::failure::{Failure, print_note};
 use crate::oxia::target::{self, LEDGERS_WARNING, SERVING, Target};
@@ -29,7 +30,7 @@ pub struct NamespaceRestore {
     pub prefix: Option<Bytes>,
     pub namespace: Option<String>,
     pub replace: bool,
-    pub dry_run: bool,
+    pub consent: Consent,
 }
 
 /// Counts of records.
@@ -50,7 +51,7 @@ impl NamespaceRestore {
         let (mut reader, json) = (Reader::new(&self.archive), cx.common.json);
         let selected = self.select(reader.namespaces().await?)?;
         let client = connect(cx).await?;
-        foreign::confirm(&self.archive, client.cluster_id(), self.dry_run, json).await?;
+        self.consent.check(&client, &self.archive.manifest.header.moment).await?;
         let mq =
             MqClient::of(client).await?.with_timeout(cx.common.timeout.max(CHANGE_TIMEOUT_MIN));
         // The accident may have hit only one of them. The others must not get their deleted records back.
@@ -132,18 +133,18 @@ impl NamespaceRestore {
             }
             let _ = cx.out.flush();
         }
-        if changes && !self.dry_run {
+        if changes && !self.consent.dry_run {
             let target = Target::begin(mq, self.request(saved, false)).await?;
             let kept = if self.replace { BTreeSet::new() } else { damaged };
             let written = write(&target, reader, saved, &kept).await;
             written.inspect_err(|_| print_note(json, &target::unfinished_note(name)))?;
         }
         let (restored, present) = (absent + replaced, present - replaced);
-        let verb = if self.dry_run { "would restore" } else { "restored" };
+        let verb = if self.consent.dry_run { "would restore" } else { "restored" };
         cx.out.result(
             &json!({
                 "namespace": name, "restored": restored, "present": present, "replaced": replaced,
-                "deleted": deleted, "left_out": left_out, "dry_run": self.dry_run,
+                "deleted": deleted, "left_out": left_out, "dry_run": self.consent.dry_run,
             }),
             &format!("{verb} {restored} records of {name}; {present} exist already, and {left_out} are left out"),
         )

@@ -22,6 +22,7 @@ use crate::files::write_atomically;
 use crate::lock::supervisor::{self, Supervisor};
 
 const COPIED: &str = ".copied";
+const COPIED_BYTES_MAX: u64 = 16 << 20;
 /// The time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 /// Standard output is for the result of `kv`. With `-e`, a later line cannot hide a failure.
@@ -60,7 +61,9 @@ impl Offsite {
         };
         let (mut copied, mut backlog) = (Vec::new(), Vec::new());
         if let Some(root) = root {
-            let listed = fs::read_to_string(root.join(COPIED)).unwrap_or_default();
+            // Without a readable list, all backups are copied again.
+            let listed = crate::input::read(&root.join(COPIED), COPIED_BYTES_MAX, "a list");
+            let listed = String::from_utf8(listed.unwrap_or_default()).unwrap_or_default();
             for archive in retention::dated(root)? {
                 if listed.lines().any(|line| line == moment_id(&archive)) {
                     copied.push(moment_id(&archive));

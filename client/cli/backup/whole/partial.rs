@@ -8,9 +8,11 @@ use clap::{ArgGroup, Args};
 use flotilla_client::Addresses;
 use flotilla_client::rocketmq::keys;
 
+use super::foreign::Consent;
 use super::namespace::NamespaceRestore;
 use super::prefix::PrefixRestore;
 use super::queues::{QueueRestore, ROOT, Selection};
+use super::users;
 use super::verify::Archive;
 use crate::data::Context;
 use crate::failure::Failure;
@@ -18,7 +20,7 @@ use crate::mq::{Actor, CLUSTER_VARIABLE};
 
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("part").multiple(true).conflicts_with_all(
-    ["ShapeArgs", "bump_revision", "without_secrets_key", "without_roles", "resume_jobs"]))]
+    ["ShapeArgs", "bump_revision", "without_secrets_key", "without_roles", "with_users", "resume_jobs"]))]
 pub struct PartArgs {
     /// Restore only the keys that begin with this, into a running cluster
     #[arg(long, group = "part")]
@@ -37,6 +39,14 @@ pub struct PartArgs {
     #[arg(long, group = "part", value_name = "NAME", value_parser = NonEmptyStringValueParser::new(),
           conflicts_with_all = ["prefix", "group", "topic", "cluster"])]
     namespace: Option<String>,
+    /// Restore only the users and the queue users that the running cluster lacks. Tokens and grants
+    /// that were revoked after the backup are then valid again
+    #[arg(long, group = "part",
+          conflicts_with_all = ["prefix", "group", "topic", "cluster", "namespace", "replace"])]
+    only_users: bool,
+    /// Restore a part of another cluster's backup, although this cluster has data
+    #[arg(long)]
+    force: bool,
     /// In a queue cluster or a namespace, also replace the records that exist. A namespace also
     /// loses the records that the backup lacks
     #[arg(long)]
@@ -55,11 +65,12 @@ impl PartArgs {
     /// Whether the flags select a part. Fails if they need one, and select none.
     pub fn is_partial(&self) -> Result<bool, Failure> {
         let names = [&self.prefix, &self.group, &self.topic, &self.cluster, &self.namespace];
-        let is_partial = names.iter().any(|name| name.is_some());
-        if !is_partial && (self.dry_run || self.replace) {
-            let flag = if self.dry_run { "--dry-run" } else { "--replace" };
+        let is_partial = self.only_users || names.iter().any(|name| name.is_some());
+        let flags =
+            [("--dry-run", self.dry_run), ("--replace", self.replace), ("--force", self.force)];
+        if let Some((flag, _)) = flags.iter().find(|(_, is_given)| *is_given && !is_partial) {
             return Err(Failure::Usage(format!(
-                "{flag} needs --prefix, --group, --topic, --cluster or --namespace"
+                "{flag} needs --prefix, --group, --topic, --cluster, --namespace or --only-users"
             )));
         }
         Ok(is_partial)
@@ -73,6 +84,10 @@ impl PartArgs {
         cx: &mut Context<'_>,
     ) -> Result<(), Failure> {
         let (replace, dry_run, namespace) = (self.replace, self.dry_run, self.namespace.clone());
+        let consent = Consent { force: self.force, dry_run, json: cx.common.json };
+        if self.only_users {
+            return Box::pin(users::restore_into_running(&archive, consent, cx)).await;
+        }
         let prefix = self.prefix.as_ref().map(|prefix| cx.common.bytes(prefix)).transpose()?;
         let usage = |why: &str| Err(Failure::Usage(why.to_owned()));
         let prefix = match prefix {
@@ -85,12 +100,12 @@ impl PartArgs {
                 if replace {
                     return usage("--replace is only for /mq/ and /oxia/: delete other keys first");
                 }
-                return PrefixRestore { archive, prefix, age, sequence_margin, dry_run }
+                return PrefixRestore { archive, prefix, age, sequence_margin, consent }
                     .run(cx)
                     .await;
             }
             prefix => {
-                let restore = NamespaceRestore { archive, prefix, namespace, replace, dry_run };
+                let restore = NamespaceRestore { archive, prefix, namespace, replace, consent };
                 return Box::pin(restore.run(cx)).await;
             }
         };
@@ -101,7 +116,7 @@ impl PartArgs {
             actor: self.actor.name(),
             margin: sequence_margin as u64,
             replace,
-            dry_run,
+            consent,
         };
         Box::pin(restore.run(cx)).await
     }

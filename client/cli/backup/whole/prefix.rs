@@ -14,10 +14,11 @@ use flotilla_client::{Client, Condition, Error, KeyRange, Op, Txn};
 use futures::stream::{self, StreamExt};
 use serde_json::json;
 
+use super::foreign::Consent;
 use super::format::Record;
 use super::meter::Meter;
 use super::verify::Archive;
-use super::{browse, connect, foreign, in_thread};
+use super::{browse, connect, in_thread};
 use crate::backup::numbers;
 use crate::data::Context;
 use crate::failure::{Failure, print_note};
@@ -31,7 +32,7 @@ pub struct PrefixRestore {
     pub prefix: Bytes,
     pub age: Duration,
     pub sequence_margin: i64,
-    pub dry_run: bool,
+    pub consent: Consent,
 }
 
 enum Outcome {
@@ -58,8 +59,8 @@ impl PrefixRestore {
             )));
         }
         let client = &connect(cx).await?;
-        foreign::confirm(&self.archive, client.cluster_id(), self.dry_run, json).await?;
-        let mut meter = Meter::new("restoring", "files", parts.len(), json || self.dry_run);
+        self.prepare(client, &keys).await?;
+        let mut meter = Meter::new("restoring", "files", parts.len(), json || self.consent.dry_run);
         let (mut written, mut present, mut left_out, mut sequences) = (0u64, 0u64, 0u64, 0u64);
         for (done, part) in parts.enumerate() {
             let (archive, keys) = (Arc::clone(&self.archive), keys.clone());
@@ -76,7 +77,7 @@ impl PrefixRestore {
                         written += 1;
                         sequences +=
                             u64::from(numbers::sequence(&record.key, &record.value).is_some());
-                        if self.dry_run {
+                        if self.consent.dry_run {
                             browse::print(record, true, cx.out)?;
                         }
                     }
@@ -94,11 +95,31 @@ impl PrefixRestore {
         if ["/mq/", "/oxia/"].iter().any(|it| keys.contains(it.as_bytes())) && left_out > 0 {
             print_note(json, "the records of services need --prefix /mq/ or --prefix /oxia/");
         }
-        let verb = if self.dry_run { "would restore" } else { "restored" };
+        let verb = if self.consent.dry_run { "would restore" } else { "restored" };
         cx.out.result(
-            &json!({"restored": written, "present": present, "left_out": left_out, "dry_run": self.dry_run}),
+            &json!({"restored": written, "present": present, "left_out": left_out, "dry_run": self.consent.dry_run}),
             &format!("{verb} {written} records; {present} exist already, and {left_out} are left out"),
         )
+    }
+
+    /// The locks and the new sequences of another cluster's prefix must not repeat its numbers here.
+    async fn prepare(&self, client: &Client, keys: &KeyRange) -> Result<(), Failure> {
+        let moment = &self.archive.manifest.header.moment;
+        self.consent.check(client, moment).await?;
+        if moment.cluster == client.cluster_id() || self.consent.dry_run {
+            return Ok(());
+        }
+        let highest = moment.regions.iter().map(|region| region.revision).max().unwrap_or(0);
+        let revision = numbers::first_revision(highest, self.age, numbers::now_us());
+        let Err(error) = numbers::raise_ordinary_keys(client, keys.clone(), revision).await else {
+            return Ok(());
+        };
+        // Only `admin` can raise, but a whole restore may have done so since the backup.
+        let backup_us = moment.unix_ms.saturating_mul(1_000);
+        if error.is_denied() && client.get(self.prefix.clone()).await?.revision > backup_us {
+            return Ok(());
+        }
+        Err(error.with_context("raising revisions above those of the other cluster").into())
     }
 
     async fn restore(
@@ -120,7 +141,7 @@ impl PrefixRestore {
         if saved_number.is_some() {
             txn = txn.otherwise(Op::get(key.clone()));
         }
-        if !self.dry_run {
+        if !self.consent.dry_run {
             txn = txn.then(Op::put(key.clone(), value));
             if let Some(ttl_ms) = ttl_ms {
                 txn = txn.time_to_live(Duration::from_millis(
@@ -129,7 +150,7 @@ impl PrefixRestore {
             }
         }
         let result = client.txn(txn).await?;
-        if !self.dry_run {
+        if !self.consent.dry_run {
             numbers::keep_key_order(client, key, result.revision, json).await?;
         }
         if result.succeeded {
@@ -141,10 +162,10 @@ impl PrefixRestore {
         {
             // An addition cannot set the sequence back, whatever clients have taken since the read.
             let distance = saved.saturating_add(self.sequence_margin).saturating_sub(live);
-            if !self.dry_run {
+            if !self.consent.dry_run {
                 client.txn(Op::add(key.clone(), distance)).await?;
             }
-            let verb = if self.dry_run { "would move" } else { "has moved" };
+            let verb = if self.consent.dry_run { "would move" } else { "has moved" };
             let note = format!(
                 "the sequence '{}' is at {live}, but at {saved} in the backup, so it has repeated \
                  numbers: it {verb} ahead by {distance}",

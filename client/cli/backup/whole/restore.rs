@@ -5,7 +5,7 @@
 //! 3. It creates the record [`RESTORE_MARKER`], closes the cluster to clients, and writes the records in
 //!    *steps*. A step is one phase of one part. The marker counts the finished steps, so the command
 //!    continues there after a kill.
-//! 4. It merges the users, switches the schedulers, opens the cluster, and deletes the marker.
+//! 4. It merges the users, records the ancestor, switches the schedulers, opens the cluster, and deletes the marker.
 //!
 //! Broker sets are restored without their masters: see [`outdate_broker_set`].
 
@@ -13,18 +13,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use clap::{Args, value_parser};
 use flotilla_client::backup::restore::UNFINISHED;
 use flotilla_client::limits::REVISIONS;
 use flotilla_client::mq::jobs::outside_job;
 use flotilla_client::mq::restored::{BROKER_SETS, outdate_broker_set};
 use flotilla_client::{
-    Client, Condition, Error, Expected, KeyRange, KvError, Op, Refusal, Txn, auth, pb,
+    Client, Condition, Error, Expected, KeyRange, KvError, Op, Refusal, Txn, pb,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::changes::missing_records;
+use super::foreign::{DEFAULT_NAMESPACE, NEXT_SHARD, first_data_key, record_ancestor};
 use super::format::{Record, time_text};
 use super::meter::Meter;
 use super::partial::PartArgs;
@@ -45,14 +47,18 @@ have its secrets key. If the command is interrupted, run it again: it continues.
 All revisions, and so all fencing tokens, continue above those of the old cluster. Locks and other
 records of sessions are not restored. A record with a time to live gets the time that it had left.
 
+Users and queue users are left out, because their access may have been revoked after the backup.
+--with-users restores them too, and --only-users adds them later. Roles are turned on in any case.
+
 With --prefix, --group, --topic, --cluster or --namespace, the cluster keeps serving, and only
 absent records are written. Locks, expired records and users are left out. Records below /mq/ and
 /oxia/ go through their services, and to followed brokers. The command first prints their plan.
-A sequence that is behind the backup moves ahead. On a terminal, the command asks before it writes
-records from the backup of another cluster.
+A sequence that is behind the backup moves ahead. The backup of another cluster needs --force,
+unless this cluster is empty or was restored from that one.
 
 Examples:
   kv restore /backup/before-upgrade
+  kv restore /backup/before-upgrade --only-users --dry-run
   kv restore /backup/before-upgrade --prefix app/ --dry-run
   kv restore /backup/before-upgrade --group billing --cluster prod
   kv restore --resume-jobs
@@ -61,11 +67,8 @@ Examples:
 /// How long a new cluster may take to reach its feature level, and the pause between two attempts.
 const LEVEL_WAIT: Duration = Duration::from_secs(30);
 const LEVEL_PAUSE: Duration = Duration::from_millis(250);
-/// An Oxia gate creates these two records at its start.
-const DEFAULT_NAMESPACE: &str = "/mq-oxia/namespace/default";
-const NEXT_SHARD: &str = "/mq-oxia/next-shard";
-/// The locks of the gate's jobs.
-const OXIA_JOBS: &str = "/mq-oxia-job/";
+/// A note names so many users that are left out.
+const USERS_NAMED_MAX: usize = 10;
 
 #[derive(Args, Debug)]
 pub struct Restore {
@@ -95,6 +98,10 @@ pub struct Restore {
     /// Do not turn roles on, although they are on in the backup. Everybody can then read the records
     #[arg(long)]
     without_roles: bool,
+    /// Also restore the users and the queue users. Tokens and grants that were revoked after the
+    /// backup are then valid again
+    #[arg(long)]
+    with_users: bool,
 }
 
 /// The value of [`RESTORE_MARKER`], as JSON.
@@ -106,7 +113,14 @@ struct Marker {
     time: String,
     skip_sequences: i64,
     without_secrets_key: bool,
+    /// Versions before 0.6 always restore the users.
+    #[serde(default = "always")]
+    with_users: bool,
     steps_done: usize,
+}
+
+fn always() -> bool {
+    true
 }
 
 /// What the verification has found in the records.
@@ -118,7 +132,10 @@ struct Survey {
     /// The jobs that contact other systems.
     outside_jobs: Vec<String>,
     users: Vec<Record>,
-    mq_users: Vec<String>,
+    /// The keys of the queue users that are restored.
+    mq_users: Vec<Bytes>,
+    /// The keys of the users and queue users that are not.
+    left_out_users: Vec<Bytes>,
     /// A user's record with the key [`RESTORE_MARKER`]. It is written last.
     displaced: Option<Record>,
     highest_sequence: Option<i64>,
@@ -136,11 +153,19 @@ impl Survey {
             );
             print_note(json, &note);
         }
-        for name in &self.mq_users {
-            print_note(
-                json,
-                &format!("the MQ user {name} is valid again, as it was in the backup"),
+        for key in &self.mq_users {
+            print_note(json, &format!("valid again: {}", users::name(key)));
+        }
+        if !self.left_out_users.is_empty() {
+            let named =
+                self.left_out_users.iter().take(USERS_NAMED_MAX).map(|key| users::name(key));
+            let note = format!(
+                "{} users are left out, because their access may have been revoked since the backup, \
+                 such as {}: create them again, or restore them with `kv restore DIR --only-users`",
+                self.left_out_users.len(),
+                Vec::from_iter(named).join(", ")
             );
+            print_note(json, &note);
         }
         if self.has_broker_sets {
             let note = "each broker set gets its master when all its brokers have reached the new \
@@ -185,6 +210,7 @@ impl Restore {
             time: time_text(header.moment.unix_ms),
             skip_sequences,
             without_secrets_key: self.without_secrets_key,
+            with_users: self.with_users,
             steps_done: 0,
         };
 
@@ -245,11 +271,20 @@ impl Restore {
         cx.out.result(&object, &format!("restored: {line}"))
     }
 
+    fn leaves_out(&self, key: &[u8]) -> bool {
+        !self.with_users && users::is_user(key)
+    }
+
     fn survey(&self, archive: &Archive, json: bool) -> Result<Survey, Failure> {
         let mut survey = Survey { secrets: Secrets::needing_key_file(), ..Survey::default() };
         archive.verify(json, |part, records| {
             for record @ Record { key, value, ttl_ms, .. } in records {
+                let is_left_out = self.leaves_out(key);
                 match Phase::of(key) {
+                    _ if is_left_out => survey.left_out_users.push(Bytes::copy_from_slice(key)),
+                    _ if key.starts_with(MQ_USERS) => {
+                        survey.mq_users.push(Bytes::copy_from_slice(key))
+                    }
                     Phase::Jobs if survey.job_parts.last() != Some(&part) => {
                         survey.job_parts.push(part);
                     }
@@ -266,9 +301,6 @@ impl Restore {
                 survey.highest_sequence =
                     survey.highest_sequence.max(numbers::sequence(key, value));
                 survey.outside_jobs.extend(outside_job(key, value));
-                survey
-                    .mq_users
-                    .extend(key.strip_prefix(MQ_USERS).map(|name| name.escape_ascii().to_string()));
                 if key == RESTORE_MARKER {
                     survey.displaced = Some(record.clone());
                 }
@@ -318,6 +350,7 @@ impl Restore {
             records.retain(|Record { key, .. }| {
                 Phase::of(key) == phase
                     && key != RESTORE_MARKER
+                    && !self.leaves_out(key)
                     && !(self.without_secrets_key && key == CURRENT_KEY)
             });
             for Record { key, value, .. } in &mut records {
@@ -335,6 +368,7 @@ impl Restore {
         }
         drop(meter);
         let mode = users::restore(client, &survey.users, self.without_roles, json).await?;
+        record_ancestor(client, &archive.manifest.header.moment).await?;
         switch_schedulers(client, &archive.manifest.header.settings).await?;
         if self.resume_jobs {
             jobs::resume(client).await?;
@@ -400,11 +434,12 @@ async fn find_marker(
     if found == *wanted {
         return Ok(record.mod_revision);
     }
-    let Marker { time, skip_sequences, without_secrets_key, .. } = found;
+    let Marker { time, skip_sequences, without_secrets_key, with_users, .. } = found;
+    let users_flag = if with_users { " --with-users" } else { "" };
     let key_flag = if without_secrets_key { " --without-secrets-key" } else { "" };
     Err(Failure::refused(format!(
         "this cluster has an unfinished restore of the backup of {time}, with --skip-sequences \
-         {skip_sequences}{key_flag}: repeat that restore, or use a new cluster"
+         {skip_sequences}{key_flag}{users_flag}: repeat that restore, or use a new cluster"
     )))
 }
 
@@ -436,21 +471,8 @@ fn marker_failure(error: KvError) -> Failure {
     }
 }
 
-/// A cluster is empty if it has only users, the marks of a restore, and what an Oxia gate creates by itself.
 async fn check_empty(client: &Client) -> Result<(), Failure> {
-    let is_allowed = |key: &[u8]| {
-        [auth::PREFIX, OXIA_JOBS].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
-            || [DEFAULT_NAMESPACE, NEXT_SHARD, RESTORE_MARKER, UNFINISHED]
-                .iter()
-                .any(|own| key == own.as_bytes())
-    };
-    let mut scanner = client.scanner("", "").keys_only();
-    while let Some(page) = scanner.page().await? {
-        if let Some(record) = page.records.iter().find(|record| !is_allowed(&record.key)) {
-            return Err(not_empty(&record.key));
-        }
-    }
-    Ok(())
+    first_data_key(client).await?.map_or(Ok(()), |key| Err(not_empty(&key)))
 }
 
 fn not_empty(key: &[u8]) -> Failure {

@@ -14,6 +14,8 @@ use crate::failure::Failure;
 
 /// No file of records is read beyond this size.
 const FILE_BYTES_MAX: u64 = 128 << 20;
+/// The largest manifest. It has space for a million files of records.
+const MANIFEST_BYTES_MAX: u64 = 256 << 20;
 /// An error message names at most this many files.
 const PROBLEMS_NAMED_MAX: usize = 10;
 
@@ -28,7 +30,7 @@ impl Archive {
     pub fn open(dir: &Path) -> Result<Archive, Failure> {
         let path = dir.join(MANIFEST);
         let wrong = |path: &Path, why: &str| Failure::Usage(format!("{} {why}", path.display()));
-        let file = fs::read(&path).map_err(|error| match error.kind() {
+        let file = read_manifest(&path).map_err(|error| match error.kind() {
             ErrorKind::NotFound if dir.join(UNFINISHED_MANIFEST).exists() => {
                 wrong(dir, "has an unfinished backup: run `kv backup` again to complete it")
             }
@@ -122,6 +124,27 @@ impl Archive {
     }
 }
 
+/// The contents of a manifest, complete or not.
+pub fn read_manifest(path: &Path) -> io::Result<Vec<u8>> {
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_file() || metadata.len() > MANIFEST_BYTES_MAX {
+        return Err(io::Error::other(format!(
+            "not a manifest, which is a regular file of at most {}: give a directory that \
+             `kv backup` has written",
+            HumanBytes(MANIFEST_BYTES_MAX)
+        )));
+    }
+    read_at_most(path, MANIFEST_BYTES_MAX)
+}
+
+/// It reserves the memory at once, because a growing vector takes up to twice as much.
+fn read_at_most(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let (file, mut contents) = (File::open(path)?, Vec::new());
+    contents.try_reserve_exact(file.metadata()?.len().min(bytes_max) as usize)?;
+    file.take(bytes_max).read_to_end(&mut contents)?;
+    Ok(contents)
+}
+
 /// The last subdirectory that has a manifest. The names that `--keep` gives sort by age.
 fn newest_inside(dir: &Path) -> Option<PathBuf> {
     let paths = fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
@@ -130,17 +153,16 @@ fn newest_inside(dir: &Path) -> Option<PathBuf> {
 
 /// The contents of a part's file, if they have the size and the checksum that the manifest names.
 pub fn read_file(dir: &Path, parts: &[Part], index: usize) -> Result<Vec<u8>, String> {
-    let (path, part, mut file) = (dir.join(Part::file_name(index)), &parts[index], Vec::new());
-    let read: io::Result<usize> =
-        File::open(&path).and_then(|open| open.take(FILE_BYTES_MAX).read_to_end(&mut file));
-    let problem = match read {
-        Ok(_) if part.describes(&file) => return Ok(file),
+    let (path, part) = (dir.join(Part::file_name(index)), &parts[index]);
+    let problem = match read_at_most(&path, FILE_BYTES_MAX) {
+        Ok(file) if part.describes(&file) => return Ok(file),
         Err(error) if error.kind() == ErrorKind::NotFound => "is missing".to_owned(),
         Err(error) => format!("cannot be read: {error}"),
-        Ok(bytes) => match parts.iter().position(|other| other.describes(&file)) {
+        Ok(file) => match parts.iter().position(|other| other.describes(&file)) {
             Some(other) => format!("is swapped: it has the contents of {}", Part::file_name(other)),
-            None if (bytes as u64) < part.file_bytes => format!(
-                "is truncated, or is from another backup: it has {bytes} of {} bytes",
+            None if (file.len() as u64) < part.file_bytes => format!(
+                "is truncated, or is from another backup: it has {} of {} bytes",
+                file.len(),
                 part.file_bytes
             ),
             None => "is damaged, or is from another backup: its checksum is wrong".to_owned(),

@@ -35,7 +35,7 @@ pub fn find_unfinished(dir: &Path) -> Result<Option<Manifest>, Failure> {
         return Err(refused(dir, "already has a backup: give a new directory, or use --keep"));
     }
     let path = dir.join(UNFINISHED_MANIFEST);
-    match fs::read(&path) {
+    match super::verify::read_manifest(&path) {
         Ok(file) if file.starts_with(SIGNATURE) || SIGNATURE.starts_with(&file) => {
             return Ok(Manifest::decode(&file).ok());
         }

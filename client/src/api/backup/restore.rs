@@ -9,10 +9,12 @@ use crate::{Client, Result, auth, pb};
 
 /// The progress of a restore. Any user may have a grant for this key, so only `kv restore` trusts it.
 pub const PROGRESS: &str = "/flotilla-restore";
-/// The prefix of the next two records. Only administrators can write them.
+/// The prefix of the next records. Only administrators can write them.
 pub const PREFIX: &str = "/mq-restore/";
 /// While this record exists, the stores serve no client.
 pub const UNFINISHED: &str = "/mq-restore/unfinished";
+/// The prefix of the records that name the clusters from which this one was restored.
+pub const ANCESTORS: &str = "/mq-restore/ancestor/";
 /// While this record exists, no job contacts another system.
 pub const JOBS_PAUSED: &str = "/mq-restore/jobs-paused";
 /// The value of [`JOBS_PAUSED`] after a restore of data directories, until a store has looked for jobs.

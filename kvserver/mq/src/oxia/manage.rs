@@ -107,11 +107,29 @@ async fn delete(
     context: Arc<Context>,
     request: pb::DeleteOxiaNamespaceRequest,
 ) -> MqResult<pb::OxiaNamespace> {
+    if !request.force {
+        require_empty(&context, &request.namespace).await?;
+    }
     let marked = namespace::begin_deletion(&context.kv, &request.namespace).await?;
     let finished = namespace::finish_deletion(&context, &marked).await;
     finished
         .map_err(|error| MqError::unknown(format!("the deletion has begun: {}", error.message)))?;
     Ok(marked.describe())
+}
+
+async fn require_empty(context: &Arc<Context>, name: &str) -> MqResult<()> {
+    let first = pb::ListOxiaKeysRequest { namespace: name.into(), limit: 1, ..Default::default() };
+    let why = match list_keys(Arc::clone(context), first).await {
+        Ok(page) if page.keys.is_empty() => return Ok(()),
+        Ok(_) => format!("{name} has records, and only a backup can bring them back"),
+        // An earlier deletion may be incomplete.
+        Err(error) if error.kind == ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind == ErrorKind::Refused => error.message,
+        Err(error) => return Err(error),
+    };
+    Err(MqError::refused(format!(
+        "{why}. To delete it, set `force` (--force, with kv of version 0.6 or later)"
+    )))
 }
 
 async fn list_keys(

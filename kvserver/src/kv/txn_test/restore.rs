@@ -3,6 +3,7 @@
 use super::*;
 use crate::kv::reshape::{RECOVERY_JUMP, Raise};
 use crate::kv::txn::sequential;
+use crate::kv::{renumber, sequences};
 
 const RESTORED_MS: u64 = 1_800_000_000_000;
 const FLOOR: u64 = 1_000 * RESTORED_MS;
@@ -12,6 +13,26 @@ impl Store {
     fn raise_all(&self, level: u32) {
         for (group, command) in self.machine.due_raises(level) {
             self.apply(group, &[command.clone(), command]).unwrap();
+        }
+    }
+
+    /// Takes one number in a command of `level`.
+    fn take_number(&self, name: &'static str, level: u32) -> u64 {
+        let meta = self.region(name.as_bytes());
+        let txns = vec![txn([Op { number: 1, ..op(Kind::Add, name) }])];
+        let command = TxnCommand { level, ..TxnCommand::new(meta.epoch.version, txns) }.to_bytes();
+        let answer = self.apply(meta.group, &[command]).unwrap().remove(0);
+        let value = &answer::response(answer).unwrap().results[0].results[0].records[0].value;
+        str::from_utf8(value).unwrap().parse::<u64>().unwrap() - 1
+    }
+
+    /// Does what a leader does after an offline recovery.
+    fn renumber_all(&self) {
+        for (group, last) in self.machine.due_renumberings() {
+            let meta = self.machine.region_of(group).unwrap();
+            let page = renumber::page(&self.machine, &meta, &meta.start, sequences::MARGIN);
+            self.apply(group, &[page.unwrap().command.unwrap()]).unwrap();
+            self.apply(group, &[last]).unwrap();
         }
     }
 
@@ -56,7 +77,9 @@ fn a_frozen_region_is_raised_after_it_is_thawed() {
     store.split(2, "m");
     store.step(b"m", Step::Freeze { left: FIRST, left_epoch: store.region(b"").epoch });
     store.machine.set_restore_time(RESTORED_MS);
-    store.apply(GroupId(2), &[Raise { floor: FLOOR, forced: false }.encode()]).unwrap();
+    store
+        .apply(GroupId(2), &[Raise { floor: FLOOR, forced: false, renumbers: false }.encode()])
+        .unwrap();
     assert!(store.machine.awaits_raise(GroupId(2)));
     store.step(b"m", Step::Thaw { left_changed: false });
     store.raise_all(4);
@@ -68,10 +91,53 @@ fn a_forced_raise_always_jumps_and_ends_the_history() {
     let store = Store::new(None);
     for expected in [FLOOR, FLOOR + 1 + RECOVERY_JUMP] {
         let lost = store.run(txn([put("a", "1")])).revision + 1;
-        store.apply(FIRST, &[Raise { floor: FLOOR, forced: true }.encode()]).unwrap();
+        store
+            .apply(FIRST, &[Raise { floor: FLOOR, forced: true, renumbers: false }.encode()])
+            .unwrap();
         assert_eq!(store.machine.revision(FIRST), Some(expected));
         assert!(store.watch("a", lost).is_none());
     }
+}
+
+#[test]
+fn a_new_sequence_begins_at_the_revision_only_after_a_raise() {
+    let (store, level) = (Store::new(None), sequences::FLOOR_LEVEL);
+    assert_eq!(store.take_number("old#seq", level), 0);
+    store.machine.set_restore_time(RESTORED_MS);
+    store.raise_all(level);
+    store.split(2, "m");
+    assert!(store.take_number("a#seq", level) > FLOOR && store.take_number("z#seq", level) > FLOOR);
+    assert_eq!(store.take_number("old#seq", level), 1);
+    assert_eq!(store.take_number("counter", level), 0);
+    // Replicas of version 0.5 apply a command in this way.
+    assert_eq!(store.take_number("replayed#seq", level - 1), 0);
+    store.run(txn([put("a#seq", "0")]));
+    assert_eq!(store.take_number("a#seq", level), 0);
+}
+
+#[test]
+fn after_an_offline_recovery_a_region_serves_only_when_its_sequences_have_moved() {
+    let (store, level) = (Store::new(None), Raise::RENUMBER_LEVEL);
+    store.run(txn([put("a#seq", "7"), put("z#seq", "9")]));
+    store.split(2, "m");
+    store.step(b"m", Step::Freeze { left: FIRST, left_epoch: store.region(b"").epoch });
+    store.step(b"m", Step::Seal);
+    for group in [FIRST, GroupId(2)] {
+        store.apply(group, &[Raise::of_offline_recovery(level).unwrap().encode()]).unwrap();
+    }
+    let store = store.restart();
+    assert!(store.region(b"").is_frozen());
+    store.renumber_all();
+    assert_eq!(store.take_number("a#seq", level), 1_000_007);
+
+    // The sealed region hands its duty over.
+    let version = store.region(b"m").epoch.version;
+    store.step(b"", Step::Absorb { right: GroupId(2), version });
+    assert!(store.region(b"z").is_renumbering());
+    store.renumber_all();
+    assert_eq!(store.take_number("z#seq", level), 1_000_009);
+    assert!(!store.region(b"").is_frozen() && store.machine.due_renumberings().is_empty());
+    assert!(!Raise::of_offline_recovery(level - 1).unwrap().renumbers);
 }
 
 #[test]

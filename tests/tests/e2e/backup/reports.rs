@@ -2,6 +2,7 @@
 
 use super::whole::{expect, kill_a_restore, names, start};
 use flotilla_client::Client;
+use flotilla_client::backup::restore::ANCESTORS;
 use flotilla_harness::child::clear_settings;
 use flotilla_harness::cluster::Cluster;
 use flotilla_harness::process::command;
@@ -35,7 +36,8 @@ async fn a_continued_restore_notices_changes(cluster: &Cluster, client: &Client,
         client.delete(key).await.unwrap();
     }
     expect(cluster, &restore, 0, "continuing");
-    let records = client.scan("", "", 100).await.unwrap();
+    let mut records = client.scan("", "", 100).await.unwrap();
+    records.retain(|record| !record.key.starts_with(ANCESTORS.as_bytes()));
     let sizes: Vec<_> = records.iter().map(|record| record.value.len()).collect();
     assert_eq!(sizes, [1 << 20; 5]);
 }

@@ -96,25 +96,10 @@ fn a_backup_moves_from_rocksdb_to_peers_in_memory_and_back() {
     assert_eq!(VIEWS.map(|view| ok(&new.placement(), view)), views);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_into_version_0_2_is_refused_long() {
-    let Some(programs) = old_programs("0.2") else { return };
-    let temporary = tempfile::tempdir().unwrap();
-    let dir = temporary.path().join("backup").display().to_string();
-    let options = Options { stores: 1, regions: 1, ..Options::default() };
-    let source = Cluster::start(options).await;
-    wait_for(&source.placement_address(), &format!("backup {dir}"), |said| said.code == 0);
-    drop(source);
-    let release = Some(&*Box::leak(programs.into_boxed_path()));
-    let target = Cluster::start(Options { release, ..options }).await;
-    let said = run(&target.placement_address(), &format!("restore {dir}"));
-    assert!(said.code == 3 && said.err.contains("needs version 0.3"), "{said:?}");
-}
-
 /// The upgrade guide takes this backup with the new `kv`, and goes back with it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_of_version_0_4_is_restored_into_that_version_and_this_one() {
-    let Some(programs) = old_programs("0.4") else { return };
+async fn a_backup_of_version_0_5_is_restored_into_that_version_and_this_one() {
+    let Some(programs) = old_programs("0.5") else { return };
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("backup").display().to_string();
     let old = Some(&*Box::leak(programs.into_boxed_path()));

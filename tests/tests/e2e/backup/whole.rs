@@ -1,5 +1,6 @@
 //! `kv backup` and `kv restore` after kills, with retention, and with input that they must refuse.
 
+use flotilla_client::backup::restore::ANCESTORS;
 use flotilla_client::{Client, Op, Txn};
 use flotilla_harness::child::ChildProcess;
 use flotilla_harness::cluster::{Cluster, Options};
@@ -162,7 +163,11 @@ async fn a_killed_backup_and_a_killed_restore_continue() {
     expect(&new, &format!("backup {path}.partial"), 3, "restore into this cluster is unfinished");
     expect(&new, &format!("restore {path} --skip-sequences 5"), 3, "repeat that restore");
     expect(&new, &format!("restore {path}"), 0, "continuing the unfinished restore");
-    assert!(records(&client).await == before, "the records differ");
+    let (ancestors, restored): (Vec<_>, Vec<_>) = records(&client)
+        .await
+        .into_iter()
+        .partition(|(key, _)| key.starts_with(ANCESTORS.as_bytes()));
+    assert!(ancestors.len() == 1 && restored == before, "the records differ");
     assert_eq!(client.routes().await.unwrap().regions.len(), 4);
     // With a TTL for each record, a key group could need more space for sessions than a region has.
     let mut ids = Vec::new();

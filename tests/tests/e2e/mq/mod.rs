@@ -36,6 +36,7 @@ mod oxia_faults;
 mod oxia_fence;
 mod oxia_generations;
 mod oxia_incidents;
+mod oxia_late;
 mod oxia_move;
 mod oxia_operate;
 mod oxia_security;

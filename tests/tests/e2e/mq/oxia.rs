@@ -319,7 +319,10 @@ async fn a_namespace_is_created_trimmed_and_deleted(address: &str, kv: &Client) 
         ..Rule::default()
     };
     kv.scheduling().submit(Order::SetRule(rule)).await.unwrap();
-    mq.delete_oxia_namespace(DeleteOxiaNamespaceRequest { namespace: namespace() }).await.unwrap();
+    let request = |force| DeleteOxiaNamespaceRequest { namespace: namespace(), force };
+    let refused = mq.delete_oxia_namespace(request(false)).await.unwrap_err();
+    assert!(refused.message.contains("has records"), "{refused}");
+    mq.delete_oxia_namespace(request(true)).await.unwrap();
     let gone = (Code::NotFound, "SHARD_NOT_FOUND".to_owned());
     assert_eq!(failure(shard.try_put(put("late", "")).await), gone);
     assert_eq!(failure(notifications.next().await), gone);

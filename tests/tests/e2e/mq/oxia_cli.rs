@@ -40,7 +40,7 @@ async fn kv_oxia_manages_namespaces_and_shows_their_records() {
         ("namespace delete absent", 1),
         ("ls --namespace absent", 1),
         ("get /absent", 1),
-        (r"get \xff", 2),
+        (r"get \xff --escapes", 2),
     ] {
         assert_eq!(oxia(cluster, line).code, code, "{line}");
     }
@@ -80,7 +80,7 @@ async fn records_are_listed_and_read(cluster: &Playground) {
     assert_eq!(ls(" /a --limit 1 --json").json(), [json!({"key": "/a/1"})]);
     assert_eq!(ok(cluster, "ls").out, "");
 
-    assert_eq!(ok(cluster, r"get /b/new\nline --namespace shop").out, "value\n");
+    assert_eq!(ok(cluster, r"get /b/new\nline --namespace shop --escapes").out, "value\n");
     let record = ok(cluster, "get /a/1 --namespace shop --json").json().remove(0);
     let fields = ["value", "modifications_count", "session"].map(|name| &record[name]);
     assert_eq!(json!(fields), json!(["value", 0, null]));

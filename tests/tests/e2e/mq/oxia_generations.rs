@@ -185,7 +185,7 @@ async fn a_recovered_or_loaded_shard_begins_a_generation_and_a_restart_does_not(
     client.raise_revision(KeyRange::key("/oxia/1/x"), now_us).await.unwrap();
     site.assert_told(&broker).await;
     let broker = site.broker().await;
-    site.expect("load DIR/dump --records-only", 0, "");
+    site.expect("load DIR/dump --records-only --force", 0, "");
     site.assert_told(&broker).await;
 
     client.delete_prefix("/mq-oxia/").await.unwrap();
@@ -248,9 +248,9 @@ async fn a_copy_is_served_only_when_it_is_finished_and_replaces_nothing_in_use()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_copy_of_version_0_4_works_until_its_target_is_in_use_long() {
-    let Some(programs) = released("0.4") else {
-        return not_run("`make released` builds version 0.4");
+async fn the_copy_of_version_0_5_works_until_its_target_is_in_use_long() {
+    let Some(programs) = released("0.5") else {
+        return not_run("`make released` builds version 0.5");
     };
     let site = Site::start();
     site.shard("default", 0).await.put("/a", "1").await;

@@ -65,7 +65,7 @@ async fn each_message_store_has_a_copy_of_its_own() {
     site.master.state().end = 60;
     site.master.state().offsets["orders@billing"]["0"] = 55.into();
     site.master.state().put_group("guest", json!({}));
-    site.setup.ok("topic delete audit");
+    site.setup.ok("topic delete audit --force");
     site.is_copied().await;
     let namesake = site.files();
 
@@ -142,14 +142,14 @@ async fn a_loaded_dump_repeats_no_deletion(site: &Site) {
     site.is_copied().await;
     let dump = setup.cluster.dir().join("dump").display().to_string();
     std::fs::write(&dump, setup.cluster.kv(&["dump"])).unwrap();
-    for words in ["group put mail", "topic delete audit", "topic put orders --queues 4"] {
+    for words in ["group put mail", "topic delete audit --force", "topic put orders --queues 4"] {
         setup.ok(words);
     }
     site.is_copied().await;
     // These data versions show no later change.
     let files = State { counters: [0, 0], ..site.files() };
     master.restart(State { is_silent: true, ..files.clone() });
-    setup.cluster.kv(&["load", &dump]);
+    setup.cluster.kv(&["load", &dump, "--force"]);
     assert_eq!(site.restart(files).await.writes, 0);
     setup.state_of("broker-a", "restored or imported").await;
     setup.ok("topic get audit");
@@ -181,7 +181,7 @@ async fn a_failed_lookup_proves_nothing(site: &Site) {
 async fn a_backup_of_the_broker_keeps_a_deleted_topic(site: &Site) {
     let backup = site.files();
     site.master.state().end += 10;
-    site.setup.ok("topic delete audit");
+    site.setup.ok("topic delete audit --force");
     site.is_copied().await;
     assert_eq!(site.restart(backup).await.writes, 0);
     site.setup.state_of("broker-a", "1 record is in doubt").await;
@@ -199,33 +199,8 @@ async fn a_restore_undoes_nothing_on_a_healthy_master(site: &Site) {
 async fn a_deleted_topic_leaves_no_progress_on_release_4() {
     let site = Site::start("").await;
     site.restart(State { is_release_4: true, ..site.files() }).await;
-    site.setup.ok("topic delete orders");
+    site.setup.ok("topic delete orders --force");
     assert_eq!(billing(&site.files()), json!({"0": 0, "1": 0}));
     let rewinds = json!([["billing/orders/0", "10", "0"], ["billing/orders/1", "20", "0"]]);
     assert_eq!(site.journal("confirmed"), rewinds);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn doubts_survive_a_gate_of_version_0_4_long() {
-    let Some(old_programs) = crate::upgrade::old_programs("0.4") else { return };
-    let mut site = Site::start(" --observe").await;
-    site.restart(State { end: 100, ..State::default() }).await;
-    site.setup.switch("follow on --every 200ms");
-
-    site.setup.restart_gate(Some(&old_programs)).await;
-    site.master.register(site.setup.gate()).await;
-    site.setup.state_of("broker-a", "records of a stored copy of unknown age").await;
-    site.setup.ok("topic get orders");
-    site.setup.ok("follow accept broker-a");
-    site.is_copied().await;
-
-    // Version 0.4 has left the doubts behind. Only an administrator can send them.
-    site.setup.restart_gate(None).await;
-    site.master.register(site.setup.gate()).await;
-    site.is_copied().await;
-    assert_eq!(site.files().writes, 0);
-    assert_eq!(site.restart(site.files()).await.writes, 0);
-    site.setup.state_of("broker-a", "in doubt").await;
-    site.setup.ok("follow accept broker-a");
-    site.setup.state_of("broker-a", "following").await;
 }

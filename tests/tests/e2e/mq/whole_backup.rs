@@ -72,7 +72,7 @@ fn fill(old: &Playground, secret: &Path) {
         "schedulers off merge",
         "schedulers set split-keys 123456",
         "key-groups add app/ --size 8MiB",
-        "put --many app/a 1 app/\\xff 2",
+        "put --escapes --many app/a 1 app/\\xff 2",
         "put lease mine --ttl 1h",
         "seq next orders --step 100",
         "mq topic put orders --queues 4",
@@ -121,17 +121,27 @@ fn restore_after_refusals(new: &Playground, dir: &str, old_key: &Path, new_key: 
     })
     .unwrap();
     let notes = ok(new, &format!("{restore} --unmet-rules skip")).err;
-    for note in [
-        "rule vital is left out",
-        "(zone=b) are left out",
-        "its own user twin",
-        "user reader is valid again, with the grants [read:app/]",
-        "MQ user default/billing is valid again",
-    ] {
+    for note in ["rule vital is left out", "(zone=b) are left out", "3 users are left out"] {
         assert!(notes.contains(note), "{note}: {notes}");
     }
     let again = run(new, &restore);
     assert!(again.code == 3 && again.err.contains("not empty"), "{again:?}");
+
+    for line in ["--json auth user list", "mq user list"] {
+        let listed = ok(new, line).out;
+        assert!(!listed.contains("reader") && !listed.contains("billing"), "{listed}");
+    }
+    assert!(ok(new, "auth mode").out.contains("on"));
+    let plan = ok(new, &format!("restore {dir} --only-users --dry-run")).out;
+    assert_eq!(plan, "would restore 2 users; 1 exist already\n");
+    let notes = ok(new, &format!("restore {dir} --only-users")).err;
+    for note in [
+        "its own user twin",
+        "valid again: user reader, with the grants [read:app/]",
+        "valid again: MQ user default/billing",
+    ] {
+        assert!(notes.contains(note), "{note}: {notes}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -17,9 +17,10 @@ use flotilla_client::mq::{ErrorKind, MqClient, MqError, pb};
 use flotilla_client::rocketmq::keys;
 use flotilla_client::{Addresses, KeyRange};
 
+use super::foreign::Consent;
 use super::format::{Record, time_text};
 use super::verify::Archive;
-use super::{foreign, in_thread};
+use super::{connect, in_thread};
 use crate::data::Context;
 use crate::failure::Failure;
 use crate::mq::{BROKERS_TIMEOUT, mq_client};
@@ -42,7 +43,7 @@ pub struct QueueRestore<'a> {
     pub actor: String,
     pub margin: u64,
     pub replace: bool,
-    pub dry_run: bool,
+    pub consent: Consent,
 }
 
 struct Pass<'a> {
@@ -61,7 +62,15 @@ impl QueueRestore<'_> {
         let mq = mq_client(cx.common, cx.connector, self.servers).await?;
         let moment = &self.archive.manifest.header.moment;
         let target = mq.describe_server(pb::DescribeServerRequest {}).await?.cluster_id;
-        foreign::confirm(&self.archive, &target, self.dry_run, cx.out.json).await?;
+        if target != moment.cluster && !self.consent.force {
+            let client = connect(cx).await?;
+            if client.cluster_id() != target {
+                let why =
+                    "--servers and --placement are of different clusters: correct one of them";
+                return Err(Failure::Usage(why.to_owned()));
+            }
+            self.consent.check(&client, moment).await?;
+        }
         if !cx.out.json {
             cx.out.line(&format!("plan, from the backup of {}:", time_text(moment.unix_ms)))?;
         }
@@ -71,7 +80,7 @@ impl QueueRestore<'_> {
             Pass { restore: self, mq, sources, is_plan, planned, tally }
         };
         let tally = match pass(true).run(&clusters, cx.out).await {
-            plan if self.dry_run => plan?,
+            plan if self.consent.dry_run => plan?,
             // That failure has the exit code 0, which would pass for a restore.
             Err(Failure::BrokenPipe) => {
                 return Err(Failure::Usage(
@@ -81,7 +90,7 @@ impl QueueRestore<'_> {
             Err(failure) => return Err(failure),
             Ok(_) => pass(false).run(&clusters, cx.out).await?,
         };
-        tally.report(self.dry_run, cx.out)
+        tally.report(self.consent.dry_run, cx.out)
     }
 
     async fn read(&self, part: usize, keys: &KeyRange) -> Result<Vec<Record>, Failure> {
@@ -185,7 +194,7 @@ impl Pass<'_> {
         let answer = self.mq.restore_records(self.request(cluster, records)).await;
         for record in answer.map_err(|error| self.explain(error))?.records {
             // As for other prefixes, a program gets only one object from a restore that writes.
-            if self.is_plan && (self.restore.dry_run || !out.json) {
+            if self.is_plan && (self.restore.consent.dry_run || !out.json) {
                 print_step(&record, out)?;
             }
             if phase == Phase::Configs && record.followed && record.action == "create" {

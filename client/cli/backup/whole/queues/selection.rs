@@ -101,7 +101,7 @@ impl Selection {
         (has_prefix(key.text) || config.as_deref().is_some_and(has_prefix))
             && agrees.unwrap_or(self.names == [None, None])
             // Every write of offsets gives their group a new one.
-            && !matches!(key.pieces[..], ["offset", _, ".version"])
+            && !matches!(key.pieces[..], ["offset", _, ".version" | ".client" | ".client-queues", ..])
     }
 }
 

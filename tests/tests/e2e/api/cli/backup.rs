@@ -2,11 +2,9 @@
 
 use super::{User, WAIT_MAX, start, until};
 use flotilla_client::{Op, Txn};
-use flotilla_harness::cluster::{Cluster, Options};
-use flotilla_harness::not_run;
-use flotilla_harness::process::{Process, free_ports, released};
+use flotilla_harness::cluster::Cluster;
+use flotilla_harness::process::{Process, free_ports};
 use flotilla_raftstore::fuzz;
-use serde_json::Value;
 
 /// An empty cluster, used from the folder of `user`.
 async fn another(user: &User) -> (Cluster, User) {
@@ -55,13 +53,12 @@ async fn a_backup_under_load_keeps_invariants_tokens_and_sequences() {
     other.ok("kv put orders#seq 9 && kv load orders --skip-sequences 0 && kv get orders#seq --if-value 100");
     let placement = &other.placement;
     user.ok(&format!(
-        "kv dump 0 9 --file - | kv load - --bump-revision 1000 --placement {placement}"
+        "kv dump 0 9 --file - | kv load - --force --bump-revision 1000 --placement {placement}"
     ));
     assert!(token(&other) > Some(1_000));
     other.ok("kv load orders --skip-sequences 500 && kv get orders#seq --if-value 600");
     user.ok("kv dump --prefix orders > plain");
-    other.fails("kv load plain --skip-sequences 5", 2, "needs a dump");
-    other.fails("kv load - --skip-sequences 5 < plain", 2, "needs a dump");
+    other.ok("kv load - --skip-sequences 5 < plain && kv get orders#seq --if-value 600");
     user.fails("kv load plain --bump-revision 5", 0, "--bump-revision has no effect");
     let skipped =
         other.ok("kv put text#seq no > /dev/null && kv seq skip --by 7 && kv seq latest orders");
@@ -112,6 +109,9 @@ async fn a_load_checks_all_files_and_the_secrets_key_before_its_first_put() {
     new.fails("kv get /mq-auth/key", 1, "");
     new.ok("cat old.key >> new.key");
     until(|| new.run("kv load backup").code == 0);
+    new.fails("kv load users", 3, "--with-users");
+    assert!(!new.ok("kv mq user list").contains("billing"));
+    new.ok("kv load backup --with-users");
     new.ok("kv mq check billing --secret-file secret");
 }
 
@@ -143,10 +143,10 @@ async fn a_cut_backup_is_refused_and_dump_and_load_are_resumed() {
     user.fails("kv dump a --file resumed --resume", 2, "another cluster or range");
     assert_eq!(user.ok("kv dump --file resumed --resume"), "dumped 3 records of 4 regions");
     assert_eq!(
-        user.ok("kv load resumed && kv scan ''"),
+        user.ok("kv load resumed --force && kv scan ''"),
         "loaded 3 records\n1\told\na\tnew\nb\tnew"
     );
-    assert_eq!(user.ok("kv load cut --records-only && kv get b"), "loaded 3 records\nold");
+    assert_eq!(user.ok("kv load cut --records-only --force && kv get b"), "loaded 3 records\nold");
 
     let line = |n| format!("{{\"key\":\"k{n}\",\"value\":\"v\"}}\n");
     user.write("many", (0..RECORDS).map(line).collect::<String>());
@@ -163,24 +163,4 @@ async fn a_cut_backup_is_refused_and_dump_and_load_are_resumed() {
     assert!(user.json("kv load many --resume --json")["loaded"].as_u64() < Some(RECORDS));
     assert_eq!(user.json("kv scan --prefix k --keys-only | wc -l"), RECORDS);
     assert_eq!(user.read(".many.progress"), "");
-}
-
-#[tokio::test]
-async fn a_complete_dump_is_taken_from_a_cluster_of_0_1() {
-    let Some(programs) = released("0.1") else {
-        return not_run("the programs of version 0.1 are not built (`make test-long` builds them)");
-    };
-    let old_kv = programs.join("kv").display().to_string();
-    let release = Some(&*Box::leak(programs.into_boxed_path()));
-    let cluster = Cluster::start(Options { stores: 1, release, ..Options::separate() }).await;
-    let user = User::of(&cluster);
-    user.ok("kv put 1 one && kv put a two && kv dump --file backup");
-    assert_eq!(user.ok("kv dump"), user.ok(&format!("'{old_kv}' dump")));
-    let range: Value = user.json("tail -n +2 backup | head -n 1");
-    assert_eq!(range["range"]["consistent"], true);
-    let (_other, other) = another(&user).await;
-    other.ok("kv load backup");
-    assert_eq!(other.ok("kv scan ''"), user.ok("kv scan ''"));
-    assert!(user.run("kv load backup").err.contains("--records-only"));
-    user.ok("kv load backup --records-only");
 }

@@ -11,7 +11,7 @@ use flotilla_harness::wait;
 fn one_prefix_comes_back(user: &User) {
     user.ok("kv put --many app/a old app/b old app/x#lock old other old /mq-own old /own old");
     user.ok("kv put app/ttl old --ttl 1h && kv seq next app/ids --step 50 && kv seq next app/low --step 50");
-    user.ok("kv backup b && kv delete --prefix app/ && kv txn 'delete /mq-own; delete /own'");
+    user.ok("kv backup b && kv delete --prefix app/ --include-sequences && kv txn 'delete /mq-own; delete /own'");
     user.ok("kv put app/b new && kv delete other && kv seq next app/low");
     assert_eq!(
         user.ok("kv restore b --prefix app/ --dry-run"),
@@ -44,11 +44,11 @@ fn one_prefix_comes_back(user: &User) {
 
 fn a_dump_harms_nothing(user: &User) {
     user.ok("kv put prod/db old && kv dump --prefix prod/ > plain && kv put prod/db new");
-    user.fails("sed s,prod/,copy/, plain | kv load -", 2, "would overwrite 'prod/db'");
-    user.fails("sed s,old,edited, plain | kv load -", 2, "would overwrite 'prod/db'");
+    user.fails("sed s,prod/,copy/, plain | kv load - --force", 2, "would overwrite 'prod/db'");
+    user.fails("sed s,old,edited, plain | kv load - --force", 2, "would overwrite 'prod/db'");
     assert_eq!(user.ok("kv get prod/db"), "new");
     user.write("labelled", r#"{"key":"a label","key_b64":"YQ==","value":"2"}"#);
-    user.ok("kv put a 1 && kv load labelled && kv get a --if-value 2");
+    user.ok("kv put a 1 && kv load labelled --force && kv get a --if-value 2");
 
     user.write("queue", r#"{"key":"jobs/00000000000000900000","value":"first"}"#);
     user.ok("kv load queue && kv put jobs/ second --sequential");
@@ -76,25 +76,6 @@ async fn deleted_records_come_back_and_live_ones_stay() {
     assert_eq!(user.json("kv backup read b --keys-only | wc -l"), 9);
     user.write("line", "get a;".repeat(100_000));
     user.fails("kv txn --file line", 2, "words");
-}
-
-#[tokio::test]
-async fn a_terminal_is_asked_before_the_backup_of_another_cluster_is_written() {
-    const ON_TERMINAL: &str = "python3 -c 'import os, pty, sys
-sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))'";
-    let (_first, source) = start(1).await;
-    source.ok("kv put --many a/1 saved b/1 saved && kv backup b");
-    let (_second, other) = start(1).await;
-    let other = User { dir: source.dir.clone(), ..other };
-    let restore = |answer: &str| format!("echo {answer} | {ON_TERMINAL} kv restore b --prefix a/");
-    source.ok(&restore("no"));
-    other.ok(&format!("{} --dry-run", restore("no")));
-    let refused = other.run(&restore("no"));
-    assert!(refused.code == 3 && refused.out.contains("nothing was restored"), "{refused:?}");
-    other.fails("kv get a/1", 1, "");
-    other.ok(&restore("yes"));
-    other.fails("kv restore b --prefix b/", 0, "another cluster");
-    assert_eq!(other.ok("kv get a/1 && kv get b/1"), "saved\nsaved");
 }
 
 #[tokio::test]
@@ -161,7 +142,7 @@ async fn jobs_wait_after_a_restore_and_resume_after_a_restart() {
 
     let mut cluster = Cluster::start(Options { stores: 1, regions: 1, ..Options::default() }).await;
     let new = User { dir: primary.dir.clone(), ..User::of(&cluster) };
-    until(|| new.run("kv delete --prefix '' --force").code == 0);
+    until(|| new.run("kv delete --all --include-services").code == 0);
     new.fails("kv restore b", 0, "`kv restore --resume-jobs`: standby of prod");
     assert_eq!(new.ok("kv get /flotilla-restore"), "mine");
     assert!(new.json("kv seq next ids").as_u64() > Some(1_000_000));

@@ -8,6 +8,7 @@ mod data;
 mod http;
 mod incidents;
 mod lock;
+mod numbers;
 mod restore;
 mod shell;
 mod undo;
@@ -41,7 +42,7 @@ async fn start_with(options: Options) -> (Cluster, User) {
     let cluster = Cluster::start(Options { regions: 4, storage: "memory", ..options }).await;
     let user = User::of(&cluster);
     // Every store must have heard of the feature level.
-    until(|| user.run("kv txn 'delete a' && kv delete --prefix '' --force").code == 0);
+    until(|| user.run("kv txn 'delete a' && kv delete --all --include-services").code == 0);
     (cluster, user)
 }
 

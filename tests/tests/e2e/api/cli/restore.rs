@@ -45,7 +45,9 @@ fn restore_twice(user: &User, mut servers: Vec<(Process, PathBuf)>) {
     until(|| user.run("kv txn 'delete none'").code == 0);
     assert!(lock() < Some(1_000), "a restart raises nothing");
 
-    for _ in 0..2 {
+    for round in 0..2 {
+        let late = format!("kv seq next late-{round} --step 10");
+        let taken_late = user.json(&late).as_u64().unwrap();
         user.ok("kv txn 'put route lost' && rm -f token");
         let taken = user.json("kv seq next orders").as_u64();
         let before = lock();
@@ -70,6 +72,7 @@ fn restore_twice(user: &User, mut servers: Vec<(Process, PathBuf)>) {
         user.fails("kv watch route --token-file token", 3, "restored from a backup");
         assert_eq!(user.json("kv get route --json")["mod_revision"], written);
         assert!(user.json("kv seq next orders").as_u64() > taken.max(Some(1_000_009)));
+        assert!(user.json(&late).as_u64().unwrap() >= taken_late + 10);
         // A cluster without jobs has nothing to resume.
         until(|| user.run("kv get /mq-restore/jobs-paused").code == 1);
     }

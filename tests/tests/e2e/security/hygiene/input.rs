@@ -18,10 +18,11 @@ fn limited(site: &Site, line: &str) -> Kv {
 fn kv_refuses_endless_and_huge_input_in_bounded_memory() {
     let site = Site::start(|_| Vec::new());
     let sparse = |name: &str| File::create(site.path(name)).unwrap().set_len(1 << 40).unwrap();
-    for dir in ["config", "other"] {
+    for dir in ["config", "other", "saved", "unfinished"] {
         fs::create_dir(site.path(dir)).unwrap();
     }
     ["huge", "config/topics.json", "other/commitlog"].into_iter().for_each(sparse);
+    ["saved/manifest", "unfinished/manifest.unfinished"].into_iter().for_each(sparse);
     site.ok("mq log create l");
     let refused = |line: &str, reason: &str| {
         let run = limited(&site, line);
@@ -46,6 +47,9 @@ fn kv_refuses_endless_and_huge_input_in_bounded_memory() {
     }
     for command in ["kv put k -", "kv txn", "kv load -", "kv shell"] {
         refused(&format!("tr '\\0' a < /dev/zero 2> /dev/null | {command}"), "bytes");
+    }
+    for line in ["kv restore saved --prefix a", "kv backup verify saved", "kv backup unfinished"] {
+        refused(line, "not a manifest");
     }
     refused("kv mq key add huge", "too long");
     refused("kv mq key add config", "directory");

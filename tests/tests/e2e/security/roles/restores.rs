@@ -22,5 +22,9 @@ fn a_restore_without_tls_needs_a_flag_to_leave_roles_off() {
     anybody.gets("get app/a", 1, "");
     anybody.gets(&format!("restore {backup} --without-roles"), 0, "");
     anybody.gets("get app/a", 0, "secret");
-    anybody.gets(&format!("load {dump}"), 0, "roles are on in the input, but they need TLS");
+    anybody.gets(
+        &format!("load {dump} --force"),
+        0,
+        "roles are on in the input, but they need TLS",
+    );
 }
