@@ -7,7 +7,7 @@ use flotilla_client::auth::{AuthMode, Grant, Quotas};
 use flotilla_client::{Client, pb};
 use serde_json::{Map, Value, json};
 
-use crate::common::{Setting, parse_time};
+use crate::common::{Common, Setting, parse_time};
 use crate::failure::{Failure, print_note};
 use crate::output::Output;
 use crate::patterns;
@@ -21,13 +21,15 @@ pub enum AuthCommand {
     /// Add grants to a user
     #[command(after_help = "\
 Grants:
-  read:PREFIX        read and watch the keys with this prefix; read: alone means all unreserved keys
+  read:PREFIX        read and watch the keys with this prefix; read:* means all unreserved keys
   write:PREFIX       write them; locks, counters and conditions also need read:PREFIX
   monitor            metrics, status, and the lists of stores and regions
-  mq-read:CLUSTER    read the metadata of a queue cluster; * means all of them
+  mq-read:CLUSTER    read the metadata and the logs of a queue cluster; * means all of them
   mq-client:CLUSTER  also the calls of producers and consumers
   mq-broker:CLUSTER  also the calls of brokers
-  only:GRANT         one of these three, without the logs and tenants of other queue clusters
+  wide:GRANT         one of these three, with all logs, all tenants and the metering
+  mq-tenant:TENANT   let a broker check the credentials of this tenant's queue users
+  mq-metering        let a broker record usage, and a user with mq-read read all usage
   mq-admin:CLUSTER   read and change topics, consumer groups and offsets
   mq-users:TENANT    read and change queue users and their rules
   mq-secrets:TENANT  copy queue users with their secrets into a broker
@@ -117,7 +119,13 @@ pub struct GrantArgs {
     user: String,
     /// As in read:billing/
     #[arg(required = true, value_name = "GRANT")]
-    grants: Vec<Grant>,
+    grants: Vec<String>,
+}
+
+impl GrantArgs {
+    fn grants(&self, common: &Common) -> Result<Vec<Grant>, Failure> {
+        self.grants.iter().map(|text| Ok(common.with_escapes(text)?.parse()?)).collect()
+    }
 }
 
 #[derive(Args, Debug)]
@@ -152,15 +160,21 @@ pub enum Mode {
 }
 
 impl AuthCommand {
-    pub async fn run(&self, client: &Client, out: &mut Output) -> Result<(), Failure> {
+    pub async fn run(
+        &self,
+        client: &Client,
+        common: &Common,
+        out: &mut Output,
+    ) -> Result<(), Failure> {
         let auth = client.auth();
         let changed = match self {
             Self::User(UserCommand::Add { user }) => auth.add_user(user).await?,
             Self::Grant(args) => {
-                args.grants.iter().for_each(|grant| patterns::note_grant(grant, out.json));
-                auth.grant(&args.user, &args.grants).await?
+                let grants = args.grants(common)?;
+                grants.iter().for_each(|grant| patterns::note_grant(grant, out.json));
+                auth.grant(&args.user, &grants).await?
             }
-            Self::Revoke(args) => auth.revoke(&args.user, &args.grants).await?,
+            Self::Revoke(args) => auth.revoke(&args.user, &args.grants(common)?).await?,
             Self::Token(TokenCommand::Remove { user, id }) => auth.remove_token(user, id).await?,
             Self::Quota(args) => {
                 let missing = || Failure::Missing(format!("there is no user {:?}", args.user));

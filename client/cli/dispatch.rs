@@ -73,7 +73,7 @@ async fn dispatch(command: &Command, cx: &mut Context<'_>) -> Result<(), Failure
         Command::Placement(command) => placement::execute(&connect().await?, command, out).await,
         Command::Init(args) => Box::pin(args.run(common, out)).await,
         Command::Cert(command) => command.run(out),
-        Command::Auth(command) => command.run(&connect().await?, out).await,
+        Command::Auth(command) => command.run(&connect().await?, common, out).await,
         Command::Admin(AdminCommand::Check(args)) => {
             admin::check::execute(&connect().await?, args, out).await
         }

@@ -30,20 +30,16 @@ pub fn note_prefix(prefix: &str, json: bool) {
 
 pub fn note_grant(grant: &Grant, json: bool) {
     let text = grant.to_string();
-    let Some((_, scope)) = text.trim_start_matches("only:").split_once(':') else { return };
+    let Some((_, scope)) =
+        text.trim_start_matches("only:").trim_start_matches("wide:").split_once(':')
+    else {
+        return;
+    };
     let is_for_keys = matches!(grant, Grant::Read(_) | Grant::Write(_) | Grant::KeyGroups(_));
     if is_for_keys && RESERVED_PREFIXES.iter().any(|prefix| scope.starts_with(prefix)) {
         print_note(json, &format!("the grant {text:?} allows nothing: these keys are reserved"));
     } else if let Some(why) = mistake(scope).filter(|_| scope != ANY_CLUSTER) {
         print_note(json, &format!("the grant {text:?} is compared literally: {why}"));
-    } else if matches!(grant, Grant::MqRead(_) | Grant::MqClient(_) | Grant::MqBroker(_))
-        && scope != ANY_CLUSTER
-    {
-        let note = format!(
-            "the grant {text:?} also opens the logs, tenants and metering of other queue clusters; \
-             \"only:{text}\" does not"
-        );
-        print_note(json, &note);
     }
 }
 

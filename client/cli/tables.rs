@@ -55,14 +55,17 @@ pub fn stores(stores: &[pb::StoreDetail]) -> Cells {
     ];
     let rows = stores.iter().map(|detail| {
         let store = detail.store.clone().unwrap_or_default();
+        // Only a store that is up reports its load.
+        let is_up = store.state == "up";
+        let load = |rate: u64| if is_up { count(rate) } else { "-".to_owned() };
         [
             store.store.to_string(),
             store.address,
             store_state(detail),
             store.leaders.to_string(),
             store.replicas.to_string(),
-            count(detail.reads_per_second),
-            count(detail.writes_per_second),
+            load(detail.reads_per_second),
+            load(detail.writes_per_second),
             size(detail.region_bytes),
             if detail.capacity_bytes == 0 { "-".to_owned() } else { size(detail.available_bytes) },
             labels(&detail.labels),
@@ -91,15 +94,15 @@ pub fn busiest(regions: &[pb::RegionDetail]) -> Cells {
         &["REGION", "STATE", "LEADER", "READS/S", "WRITES/S", "DATA", "KEYS", "START", "END"];
     let rows = regions.iter().map(|detail| {
         let region = detail.region.clone().unwrap_or_default();
-        let usage = detail.usage.unwrap_or_default();
+        let figure = |of: fn(pb::Usage) -> String| detail.usage.map_or("-".to_owned(), of);
         [
             region.region.to_string(),
             if detail.hot { "hot" } else { "-" }.to_owned(),
             leader(region.leader_store),
-            count(usage.reads_per_second),
-            count(usage.writes_per_second),
-            size(usage.bytes),
-            count(usage.keys),
+            figure(|usage| count(usage.reads_per_second)),
+            figure(|usage| count(usage.writes_per_second)),
+            figure(|usage| size(usage.bytes)),
+            figure(|usage| count(usage.keys)),
             short_bound(&region.start),
             short_bound(&region.end),
         ]

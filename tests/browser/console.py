@@ -1,15 +1,19 @@
 """Drives the console of a cluster that an e2e test has filled.
 
-usage: console.py pages ADDRESS HOSTILE_NAME | console.py large ADDRESS | console.py data|admin-data ADDRESS TOKEN
+usage: console.py pages ADDRESS HOSTILE_NAME | console.py large|unknown|partial ADDRESS
+       console.py data|admin-data ADDRESS TOKEN | console.py keys-data ADDRESS TOKEN ADMIN_TOKEN
 
 If CONSOLE_SCREENSHOTS names a directory, it gets two pictures of each page.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
+import ssl
 import sys
+import urllib.request
 from pathlib import Path
 
 import webdriver
@@ -145,7 +149,7 @@ def check_hostile_names(browser: Browser, hostile: str) -> None:
 def check_oxia_and_failures(browser: Browser, url: str) -> None:
     browser.follow("Oxia")
     first_row(browser, "shards", "^pulsar")
-    browser.wait_for("#age", r"^data is \d+ s old$")
+    browser.wait_for("#age", r"^data is \d.* old$")
     check_page(browser, "oxia")
     browser.set_offline(True)
     browser.wait_for("#failure", "^Cannot reach the server.* shows the last data")
@@ -157,6 +161,7 @@ def check_oxia_and_failures(browser: Browser, url: str) -> None:
     assert "Loading" not in browser.evaluate("document.body.innerText")
     browser.post("url", url=f"{url}#/queues?cluster=staging")
     browser.wait_for("select option:checked", "^staging$")
+    browser.wait_for("main .empty", "^There is no queue cluster staging")
     browser.click("select option[value=prod]")
     first_row(browser, "groups", "^group-37")
     browser.wait_for("select option:checked", "^prod$")
@@ -174,6 +179,66 @@ def check_large_lists(browser: Browser) -> None:
     search(browser, "-04242")
     browser.wait_for("#topics .pager", "1–10 of 10$")
     check_page(browser, "large-search")
+
+
+def visit(browser: Browser, page: str) -> None:
+    browser.evaluate("location.hash = arguments[0]", f"#/{page}")
+
+
+def delete(url: str, token: str, key: str) -> None:
+    """Calls the JSON API as a program. Like the browser, it does not know the CA of the test's cluster."""
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
+    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {token}"}
+    request = urllib.request.Request(f"{url}v1/delete", json.dumps({"key": key}).encode(), headers)
+    opener.open(request, timeout=webdriver.WAIT_SECONDS).close()
+
+
+def check_unknown_lag(browser: Browser) -> None:
+    browser.follow("Queues")
+    browser.wait_for("#totals", "unknownconsumer groups with lagunknownmessages of lag$")
+    browser.wait_for("#alerts", "leave out 2 consumed queues .* `kv mq import`")
+    browser.wait_for("#lag .legend", "^messages unknown$")
+    assert browser.evaluate("[...document.querySelectorAll('#lag path')].every((line) => !line.getAttribute('d'))")
+    check_page(browser, "unknown-lag")
+    browser.follow("billing")
+    first_row(browser, "queues", "9,007,199,254,740,993unknownunknown$")
+    browser.follow("broker-a")
+    browser.wait_for("h1", "^broker-a only in the catalog$")
+    browser.wait_for("#totals", "2topics in the catalog")
+    check_page(browser, "catalog-only")
+
+
+def check_keys_and_locks(browser: Browser) -> None:
+    visit(browser, "regions?search=user/17")
+    first_row(browser, "regions", "holds the key user/1200user/1700")
+    check_page(browser, "region-of-a-key")
+    visit(browser, "locks")
+    first_row(browser, "locks", "^zzz/job")
+    visit(browser, "keys")
+    browser.wait_for("#keys", r"one↵two \\\\n.*\u4e2d{33} …")
+    for step, first in [("Next", "^user/"), ("Next", "^user/"), ("Previous", "^user/"), ("Previous", "^a/lines")]:
+        shown = browser.texts("#keys tbody td")[0]
+        browser.follow(step)
+        browser.wait_for("#keys tbody td", f"^(?!{re.escape(shown)}$)")
+        first_row(browser, "keys", first)
+    browser.click("#keys tbody tr:nth-child(4) a")
+    browser.wait_for("#value", "^long key$")
+    visit(browser, "key?name=a/lines")
+    browser.wait_for("#value", r"^one\ntwo \\\\n$")
+    visit(browser, "key?name=a/ttl")
+    browser.wait_for("#record", r"TTL2 h \d+ min left of 2 h 30 minExpires\d{4}-")
+    check_page(browser, "key-that-expires")
+
+
+def check_partial_lag(browser: Browser) -> None:
+    browser.follow("Queues")
+    browser.wait_for("#totals", "≥ 1consumer group with lag≥ 7messages of lag$")
+    browser.wait_for("#lag .legend", "^messages unknown at least 7$")
+    check_page(browser, "partial-lag")
+    browser.follow("Topics")
+    first_row(browser, "topics", "^orders.*unknownunknown$")
 
 
 def open_data(browser: Browser, token: str) -> None:
@@ -204,7 +269,7 @@ def check_data(browser: Browser, token: str) -> None:
     [session] = browser.texts("#locks td:nth-child(3)")
     check_page(browser, "locks")
     browser.follow("Sessions")
-    browser.wait_for("#sessions", f"{session}unknown60 min")
+    browser.wait_for("#sessions", f"{session}unknown1 h")
     check_page(browser, "sessions")
     browser.follow("Backups")
     browser.wait_for("#backups tbody tr:nth-child(2)")
@@ -220,25 +285,56 @@ def check_data_of_administrator(browser: Browser, token: str) -> None:
     search(browser, "/flotilla-auth/")
     first_row(browser, "keys", "^/flotilla-auth/")
     search(browser, "other/")
-    first_row(browser, "keys", r"^other/asecret\d+ min left of 90 min\d")
+    first_row(browser, "keys", r"^other/asecret1 h \d+ min left of 1 h 30 min\d")
     check_page(browser, "keys-with-ttl")
     browser.click("#keys tbody a")
-    browser.wait_for("#record", r"TTL\d+ min left of 90 minSession\d+Owner of the sessionroot$")
+    browser.wait_for("#record", r"TTL1 h \d+ min left of 1 h 30 minExpires.*Session\d+Owner of the sessionroot$")
     check_page(browser, "key-with-ttl")
     browser.follow("Locks")
     first_row(browser, "locks", "^app/jobworker-1owner: root")
     [session] = browser.texts("#locks tbody tr:first-child td:nth-child(3)")
     check_page(browser, "locks-with-owner")
     browser.follow("Sessions")
-    browser.wait_for("#sessions", f"{session}root60 min")
+    browser.wait_for("#sessions", f"{session}root1 h")
     check_page(browser, "sessions-with-owner")
 
 
-def main(case: str, address: str, argument: str = "") -> None:
+def check_user_without_monitor(browser: Browser, url: str, token: str, admin_token: str) -> None:
+    browser.wait_for("#failure", "no identity")
+    browser.click("#token")
+    browser.press(token + ENTER)
+    first_row(browser, "keys", "^app/")
+    browser.wait_for("#user", "^keys$")
+    assert browser.evaluate("document.querySelector('#views').innerText") == "Data"
+    assert not [error for error in browser.errors() if "status of 403" in error]
+    check_page(browser, "signed-in")
+    browser.follow("app/k00")
+    browser.wait_for("#value", "^plain$")
+    delete(url, admin_token, "app/k00")
+    browser.wait_for("#failure", r"no record with this key\.$")
+    assert browser.texts("#value") == [""]
+    browser.follow("Data")
+    first_row(browser, "keys", "^app/")
+    browser.click("#logout")
+    browser.wait_for("#failure", "no identity")
+    assert not browser.texts("#keys tbody tr") and browser.texts("#user") == [""]
+
+
+def main(case: str, address: str, argument: str = "", admin_token: str = "") -> None:
     url = f"https://{address}/" if case.endswith("data") else f"http://{address}/"
     with webdriver.start() as browser:
         browser.resize(*WINDOWS["desktop"])
         browser.post("url", url=url)
+        if case == "unknown":
+            check_unknown_lag(browser)
+            check_keys_and_locks(browser)
+            return
+        if case == "partial":
+            check_partial_lag(browser)
+            return
+        if case == "keys-data":
+            check_user_without_monitor(browser, url, argument, admin_token)
+            return
         if case == "data":
             check_data(browser, argument)
             return

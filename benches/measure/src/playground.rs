@@ -176,7 +176,8 @@ impl Playground {
         let administrator = || Client::builder().credentials(root.clone());
         if let Some(root_dir) = &root_dir {
             let client = administrator().connect(&[playground.placement()]).await?;
-            let token = secure::add_user(&client, "load", &["read:", "write:", "monitor"]).await?;
+            let token =
+                secure::add_user(&client, "load", &["read:*", "write:*", "monitor"]).await?;
             let user = Credentials::from_ca(root_dir.join(CA_FILE))?.with_token(&token)?;
             let stores = playground.stores.iter().map(|(_, address)| address.clone());
             let addresses = stores.chain([playground.placement.clone()]).collect();

@@ -1,6 +1,6 @@
 //! The support bundle: a `.tar.gz` file with the findings and with what the servers have reported.
 //!
-//! `kv doctor` reads no record, so a bundle has no values. Keys can appear as the bounds of regions,
+//! No finding quotes a record, so a bundle has no values. Keys can appear as the bounds of regions,
 //! as prefixes of rules and key groups, in messages, and as names of consumer groups in metrics. All
 //! of these pass through [`Redactor`].
 

@@ -323,6 +323,7 @@ fn certificates(facts: &Facts<'_>, findings: &mut Findings) {
         findings.add(Warning, remedy::USE_TLS, problem);
     }
     roles(facts.survey, findings);
+    super::grants::check(facts.survey, findings);
 }
 
 fn roles(survey: &Survey, findings: &mut Findings) {

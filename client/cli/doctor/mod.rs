@@ -5,6 +5,7 @@
 //! 3. `details` fetches metrics, clocks and placement's view.
 //! 4. `checks` turns these facts into a list of `finding`s, and `bundle` writes all into an archive.
 //!    `gates` adds the findings about `mqgate` processes, and `brokers` those about RocketMQ.
+//!    `passwords` is the only check that reads records.
 
 mod brokers;
 mod bundle;
@@ -15,6 +16,7 @@ mod details;
 pub mod end_wait;
 mod finding;
 mod gates;
+mod grants;
 mod hold;
 mod http;
 #[cfg(test)]
@@ -23,6 +25,7 @@ mod ledger_ids;
 mod lists;
 mod maps;
 mod namespaces;
+mod passwords;
 mod planned_stop;
 mod quorum;
 mod status;
@@ -50,8 +53,9 @@ use crate::output::Output;
 
 pub const HELP: &str = "\
 It prints how many failures the cluster survives. It checks reachability, quorums, placement's
-alerts, versions, clocks, disks, certificates, roles, the age of the last backup, the comparison of
-replicas, and RocketMQ's brokers. Each finding says what to do, and names its runbook in the manual.
+alerts, versions, clocks, disks, certificates, roles, broad grants, passwords in the clear, the age of
+the last backup, the comparison of replicas, and RocketMQ's brokers. Each finding says what to do, and
+names its runbook in the manual.
 The command changes nothing, and waits at most five times --timeout.
 
 Exit codes: 0 no findings, or only notes; 1 warnings; 3 critical findings, or denied; 2 wrong usage;
@@ -86,11 +90,12 @@ impl Doctor {
         out: &mut Output,
     ) -> Result<(), Failure> {
         let survey = Survey::take(common, connector, None).await?;
-        let (details, of_gates, of_ledgers, of_brokers) = tokio::join!(
+        let (details, of_gates, of_ledgers, of_brokers, of_passwords) = tokio::join!(
             Details::collect(&survey, common, connector, self.bundle.is_some()),
             gates::check(&self.gates, common.timeout),
             ledger_ids::check(common, connector),
             brokers::check(&survey, &self.gates, common, connector),
+            passwords::check(common, connector),
         );
         let mut findings = checks::run(&survey, &details, self.backup_age_max);
         findings.extend(of_gates);
@@ -100,9 +105,11 @@ impl Doctor {
             (!self.gates.is_empty()).then_some(gates::CHECK),
             of_ledgers.is_some().then_some(ledger_ids::CHECK),
             of_brokers.is_some().then_some(brokers::CHECK),
+            of_passwords.is_some().then_some(passwords::CHECK),
         ];
         findings.extend(of_ledgers.unwrap_or_default());
         findings.extend(of_brokers.unwrap_or_default());
+        findings.extend(of_passwords.unwrap_or_default());
         let survives = survival::confirmed(&details, &Groups::current(&survey));
         findings.extend(of_copies);
         let worst = findings.iter().map(|finding| finding.severity).max();

@@ -149,6 +149,12 @@ pub struct Queues {
     pub disk_shortage: Option<serde::de::IgnoredAny>,
 }
 
+#[derive(Clone, Debug, Deserialize)]
+pub struct UserGrant {
+    pub user: String,
+    pub grant: String,
+}
+
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Tls {
@@ -159,6 +165,9 @@ pub struct Tls {
     pub ca_lifetime_s: Option<u64>,
     /// The users whose certificate or last token expires soon.
     pub expiring_users: Vec<String>,
+    /// The first grants that reach further than a name or a prefix, and the number of all.
+    pub broad_grants: Vec<UserGrant>,
+    pub broad_grant_count: usize,
     /// The server has no current copy of the users.
     pub users_unknown: bool,
     /// The mode of `kv auth mode`, or `unknown`. Empty before version 0.5.

@@ -73,6 +73,9 @@ pub fn rule_command(rule: &pb::Rule) -> String {
     if rule.exclusive {
         flags += " --exclusive";
     }
+    if flags.contains('\\') {
+        flags += " --escapes";
+    }
     match &rule.name {
         name if name.starts_with('-') => format!("kv rules set {flags} -- {name}"),
         name => format!("kv rules set {name} {flags}"),
@@ -98,7 +101,7 @@ mod tests {
             lowered: None,
         });
         let expected = "kv rules set --replicas 5 --prefix='it\\x27s $(secret)\\n' \
-            --stores='zone=a|b,disk!=slow' --isolate='rack' --leaders='zone=a' --exclusive -- -r";
+            --stores='zone=a|b,disk!=slow' --isolate='rack' --leaders='zone=a' --exclusive --escapes -- -r";
         assert_eq!(command, expected);
         assert!(!without_quoted(&command).contains("secret"));
     }

@@ -12,7 +12,7 @@ use crate::rpc::Methods;
 use bytes::Bytes;
 use flotilla_client::auth::ANY_CLUSTER;
 use flotilla_client::mq::{ErrorKind, Method, MqError, MqResult, MqStream, pb};
-use flotilla_server::access::{Caller, Grants, Role, role_of, until_denied, wide};
+use flotilla_server::access::{Caller, Grants, Role, Shared, role_of, until_denied, wide};
 use flotilla_server::users::{self, State};
 use futures::StreamExt;
 use prost::Message;
@@ -61,9 +61,9 @@ impl Access {
             let limited = pb::RestoreRecordsRequest { catalog_only: true, ..decode(&request)? };
             request = limited.encode_to_vec().into();
         }
-        let (subjects, owner) = match role {
+        let (subjects, shared) = match role {
             Role::Admin => (Vec::new(), None),
-            _ => (subjects_of(&path, &request)?, owner_of_shared(&path, &request)?),
+            _ => (subjects_of(&path, &request)?, shared_of(&path, &request)?),
         };
         let lacks_a_cluster = caller.account().is_some_and(|account| {
             Grants::new(&account.grants).role(role, Some(ANY_CLUSTER)).is_err()
@@ -71,7 +71,7 @@ impl Access {
         let clusters = self.clusters(&subjects, lacks_a_cluster).await?;
         let needs = move |grants: Grants<'_>| {
             check_clusters(grants, role, &clusters)?;
-            owner.iter().try_for_each(|owner| grants.shared(role, owner))
+            shared.iter().try_for_each(|shared| grants.shared(role, shared))
         };
         caller.check(&needs)?;
         audit_dump(&caller, &path, &request)?;
@@ -187,13 +187,13 @@ fn method_of(path: &str) -> (&str, &str) {
     path.strip_prefix("/flotilla.mq.v1.").and_then(|rest| rest.split_once('/')).unwrap_or_default()
 }
 
-/// A queue cluster owns the tenant of its name, and the logs `CLUSTER` and `CLUSTER/…`.
-fn owner_of_shared(path: &str, request: &Bytes) -> MqResult<Option<String>> {
+fn shared_of(path: &str, request: &Bytes) -> MqResult<Option<Shared>> {
     let first = || decode::<FirstField>(request).map(|field| field.name);
     Ok(match method_of(path) {
-        ("Metering", _) | ("Logs", "ListLogs") => Some(ANY_CLUSTER.to_owned()),
-        ("Logs", _) => first()?.split('/').next().map(str::to_owned),
-        ("Auth", "CheckAccess") => Some(or_default(&first()?).to_owned()),
+        ("Metering", _) => Some(Shared::Metering),
+        ("Logs", "ListLogs") => Some(Shared::Logs(ANY_CLUSTER.to_owned())),
+        ("Logs", _) => first()?.split('/').next().map(|cluster| Shared::Logs(cluster.to_owned())),
+        ("Auth", "CheckAccess") => Some(Shared::Tenant(or_default(&first()?).to_owned())),
         _ => None,
     })
 }

@@ -3,11 +3,12 @@
 use crate::exposition::Exposition;
 use crate::tls::{self, ServerTls};
 use crate::users::{self, State, users};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 const NAMED_USERS_MAX: usize = 100;
+const NAMED_GRANTS_MAX: usize = 100;
 
 pub(crate) fn metrics_text(server: &ServerTls) -> String {
     let mut out = Exposition(server.metrics_text());
@@ -29,6 +30,13 @@ pub(crate) fn status(server: &ServerTls) -> Value {
     .into();
     status["users_unknown"] = rejects_users().into();
     status["expiring_users"] = expiring.iter().take(NAMED_USERS_MAX).map(|name| &**name).collect();
+    if let Some(accounts) = users().accounts() {
+        let broad = accounts.broad_grants();
+        let named = broad.iter().take(NAMED_GRANTS_MAX);
+        status["broad_grants"] =
+            named.map(|(user, grant)| json!({"user": user, "grant": grant.to_string()})).collect();
+        status["broad_grant_count"] = broad.len().into();
+    }
     status
 }
 

@@ -67,7 +67,7 @@ impl Users for UserService {
             State::On => AuthMode::On,
             State::Unknown => return Err(settled_status("this server cannot read the users now")),
         };
-        let grants = grants(&caller).iter().map(Grant::to_string).collect();
+        let grants = grants(&caller).iter().map(Grant::stored).collect();
         answer(Ok(pb::WhoAmIResponse { name: caller.name().to_owned(), grants, mode: mode.into() }))
     }
 }

@@ -13,7 +13,7 @@ use axum::response::Response;
 use flotilla_base::scope::watched_call;
 use flotilla_client::background;
 use flotilla_client::mq::{ErrorKind, MqError, MqResult};
-use flotilla_server::access::{Caller, Role};
+use flotilla_server::access::{Caller, Grants, Role};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +47,7 @@ impl Api {
         let query = Query::parse(query)?;
         match name {
             "cluster" => self.compute(|console| console.cluster_report()).await,
+            "me" => Ok(describe_caller(caller)),
             "store" => self.compute(move |console| console.store_report(&query)).await,
             "regions" => self.compute(move |console| console.regions_report(&query)).await,
             "region" => self.compute(move |console| console.region_report(&query)).await,
@@ -87,7 +88,7 @@ impl Api {
             "keys" => data::keys(queues.kv().await?, query, caller).await,
             "key" => data::key(queues.kv().await?, query, caller).await,
             "locks" => data::locks(queues.kv().await?, query, caller).await,
-            "sessions" => data::sessions(queues.kv().await?, query, caller).await,
+            "sessions" => data::sessions(&queues.kv_of(caller).await?, query, caller).await,
             "backups" => data::backups(queues.kv().await?).await,
             "history" => {
                 let cluster = query.required_cluster()?;
@@ -97,6 +98,16 @@ impl Api {
             _ => Err(MqError::not_found(format!("there is no report {name:.40}"))),
         }
     }
+}
+
+/// Who the caller is, and whether it may see the views that need `monitor`.
+fn describe_caller(caller: &Caller) -> Value {
+    let account = caller.account().filter(|_| caller.is_restricted());
+    let may_monitor = |grants: Grants<'_>| grants.role(Role::Monitor, None).is_ok();
+    json!({
+        "user": caller.user().map(|user| &**user),
+        "monitor": account.is_none_or(|account| may_monitor(Grants::new(&account.grants))),
+    })
 }
 
 fn into_response(report: MqResult<Value>) -> Response {

@@ -1,9 +1,11 @@
 //! The reports on stored data: keys, one record, locks, sessions and backups.
 //!
 //! They read with the rights of this server, so each first reduces its range to what the caller may
-//! read. Keys and values are text with the escapes of `kv`. Session ids and revisions are strings,
+//! read. Only sessions are read in the caller's name, because the stores decide who sees them.
+//! Keys and values are text with the escapes of `kv`. Session ids and revisions are strings,
 //! because JavaScript's numbers have only 53 bits.
 
+use super::key_label::start_of;
 use super::query::Query;
 use crate::client::channel;
 use bytes::Bytes;
@@ -18,12 +20,12 @@ use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const PREVIEW_BYTES: usize = 100;
 const VALUE_BYTES_MAX: usize = 64 << 10;
-/// Locks have no index. One page searches so many keys for them.
-const SEARCHED_KEYS_MAX: usize = 10_000;
+/// Locks have no index. One page searches the keys for so long.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(3);
 const LOCK: &[u8] = b"#lock";
 const READS_AT_ONCE: usize = 8;
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -99,19 +101,22 @@ async fn find(
     caller: &Caller,
     suffix: &[u8],
 ) -> MqResult<(Vec<Bytes>, Option<String>)> {
-    let mut left = if suffix.is_empty() { query.rows_max() } else { SEARCHED_KEYS_MAX };
-    let mut found = Vec::new();
+    let (mut found, end_of_search) = (Vec::new(), Instant::now() + SEARCH_TIME_MAX);
+    // A limit of 0 is none.
+    let limit = if suffix.is_empty() { query.rows_max() + 1 } else { 0 };
+    let mut is_late = false;
     for KeyRange { start, end } in selected(query, caller)? {
         wide::scan(caller, &start, &end);
-        let mut scanner = kv.scanner(start, end).keys_only().limit(left + 1);
+        let mut scanner = kv.scanner(start, end).keys_only().limit(limit);
         while let Some(page) = scanner.page().await? {
+            let has_advanced = !page.records.is_empty();
             for record in page.records {
-                if left == 0 || found.len() == query.rows_max() {
+                if is_late || (found.len() == query.rows_max() && record.key.ends_with(suffix)) {
                     return Ok((found, Some(escape(&record.key))));
                 }
-                left -= 1;
                 found.extend(record.key.ends_with(suffix).then_some(record.key));
             }
+            is_late |= has_advanced && Instant::now() >= end_of_search;
         }
     }
     Ok((found, None))
@@ -127,7 +132,7 @@ async fn describe(
     let session = session_of(kv, record.key.clone(), record.session).await?;
     Ok(Some(json!({
         "key": escape(&record.key),
-        "value": escape(&record.value[..record.value.len().min(value_bytes)]),
+        "value": escape(start_of(&record.value, value_bytes)),
         "truncated": record.value.len() > value_bytes,
         "bytes": record.value.len(),
         "version": record.version,
@@ -146,7 +151,7 @@ async fn describe_lock(kv: &Client, key: Bytes, caller: &Caller) -> MqResult<Opt
         "name": escape(&name),
         "session": holder.session.to_string(),
         "token": holder.token.to_string(),
-        "context": escape(&holder.context[..holder.context.len().min(PREVIEW_BYTES)]),
+        "context": escape(start_of(&holder.context, PREVIEW_BYTES)),
         "lease": session.map(|session| lease(&session, caller)),
     })))
 }
@@ -181,6 +186,7 @@ pub(super) async fn key(kv: &Client, query: &Query, caller: &Caller) -> MqResult
     record.ok_or_else(|| MqError::not_found("there is no record with this key"))
 }
 
+/// `kv` has the rights of `caller`.
 pub(super) async fn sessions(kv: &Client, query: &Query, caller: &Caller) -> MqResult<Value> {
     let mut found = BTreeMap::new();
     for range in selected(query, caller)? {
@@ -194,7 +200,7 @@ pub(super) async fn sessions(kv: &Client, query: &Query, caller: &Caller) -> MqR
             "session": session.id.to_string(),
             "ttl_ms": session.ttl.as_millis() as u64,
             "remaining_ms": session.remaining.as_millis() as u64,
-            "owner": visible_owner(caller, session.owner.as_deref().unwrap_or_default()),
+            "owner": session.owner,
         })
     });
     Ok(json!({"rows": Value::from_iter(rows), "next": next}))
@@ -225,6 +231,16 @@ async fn backups_of(kv: &Client, address: String) -> Option<Vec<u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_preview_ends_between_characters() {
+        let text = "a\u{4e2d}\u{6587}".as_bytes();
+        assert_eq!(
+            [1, 2, 3, 4, 6, 7, 9].map(|max| start_of(text, max).len()),
+            [1, 1, 1, 4, 4, 7, 7]
+        );
+        assert_eq!(start_of(&[0xe4; 9], 5).len(), 5);
+    }
 
     #[test]
     fn the_keys_of_users_are_those_between_the_reserved_prefixes() {

@@ -27,8 +27,21 @@ struct Part {
     bytes: Vec<u8>,
 }
 
+/// At most the first `max` bytes. They do not end inside a character of UTF-8.
+pub(super) fn start_of(bytes: &[u8], max: usize) -> &[u8] {
+    let is_cut = |start: &usize| {
+        let first = bytes[*start..bytes.len().min(start + 4)].utf8_chunks().next();
+        let character = first.and_then(|chunk| chunk.valid().chars().next());
+        character.is_some_and(|character| start + character.len_utf8() > max)
+    };
+    match bytes.len() > max {
+        true => &bytes[..(max.saturating_sub(3)..max).find(is_cut).unwrap_or(max)],
+        false => bytes,
+    }
+}
+
 pub(super) fn label(key: &[u8]) -> Value {
-    let shown = &key[..key.len().min(LABEL_BYTES_MAX)];
+    let shown = start_of(key, LABEL_BYTES_MAX);
     let describe = |part: &Part| match part.is_text {
         true => json!({"text": String::from_utf8_lossy(&part.bytes)}),
         false => json!({"hex": hex(&part.bytes)}),
@@ -42,7 +55,7 @@ pub(super) fn label(key: &[u8]) -> Value {
 
 /// What a search for regions looks at: the escaped key, its hexadecimal digits and its description.
 pub(super) fn searchable(key: &[u8]) -> String {
-    let shown = &key[..key.len().min(LABEL_BYTES_MAX)];
+    let shown = start_of(key, LABEL_BYTES_MAX);
     let binary = parts(shown).into_iter().filter(|part| !part.is_text);
     let binary: Vec<String> = binary.map(|part| format!("0x{}", hex(&part.bytes))).collect();
     [escape(shown), binary.join("\n"), about(key).unwrap_or_default()].join("\n")

@@ -111,12 +111,10 @@ impl Console {
         let mut overview =
             self.shared.with_driver(|driver, map, now| report::overview(driver, map, now));
         let silent = self.shared.member_list().into_iter().filter(|member| member.state != "up");
-        let alert = |pb::PlacementMember { member, state, .. }| {
-            format!("placement member {member} is {state}: see `kv placement members`")
-        };
+        let silent = silent.map(|member| report::member_alert(&member));
         let foreign = self.shared.peers.foreign.lock().alerts(self.shared.now());
         let founding = (overview.regions == 0).then(|| self.why_no_regions());
-        overview.alerts.splice(..0, foreign.into_iter().chain(founding).chain(silent.map(alert)));
+        overview.alerts.splice(..0, foreign.into_iter().chain(founding).chain(silent));
         Ok(pb::Overview {
             cluster: self.shared.cluster.to_string(),
             ranges,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use flotilla_client::KEY_BYTES_MAX;
-use flotilla_client::escape::unescape;
+use flotilla_client::escape::{from_hex, unescape};
 use flotilla_client::mq::{MqError, MqResult};
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
@@ -11,6 +11,7 @@ use std::cmp::Ordering;
 const VALUE_BYTES_MAX: usize = 1 << 10;
 const ROWS_DEFAULT: usize = 25;
 const ROWS_MAX: usize = 500;
+const ESCAPES: &str = r"write a backslash as \\; the other escapes are \n, \t and \xNN";
 
 /// A parameter that is absent or empty has its default.
 #[derive(Clone, Debug, Default)]
@@ -44,12 +45,16 @@ impl Query {
             let value = value.replace('+', " ");
             let value = percent_decode_str(&value).decode_utf8();
             let value = value.map_err(|_| invalid("give UTF-8 text"))?.into_owned();
-            if let "prefix" | "key" = field {
-                let bytes = unescape(&value).map_err(|why| invalid(&why))?;
+            if let "prefix" | "key" | "prefix_hex" | "key_hex" = field {
+                let bytes = match field.ends_with("_hex") {
+                    true => from_hex(&value).map_err(|_| invalid("give hexadecimal digits"))?,
+                    false => unescape(&value).map_err(|_| invalid(ESCAPES))?,
+                };
                 if bytes.len() > KEY_BYTES_MAX {
                     return Err(invalid(&format!("give at most {KEY_BYTES_MAX} bytes")));
                 }
-                *(if field == "key" { &mut query.key } else { &mut query.prefix }) = bytes.into();
+                *(if field.starts_with("key") { &mut query.key } else { &mut query.prefix }) =
+                    bytes.into();
                 continue;
             }
             if value.len() > VALUE_BYTES_MAX {

@@ -40,11 +40,17 @@ pub(super) fn overview(driver: &Driver, map: &ClusterMap, now: Nanos) -> pb::Ove
 }
 
 pub(super) fn region(driver: &Driver, region: &Region, now: Nanos) -> pb::RegionDetail {
+    let usage = || add(pb::Usage::default(), driver.observed.stats(region.region));
     pb::RegionDetail {
         region: Some(driver.route(region, now)),
-        usage: Some(add(pb::Usage::default(), driver.observed.stats(region.region))),
+        usage: driver.observed.is_measured(region).then(usage),
         hot: driver.observed.is_hot(region.region),
     }
+}
+
+pub(super) fn member_alert(member: &pb::PlacementMember) -> String {
+    let pb::PlacementMember { member, address, state, .. } = member;
+    format!("placement member {member} at {address} is {state}: see `kv placement members`")
 }
 
 /// The problems of a running store that its route does not show.

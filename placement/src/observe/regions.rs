@@ -51,6 +51,12 @@ impl Observed {
         self.regions.get(&region).map(|known| known.stats).unwrap_or_default()
     }
 
+    /// Whether a store has reported figures of `region` for its present range.
+    #[must_use]
+    pub fn is_measured(&self, region: &Region) -> bool {
+        self.regions.get(&region.region).is_some_and(|known| known.measured >= region.epoch.version)
+    }
+
     /// See [`Limit::HotLoad`].
     #[must_use]
     pub fn is_hot(&self, region: u64) -> bool {

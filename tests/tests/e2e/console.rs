@@ -1,8 +1,8 @@
 //! The web console on real clusters. These tests fill a cluster and check the reports under `/api/`.
 //! The scripts in `tests/browser` then drive the page in Chromium.
 
-use flotilla_client::Client;
 use flotilla_client::mq::{MqClient, pb};
+use flotilla_client::{Client, Op, Txn};
 use flotilla_harness::playground::Playground;
 use flotilla_harness::process::run_within;
 use flotilla_harness::{http, not_run, wait};
@@ -246,16 +246,72 @@ async fn an_administrator_finds_the_consumer_group_with_the_most_lag() {
         ("groups?cluster=prod&sort=other", 400),
         ("regions?limit=501", 400),
         ("group?cluster=prod&name=absent", 404),
+        ("topic?cluster=prod&name=absent", 404),
+        ("broker-set?cluster=prod&name=absent", 404),
+        ("keys?prefix=%5Cq", 400),
         ("region?id=999999", 404),
         ("store?id=9", 404),
     ] {
         let error = cluster.get(&format!("/api/{report}")).unwrap_err();
         assert!(error.contains(&format!(": {status} {{\"error\"")), "{error}");
+        assert!(!error.contains("--raw"), "{error}");
     }
-    let unregistered = cluster.until("/api/broker-set?cluster=prod&name=dead", |_| true);
-    assert_eq!(unregistered["brokers"], json!([]));
     check_that_only_clients_count_as_load(cluster).await;
     run_in_browser(&["pages", &cluster.playground.placement(), &hostile]);
+}
+
+/// A queue cluster as an import leaves it: a catalog and offsets, but no broker and no ends.
+async fn fill_catalog(cluster: &Cluster) -> MqClient {
+    let mq = MqClient::of(cluster.kv.clone()).await.unwrap().with_timeout(WAIT_MAX);
+    for topic in ["orders", "refunds"] {
+        let (cluster, name, broker) = (CLUSTER.into(), topic.into(), "broker-a".into());
+        let config = pb::PutTopicRequest { cluster, name, broker, ..Default::default() };
+        mq.put_topic(config).await.unwrap();
+    }
+    commit(&mq, "billing", "orders", "broker-a", (1 << 53) + 1).await;
+    commit(&mq, "audit", "refunds", "broker-a", 3).await;
+    mq
+}
+
+async fn fill_keys(kv: &Client) {
+    let fillers: Vec<u32> = (0..25_000).collect();
+    for chunk in fillers.chunks(2_500) {
+        let puts = chunk.iter().map(|number| kv.put(format!("user/{number}"), ""));
+        futures::future::try_join_all(puts).await.unwrap();
+    }
+    kv.scheduling().split_at(["user/1200", "user/1700"]).await.unwrap();
+    kv.put("a/lines", "one\ntwo \\n").await.unwrap();
+    kv.put("a/text", "\u{4e2d}".repeat(50)).await.unwrap();
+    kv.put([&b"a/"[..], &[0xff; 4_000]].concat(), "long key").await.unwrap();
+    let expiring = Txn::new().then(Op::put("a/ttl", "v"));
+    kv.txn(expiring.time_to_live(Duration::from_secs(150 * 60))).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_figure_is_true_or_unknown() {
+    let cluster = &Cluster::start(&["--regions=1", "--stores=1"]).await;
+    let (mq, address) = (fill_catalog(cluster).await, cluster.playground.placement());
+    fill_keys(&cluster.kv).await;
+    let session = cluster.kv.session(Duration::from_secs(3_600)).unwrap();
+    session.put("zzz/job#lock", "worker-1").await.unwrap();
+
+    let report = cluster.until("/api/queues", |report| report["totals"]["groups"] == 2);
+    assert_eq!(report["totals"]["lagging_groups"], Value::Null, "{report}");
+    let points = report["lag_history"].as_array().unwrap();
+    assert!(!points.is_empty() && points.iter().all(|point| point["lag"].is_null()), "{report}");
+    let is_measured = |page: &Value| page["total"] == 2 && page["rows"][0]["keys"].is_u64();
+    let found = cluster.until("/api/regions?search=user/17", is_measured);
+    assert_eq!(column(&found, "holds_key"), json!([true, false]));
+    run_in_browser(&["unknown", &address]);
+
+    let ends = pb::ReportQueueEndsRequest {
+        cluster: CLUSTER.into(),
+        broker: "broker-a".into(),
+        queues: vec![pb::QueueEnds { topic: "refunds".into(), queue: 0, start: 0, end: 10 }],
+        time_ms: 0,
+    };
+    mq.report_queue_ends(ends).await.unwrap();
+    run_in_browser(&["partial", &address]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,13 @@
-//! What a user may do, and its text form.
+//! What a user may do, and its two text forms.
+//!
+//! People read and write the form of `Display` and `FromStr`. A user's record has the *stored* form,
+//! which means the same to every release. The two differ only here:
+//!
+//! | text | stored |
+//! |---|---|
+//! | `mq-broker:prod`, and likewise `mq-read` and `mq-client` | `only:mq-broker:prod` |
+//! | `wide:mq-broker:prod` | `mq-broker:prod` |
+//! | `read:*`, and likewise `write` and `key-groups` | `read:` |
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,14 +22,15 @@ pub const ANY_CLUSTER: &str = "*";
 const NAME_BYTES_MAX: usize = 64;
 const CLUSTER_BYTES_MAX: usize = 400;
 const FORMS: &str = "read:PREFIX, write:PREFIX, monitor, mq-read:CLUSTER, mq-client:CLUSTER, \
-                     mq-broker:CLUSTER, mq-admin:CLUSTER, mq-users:TENANT, standby:CLUSTER, \
-                     mq-secrets:TENANT, oxia:NAMESPACE, key-groups:PREFIX, backup or admin";
+                     mq-broker:CLUSTER, mq-tenant:TENANT, mq-metering, mq-admin:CLUSTER, \
+                     mq-users:TENANT, standby:CLUSTER, mq-secrets:TENANT, oxia:NAMESPACE, \
+                     key-groups:PREFIX, backup or admin";
 
 /// One right of a user. Its text form is that of `kv auth grant`, as in `write:billing/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Grant {
-    /// Reads and watches of the keys with this prefix. An empty prefix means all keys.
+    /// Reads and watches of the keys with this prefix. Servers refuse to grant an empty prefix.
     Read(Bytes),
     /// Writes of the keys with this prefix. It does not include reads.
     Write(Bytes),
@@ -48,9 +58,65 @@ pub enum Grant {
     MqSecrets(String),
     /// Declaration and removal of the key groups within this prefix.
     KeyGroups(Bytes),
-    /// An `MqRead`, `MqClient` or `MqBroker` that opens only the logs and the tenant of its queue
-    /// cluster, and no metering. Its text form begins with `only:`.
+    /// Reads and watches of all keys that are not reserved: `read:*`.
+    ReadAll,
+    /// Writes of all keys that are not reserved: `write:*`.
+    WriteAll,
+    /// Declaration and removal of all key groups that are not reserved: `key-groups:*`.
+    KeyGroupsAll,
+    /// Lets a broker check the credentials and rules of this tenant's queue users.
+    MqTenant(String),
+    /// Lets a broker record usage, and a reader of any queue cluster read the usage of all.
+    MqMetering,
+    /// An `MqRead`, `MqClient` or `MqBroker` that also opens the logs and tenants of all other queue
+    /// clusters, and the metering. Its text form begins with `wide:`.
+    Wide(Box<Grant>),
+    /// Grants the `MqRead`, `MqClient` or `MqBroker` inside it, and revokes it without its
+    /// [`Grant::Wide`] form. Its text form begins with `only:`.
     Only(Box<Grant>),
+}
+
+impl Grant {
+    /// The text that a user's record has for this grant.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored(&self) -> String {
+        match self {
+            Grant::ReadAll => "read:".to_owned(),
+            Grant::WriteAll => "write:".to_owned(),
+            Grant::KeyGroupsAll => "key-groups:".to_owned(),
+            Grant::Wide(grant) => grant.to_string(),
+            grant if grant.has_wide_form() => format!("only:{grant}"),
+            grant => grant.to_string(),
+        }
+    }
+
+    /// The grant that a text in a user's record stands for. `None` if this version does not know it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn from_stored(text: &str) -> Option<Grant> {
+        Some(match text.parse().ok()? {
+            Grant::Read(prefix) if prefix.is_empty() => Grant::ReadAll,
+            Grant::Write(prefix) if prefix.is_empty() => Grant::WriteAll,
+            Grant::KeyGroups(prefix) if prefix.is_empty() => Grant::KeyGroupsAll,
+            Grant::Only(grant) => *grant,
+            grant if grant.has_wide_form() => Grant::Wide(Box::new(grant)),
+            grant => grant,
+        })
+    }
+
+    /// A grant for every queue cluster cannot be wider.
+    fn has_wide_form(&self) -> bool {
+        matches!(self, Grant::MqRead(name) | Grant::MqClient(name) | Grant::MqBroker(name)
+            if name != ANY_CLUSTER)
+    }
+}
+
+/// A grant of a user's record as `kv auth grant` takes it. The calls of [`Auth`](super::Auth) return
+/// this form already.
+#[must_use]
+pub fn shown_grant(stored: &str) -> String {
+    Grant::from_stored(stored).map_or_else(|| stored.to_owned(), |grant| grant.to_string())
 }
 
 impl FromStr for Grant {
@@ -76,7 +142,17 @@ impl FromStr for Grant {
             }
             Err(invalid("name a queue cluster, or write * for all of them"))
         };
+        let tenant = |name: &str| {
+            cluster(name).map_err(|_| invalid("name a tenant, or write * for all of them"))
+        };
+        let of_queues = |text: &str| match text.split_once(':') {
+            Some(("mq-read" | "mq-client" | "mq-broker", _)) => text.parse().map(Box::new),
+            _ => Err(invalid("write wide: or only: before mq-read, mq-client or mq-broker")),
+        };
         match text.split_once(':') {
+            Some(("read", "*")) => Ok(Grant::ReadAll),
+            Some(("write", "*")) => Ok(Grant::WriteAll),
+            Some(("key-groups", "*")) => Ok(Grant::KeyGroupsAll),
             Some(("read", rest)) => prefix(rest).map(Grant::Read),
             Some(("write", rest)) => prefix(rest).map(Grant::Write),
             Some(("mq-read", rest)) => cluster(rest).map(Grant::MqRead),
@@ -87,19 +163,13 @@ impl FromStr for Grant {
                 .map_err(|_| invalid("name a namespace, or write * for all of them")),
             Some(("standby", rest)) => cluster(rest).map(Grant::Standby),
             Some(("mq-admin", rest)) => cluster(rest).map(Grant::MqAdmin),
-            Some(("mq-users", rest)) => cluster(rest)
-                .map(Grant::MqUsers)
-                .map_err(|_| invalid("name a tenant, or write * for all of them")),
-            Some(("mq-secrets", rest)) => cluster(rest)
-                .map(Grant::MqSecrets)
-                .map_err(|_| invalid("name a tenant, or write * for all of them")),
+            Some(("mq-users", rest)) => tenant(rest).map(Grant::MqUsers),
+            Some(("mq-secrets", rest)) => tenant(rest).map(Grant::MqSecrets),
+            Some(("mq-tenant", rest)) => tenant(rest).map(Grant::MqTenant),
             Some(("key-groups", rest)) => prefix(rest).map(Grant::KeyGroups),
-            Some(("only", rest)) => match rest.split_once(':') {
-                Some(("mq-read" | "mq-client" | "mq-broker", _)) => {
-                    Ok(Grant::Only(Box::new(rest.parse()?)))
-                }
-                _ => Err(invalid("write only: before mq-read, mq-client or mq-broker")),
-            },
+            Some(("wide", rest)) => of_queues(rest).map(Grant::Wide),
+            Some(("only", rest)) => of_queues(rest).map(Grant::Only),
+            None if text == "mq-metering" => Ok(Grant::MqMetering),
             None if text == "backup" => Ok(Grant::Backup),
             None if text == "monitor" => Ok(Grant::Monitor),
             None if text == "admin" => Ok(Grant::Admin),
@@ -129,6 +199,12 @@ impl fmt::Display for Grant {
             Grant::MqUsers(tenant) => write!(formatter, "mq-users:{tenant}"),
             Grant::MqSecrets(tenant) => write!(formatter, "mq-secrets:{tenant}"),
             Grant::KeyGroups(prefix) => write!(formatter, "key-groups:{}", show(prefix)),
+            Grant::ReadAll => formatter.write_str("read:*"),
+            Grant::WriteAll => formatter.write_str("write:*"),
+            Grant::KeyGroupsAll => formatter.write_str("key-groups:*"),
+            Grant::MqTenant(tenant) => write!(formatter, "mq-tenant:{tenant}"),
+            Grant::MqMetering => formatter.write_str("mq-metering"),
+            Grant::Wide(grant) => write!(formatter, "wide:{grant}"),
             Grant::Only(grant) => write!(formatter, "only:{grant}"),
         }
     }
@@ -158,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_grant_survives_its_text_form() {
-        let prefixes = [&b""[..], b"billing/", b"a:b", b"\x00\xff\n\\", b"star*"];
+        let prefixes = [&b""[..], b"billing/", b"a:b", b"\x00\xff\n\\", b"star*", b"*"];
         let keys = prefixes.map(Bytes::from_static).into_iter();
         let keys = keys.flat_map(|prefix| [Grant::Read(prefix.clone()), Grant::Write(prefix)]);
         let queues =
@@ -166,6 +242,25 @@ mod tests {
         for grant in keys.chain(queues).chain([Grant::Monitor, Grant::Admin]) {
             assert_eq!(grant.to_string().parse(), Ok(grant));
         }
+    }
+
+    #[test]
+    fn a_stored_grant_means_what_it_meant_to_every_release() {
+        for (stored, text) in [
+            ("mq-broker:prod", "wide:mq-broker:prod"),
+            ("only:mq-broker:prod", "mq-broker:prod"),
+            ("mq-read:*", "mq-read:*"),
+            ("read:", "read:*"),
+            ("write:", "write:*"),
+            ("key-groups:", "key-groups:*"),
+            ("read:\\x2a", "read:\\x2a"),
+            ("mq-tenant:default", "mq-tenant:default"),
+            ("mq-metering", "mq-metering"),
+        ] {
+            assert_eq!(shown_grant(stored), text);
+            assert_eq!(text.parse::<Grant>().unwrap().stored(), stored);
+        }
+        assert_eq!(shown_grant("of-a-later-version"), "of-a-later-version");
     }
 
     #[test]
@@ -177,6 +272,9 @@ mod tests {
             ("readwrite:a", "write read:PREFIX"),
             ("write:billing/*", "leave the * out"),
             ("mq-read:", "name a queue cluster"),
+            ("mq-tenant:", "name a tenant"),
+            ("oxia:", "name a namespace"),
+            ("wide:mq-admin:a", "before mq-read"),
             ("read:\\q", "known escapes"),
             (&long, "at most"),
         ] {

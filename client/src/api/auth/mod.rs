@@ -26,7 +26,7 @@ use crate::pb::change_users_request::{Change, Empty, Grants};
 use crate::pb::users_client::UsersClient;
 pub use crate::pb::{AuthMode, Quotas};
 use crate::{Error, Refusal, Result, pb};
-pub use grant::{ANY_CLUSTER, Grant, check_user_name};
+pub use grant::{ANY_CLUSTER, Grant, check_user_name, shown_grant};
 
 /// The user who may do everything. Servers know it by its certificate alone, so it has no record.
 pub const ROOT: &str = "root";
@@ -72,12 +72,13 @@ impl Auth<'_> {
         observed!(self.client, "auth_remove_user", self.change(name, Change::Remove(Empty {})))
     }
 
-    /// Adds grants to a user.
+    /// Adds grants to a user. An empty prefix is refused: use [`Grant::ReadAll`] and its like.
     pub async fn grant(&self, name: &str, grants: &[Grant]) -> Result<pb::ChangeUsersResponse> {
         observed!(self.client, "auth_grant", self.change(name, Change::Grant(as_text(grants))))
     }
 
-    /// Removes grants. If the user lacks one of them, nothing is changed.
+    /// Removes grants. If the user lacks one of them, nothing is changed. A grant for a queue
+    /// cluster also stands for its [`Grant::Wide`] form.
     pub async fn revoke(&self, name: &str, grants: &[Grant]) -> Result<pb::ChangeUsersResponse> {
         observed!(self.client, "auth_revoke", self.change(name, Change::Revoke(as_text(grants))))
     }
@@ -180,13 +181,18 @@ impl Auth<'_> {
     pub async fn whoami(&self) -> Result<pb::WhoAmIResponse> {
         observed!(self.client, "auth_whoami", {
             let ask = |to, request| async { UsersClient::new(to).who_am_i(request).await };
-            self.client.ask_placement(Effect::Reads, pb::WhoAmIRequest {}, ask).await
+            let mut me =
+                self.client.ask_placement(Effect::Reads, pb::WhoAmIRequest {}, ask).await?;
+            show(&mut me.grants);
+            Ok(me)
         })
     }
 
     async fn page(&self, request: pb::ListUsersRequest) -> Result<pb::ListUsersResponse> {
         let ask = |to, request| async { UsersClient::new(to).list_users(request).await };
-        self.client.ask_placement(Effect::Reads, request, ask).await
+        let mut page = self.client.ask_placement(Effect::Reads, request, ask).await?;
+        page.users.iter_mut().for_each(|user| show(&mut user.grants));
+        Ok(page)
     }
 
     async fn change(&self, user: &str, change: Change) -> Result<pb::ChangeUsersResponse> {
@@ -211,6 +217,7 @@ impl Auth<'_> {
             token_lifetime_ms,
         };
         let mut changed = client.ask_placement(Effect::Once, request, ask).await?;
+        changed.user.iter_mut().for_each(|user| show(&mut user.grants));
         changed.unconfirmed = self.wait_for_servers(changed.version).await;
         Ok(changed)
     }
@@ -241,5 +248,13 @@ impl Auth<'_> {
 }
 
 fn as_text(grants: &[Grant]) -> Grants {
-    Grants { grants: grants.iter().map(Grant::to_string).collect() }
+    Grants {
+        grants: grants.iter().map(Grant::stored).collect(),
+        texts: grants.iter().map(Grant::to_string).collect(),
+    }
+}
+
+/// Servers answer with the stored form.
+fn show(grants: &mut [String]) {
+    grants.iter_mut().for_each(|grant| *grant = shown_grant(grant));
 }

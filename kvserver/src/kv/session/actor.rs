@@ -41,6 +41,11 @@ impl Actor {
         !self.restricted || !is_owner(holder) || self.user == holder
     }
 
+    /// Whether a listing shows it all of a session that has this holder.
+    pub(super) fn may_list(&self, holder: &[u8]) -> bool {
+        !self.restricted || (is_owner(holder) && self.user == holder)
+    }
+
     /// [`Self::may_use`] for a lease, which has only the [`fingerprint`] of the holder.
     pub(super) fn may_renew(&self, owner: u32) -> bool {
         !self.restricted || owner == 0 || owner == fingerprint(&self.user)

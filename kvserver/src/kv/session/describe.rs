@@ -3,6 +3,7 @@
 use super::shares::SHARES_ID;
 use super::table::{self, PREFIX_BYTES, SESSION_KEY_BYTES};
 use super::{Actor, Leases, REGION_SPLIT_BYTES, SessionState};
+use crate::engine::moves::intersection;
 use crate::engine::{Column, KeyRange, View};
 use crate::kv::{keys, overlay};
 use bytes::Bytes;
@@ -27,7 +28,8 @@ pub(crate) fn info(
     state.describe(id, remaining_ms, actor.visible_owner(&state.holder))
 }
 
-/// A page of the sessions that hold for a key of `range`.
+/// A page of the sessions that hold for a key of `range`, which the sender may read. A restricted
+/// sender gets its own sessions, and of other sessions only what lies in `range`.
 pub(crate) fn page(
     view: &dyn View,
     leases: &Leases,
@@ -53,12 +55,40 @@ pub(crate) fn page(
         }
         let state: SessionState = table::decode(value)?;
         if (list.transient || !state.transient) && state.holds_in(range) {
-            let info = info(leases, group, id, &state, actor);
+            let mut info = info(leases, group, id, &state, actor);
+            if !actor.may_list(&state.holder) {
+                info.records = records_in(view, group, id, range)?;
+                if info.records == 0 {
+                    continue;
+                }
+                (info.held, info.joined) = (parts_in(info.held, range), Vec::new());
+            }
             bytes += info.encoded_len();
             page.sessions.push(info);
         }
     }
     Ok(page)
+}
+
+/// How many keys of `range` are noted for the session `id`.
+fn records_in(view: &dyn View, group: GroupId, id: u64, range: &KeyRange) -> Result<u64, Fatal> {
+    let end = match id.checked_add(1) {
+        _ if !range.end.is_empty() => table::key(group, id, &range.end),
+        Some(next) => table::key(group, next, b""),
+        None => keys::sessions(group).1,
+    };
+    let start = table::key(group, id, &range.start);
+    let mut count = 0;
+    for pair in overlay::range(view, Column::System, &start, &end) {
+        count += u64::from(pair?.0.len() > SESSION_KEY_BYTES);
+    }
+    Ok(count)
+}
+
+fn parts_in(spans: Vec<pb::KeySpan>, range: &KeyRange) -> Vec<pb::KeySpan> {
+    let part = |span: pb::KeySpan| intersection(&KeyRange::new(span.start, span.end), range);
+    let parts = spans.into_iter().filter_map(part);
+    parts.map(|KeyRange { start, end }| pb::KeySpan { start, end }).collect()
 }
 
 /// It differs between regions. Otherwise those that grow evenly would all be due at the same moment.

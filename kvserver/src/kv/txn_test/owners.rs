@@ -30,15 +30,38 @@ impl Store {
 
     /// The id and the owner of each session that `actor` gets for `list`.
     fn owners_listed_for(&self, actor: &Actor, list: pb::ListSessions) -> Vec<String> {
+        let sessions = self.listed_for(actor, pb::Renew { list: Some(list), ..Default::default() });
+        sessions.iter().map(|session| format!("{}:{}", session.id, session.owner)).collect()
+    }
+
+    fn listed_for(&self, actor: &Actor, renew: pb::Renew) -> Vec<pb::SessionInfo> {
         let meta = self.region(b"");
         let (renewing, _) =
             self.machine.renew_as(actor.clone(), meta.group, meta.epoch.version, &[]);
-        let renew = pb::Renew { list: Some(list), ..Default::default() };
         let reader = Reader::new(Arc::clone(&self.machine));
         let renewed = reader.open(meta.region).unwrap().renewed(meta.epoch, &renew, &renewing);
-        let sessions = renewed.unwrap().described.unwrap().sessions;
-        sessions.iter().map(|session| format!("{}:{}", session.id, session.owner)).collect()
+        renewed.unwrap().described.unwrap().sessions
     }
+}
+
+#[test]
+fn a_user_sees_of_other_sessions_only_what_lies_in_the_listed_keys() {
+    let (store, ann, bob) = (leader(), user("ann"), user("bob"));
+    for (actor, id, keys) in [
+        (&ann, 1, &[][..]),
+        (&bob, 2, &["a", "b1", "b2", "c"]),
+        (&bob, 3, &["a1", "c1"]),
+        (&Actor::default(), 4, &[]),
+    ] {
+        store.run_as(actor, join(id, ""));
+        keys.iter().for_each(|key| _ = store.run_as(actor, under(id, [ephemeral(*key)])));
+    }
+    let (start, end, list) = ("b".into(), "c".into(), Some(pb::ListSessions::default()));
+    let renew = pb::Renew { start, end, list, ..Default::default() };
+    let listed = store.listed_for(&ann, renew.clone());
+    assert_eq!(Vec::from_iter(listed.iter().map(|it| (it.id, it.records))), [(1, 0), (2, 2)]);
+    assert_eq!(listed[1].held, [pb::KeySpan { start: "b".into(), end: "c".into() }]);
+    assert_eq!(store.listed_for(&admin(), renew).len(), 4);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use flotilla_client::auth::{ANY_CLUSTER, Grant, RESERVED_PREFIXES};
 use flotilla_client::pb::op::Kind;
 use flotilla_client::pb::{self, SEQUENTIAL_DIGITS};
 use flotilla_client::rocketmq::keys;
+use std::slice;
 
 /// The records that say whether a queue cluster is a primary. A standby writes one to demote it.
 const STANDBY_ROLES: &str = "/mq-standby/role/";
@@ -21,6 +22,16 @@ pub type Allowed = Result<(), Grant>;
 pub enum Access {
     Read,
     Write,
+}
+
+/// What a request of the MQ services is about, if that lies outside the records of a queue cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Shared {
+    /// The logs `CLUSTER` and `CLUSTER/…`, which belong to that queue cluster.
+    Logs(String),
+    /// A tenant of queue users. It belongs to the queue cluster of the same name.
+    Tenant(String),
+    Metering,
 }
 
 /// The grants of one user.
@@ -44,11 +55,11 @@ impl<'a> Grants<'a> {
     /// [`ANY_CLUSTER`] for all of them. With `None`, the role for any one cluster is enough.
     pub fn role(self, role: Role, cluster: Option<&str>) -> Allowed {
         let allows = |grant: &Grant| {
-            let grant = if let Grant::Only(grant) = grant { &**grant } else { grant };
+            let grant = if let Grant::Wide(grant) = grant { &**grant } else { grant };
             let granted = match (grant, role) {
                 (Grant::Monitor, Role::Monitor)
                 | (Grant::Backup, Role::Monitor | Role::Backup)
-                | (Grant::KeyGroups(_), Role::KeyGroups) => return true,
+                | (Grant::KeyGroups(_) | Grant::KeyGroupsAll, Role::KeyGroups) => return true,
                 (Grant::MqAdmin(name), Role::MqRead | Role::MqAdmin)
                 | (Grant::MqUsers(name), Role::MqUsers)
                 | (Grant::MqSecrets(name), Role::MqSecrets)
@@ -84,14 +95,27 @@ impl<'a> Grants<'a> {
         }
     }
 
-    /// Checks an MQ role for a log, a tenant or the metering. A plain MQ grant for any queue cluster
-    /// opens all of these. Other grants must be for the queue cluster `owner`.
-    pub fn shared(self, role: Role, owner: &str) -> Allowed {
-        let opens_all = |grant: &Grant| {
-            matches!(grant, Grant::MqRead(_) | Grant::MqClient(_) | Grant::MqBroker(_))
-                && Grants::new(std::slice::from_ref(grant)).role(role, None).is_ok()
+    /// Checks an MQ role for something that all queue clusters share. The role itself is checked
+    /// apart, for any one queue cluster.
+    pub fn shared(self, role: Role, shared: &Shared) -> Allowed {
+        let (owner, named) = match shared {
+            Shared::Logs(cluster) => (cluster.as_str(), None),
+            Shared::Tenant(name) => {
+                let shown = name[..name.floor_char_boundary(NAMED_BYTES_MAX)].to_owned();
+                (name.as_str(), Some(Grant::MqTenant(shown)))
+            }
+            Shared::Metering => (ANY_CLUSTER, Some(Grant::MqMetering)),
         };
-        if self.grants.iter().any(opens_all) { Ok(()) } else { self.role(role, Some(owner)) }
+        let opens = |grant: &Grant| match (grant, shared) {
+            (Grant::Wide(_), _) => Grants::new(slice::from_ref(grant)).role(role, None).is_ok(),
+            (Grant::MqTenant(own), Shared::Tenant(name)) => own == ANY_CLUSTER || own == name,
+            (Grant::MqMetering, Shared::Metering) => true,
+            _ => false,
+        };
+        if self.grants.iter().any(opens) {
+            return Ok(());
+        }
+        self.role(role, Some(owner)).map_err(|missing| named.unwrap_or(missing))
     }
 
     /// Checks the declaration or removal of a key group.
@@ -99,8 +123,10 @@ impl<'a> Grants<'a> {
         if self.is_admin || includes_reserved(prefix, &KeyRange::prefix(prefix.clone()).end) {
             return self.admin();
         }
-        let covers =
-            |grant: &Grant| matches!(grant, Grant::KeyGroups(own) if prefix.starts_with(own));
+        let covers = |grant: &Grant| match grant {
+            Grant::KeyGroups(own) => prefix.starts_with(own),
+            other => *other == Grant::KeyGroupsAll,
+        };
         match self.grants.iter().any(covers) {
             true => Ok(()),
             false => Err(Grant::KeyGroups(prefix.slice(..prefix.len().min(NAMED_BYTES_MAX)))),
@@ -204,10 +230,16 @@ impl<'a> Grants<'a> {
             _ => self.key_or_range(access, &op.key, op.end.as_deref()),
         };
         let also_reads = match op.kind() {
+            // The check of a delete returns no records.
+            Kind::Get if op.is_check() && op.end.is_some() => return needs(Access::Write),
             Kind::Get => return needs(Access::Read),
             // Its key only selects the region. It deletes only the records of the caller's session.
             Kind::EndSession => return Ok(()),
-            Kind::Put | Kind::PutKeepLifetime | Kind::PutSequential | Kind::Delete => op.previous,
+            Kind::Put
+            | Kind::PutKeepLifetime
+            | Kind::PutSequential
+            | Kind::Delete
+            | Kind::DeleteKeeping => op.previous,
             Kind::Append | Kind::Add => true,
             // `RAISE_REVISION`, and every kind that has no rule yet.
             _ => return self.admin(),
@@ -244,7 +276,9 @@ impl<'a> Grants<'a> {
             (Grant::Read(prefix), Access::Read) | (Grant::Write(prefix), Access::Write) => {
                 Some(prefix)
             }
-            (Grant::Backup, Access::Read) => Some(&ALL_KEYS),
+            (Grant::Backup | Grant::ReadAll, Access::Read) | (Grant::WriteAll, Access::Write) => {
+                Some(&ALL_KEYS)
+            }
             _ => None,
         })
     }
@@ -254,6 +288,8 @@ impl Access {
     fn grant(self, prefix: &[u8]) -> Grant {
         let prefix = Bytes::copy_from_slice(&prefix[..prefix.len().min(NAMED_BYTES_MAX)]);
         match self {
+            Access::Read if prefix.is_empty() => Grant::ReadAll,
+            Access::Write if prefix.is_empty() => Grant::WriteAll,
             Access::Read => Grant::Read(prefix),
             Access::Write => Grant::Write(prefix),
         }

@@ -144,7 +144,7 @@ fn a_denial_names_the_prefix_of_the_range() {
     };
     assert_eq!(read("a/", "a1"), "", "two grants cover it together");
     assert_eq!(read("b/", "b0"), "read:b/");
-    assert_eq!(read("a/", ""), "read:");
+    assert_eq!(read("a/", ""), "read:*");
     assert_eq!(read("", "a"), "admin", "it includes the reserved keys");
 }
 
@@ -152,7 +152,7 @@ fn a_denial_names_the_prefix_of_the_range() {
 fn only_an_administrator_has_the_reserved_keys_and_raises_revisions() {
     let raise = pb::Op { kind: Kind::RaiseRevision.into(), key: "a".into(), ..Default::default() };
     let unknown = pb::Op { kind: 1_000, ..raise.clone() };
-    for (own, expected) in [("write: write:/mq/ write:/flotilla-auth/", "admin"), ("admin", "")] {
+    for (own, expected) in [("write:* write:/mq/ write:/flotilla-auth/", "admin"), ("admin", "")] {
         let own = grants(own);
         let own = Grants::new(&own);
         for key in ["/mq/a", "/mq-auth/user/a", "/flotilla-auth/a"] {
@@ -207,8 +207,32 @@ fn an_mq_role_includes_the_lower_ones_of_its_queue_cluster() {
 }
 
 #[test]
+fn only_a_wide_grant_opens_what_it_does_not_name() {
+    let asked = [
+        Shared::Logs("a".into()),
+        Shared::Logs("b".into()),
+        Shared::Tenant("a".into()),
+        Shared::Tenant("b".into()),
+        Shared::Metering,
+    ];
+    let beyond_a = ["", "mq-broker:b", "", "mq-tenant:b", "mq-metering"];
+    for (own, expected) in [
+        ("mq-broker:a", beyond_a),
+        ("mq-broker:a wide:mq-read:a mq-tenant:c", beyond_a),
+        ("mq-broker:a mq-tenant:b mq-metering", ["", "mq-broker:b", "", "", ""]),
+        ("mq-broker:a mq-tenant:*", ["", "mq-broker:b", "", "", "mq-metering"]),
+        ("wide:mq-broker:a", [""; 5]),
+        ("mq-broker:*", [""; 5]),
+    ] {
+        let held = grants(own);
+        let check = |shared| missing(Grants::new(&held).shared(Role::MqBroker, shared));
+        assert_eq!(asked.each_ref().map(check), expected, "{own}");
+    }
+}
+
+#[test]
 fn the_readable_parts_have_exactly_the_readable_keys() {
-    for own in ["", "read:", "read:a read:ab read:c write:b", "read:/ read:/mq/x", "backup"] {
+    for own in ["", "read:*", "read:a read:ab read:c write:b", "read:/ read:/mq/x", "backup"] {
         let own = grants(own);
         for range in [KeyRange::all(), KeyRange::prefix("a"), KeyRange::new("/mq", "c")] {
             let parts = Grants::new(&own).readable(&range);

@@ -19,5 +19,5 @@ pub mod wide;
 
 pub use caller::Caller;
 pub use denial::{Denial, until_denied};
-pub use grants::{Access, Allowed, Grants};
+pub use grants::{Access, Allowed, Grants, Shared};
 pub use table::{Role, role_of, table};

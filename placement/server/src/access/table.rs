@@ -87,6 +87,7 @@ const TABLE: &[(&str, Role, &[&str])] = &[
     ("/console/", Anybody, &[ANY]),
     ("/api/", Monitor, &["cluster", "store", "regions", "region", "queues", "groups", "group", "topics", "topic", "broker-sets", "broker-set", "backups"]),
     ("/api/", Keys, &["keys", "key", "locks", "sessions"]),
+    ("/api/", User, &["me"]),
     ("/api/", MqRead, &["history"]),
     ("/", Admin, &["planned-stop"]),
     ("/grpc.health.v1.Health/", Anybody, &["Check", "Watch"]),

@@ -56,7 +56,7 @@ impl Accounts {
     pub fn new(users: Vec<pb::User>) -> Accounts {
         let mut accounts = Accounts::default();
         for user in users.into_iter().filter(|user| user.name != ROOT) {
-            let grants = user.grants.iter().filter_map(|text| text.parse().ok()).collect();
+            let grants = user.grants.iter().filter_map(|text| Grant::from_stored(text)).collect();
             let quotas = user.quotas.unwrap_or_default();
             let account = Arc::new(Account { name: user.name.into(), grants, quotas });
             if user.tokens.iter().all(|token| token.expires_ms != 0)
@@ -90,6 +90,19 @@ impl Accounts {
             Some(_) => Err("the token has expired: get a new one from `kv auth token create`"),
             None => Err("the token is not valid"),
         }
+    }
+
+    /// The grants that reach further than a name or a prefix, ordered by user.
+    pub(crate) fn broad_grants(&self) -> Vec<(&str, &Grant)> {
+        let is_broad = |grant: &&Grant| {
+            matches!(grant, Grant::Wide(_) | Grant::ReadAll | Grant::WriteAll | Grant::KeyGroupsAll)
+        };
+        let mut found = Vec::new();
+        for account in self.by_name.values() {
+            found.extend(account.grants.iter().filter(is_broad).map(|it| (&*account.name, it)));
+        }
+        found.sort_by_key(|(name, _)| *name);
+        found
     }
 
     pub(super) fn expired_tokens(&self) -> usize {

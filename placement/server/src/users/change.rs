@@ -1,10 +1,11 @@
 //! What a change does to the head and to one user. It reads and writes nothing.
 
 use super::records::{Head, refused};
-use flotilla_client::auth::{AuthMode, Grant, ROOT, check_user_name};
+use flotilla_client::auth::{AuthMode, Grant, ROOT, check_user_name, shown_grant};
 use flotilla_client::pb::change_users_request::{Change, Grants};
 use flotilla_client::{Error, Result, pb};
 use prost::Message;
+use std::collections::BTreeSet;
 
 const USERS_MAX: u64 = 10_000;
 /// Of a user's record, which is nearly all grants.
@@ -89,17 +90,28 @@ fn invalid(message: String) -> Error {
     Error::Invalid { message }
 }
 
-/// Each grant in the one spelling that is stored.
-fn canonical(Grants { grants }: &Grants) -> Result<Vec<String>> {
-    if grants.is_empty() || grants.iter().map(String::len).sum::<usize>() > USER_BYTES_MAX {
+pub(super) fn parse(Grants { grants, texts }: &Grants) -> Result<Vec<Grant>> {
+    let texts = if texts.is_empty() { grants } else { texts };
+    if texts.is_empty() || texts.iter().map(String::len).sum::<usize>() > USER_BYTES_MAX {
         return Err(invalid(format!("name one or more grants, of at most {USER_BYTES_MAX} bytes")));
     }
-    grants.iter().map(|text| Ok(text.parse::<Grant>()?.to_string())).collect()
+    texts.iter().map(|text| text.parse()).collect()
 }
 
 fn grant(user: &mut pb::User, grants: &Grants) -> Result<String> {
-    let grants = canonical(grants)?;
-    user.grants.extend(grants.iter().cloned());
+    let mut added = Vec::new();
+    for grant in parse(grants)? {
+        if let Grant::Read(prefix) | Grant::Write(prefix) | Grant::KeyGroups(prefix) = &grant
+            && prefix.is_empty()
+        {
+            return Err(invalid(format!(
+                "the grant {grant} has an empty prefix: name a prefix, or write {grant}* for all keys"
+            )));
+        }
+        let stored = grant.stored();
+        added.push(shown_grant(&stored));
+        user.grants.push(stored);
+    }
     user.grants.sort();
     user.grants.dedup();
     if user.encoded_len() > USER_BYTES_MAX {
@@ -107,20 +119,27 @@ fn grant(user: &mut pb::User, grants: &Grants) -> Result<String> {
             "the grants of a user have at most {USER_BYTES_MAX} bytes: use fewer, shorter prefixes"
         )));
     }
-    Ok(grants.join(" "))
+    Ok(added.join(" "))
 }
 
 /// A mistyped grant must not look like a revocation.
 fn revoke(user: &mut pb::User, grants: &Grants) -> Result<String> {
-    let grants = canonical(grants)?;
-    if let Some(missing) = grants.iter().find(|grant| !user.grants.contains(grant)) {
-        return Err(refused(format!(
-            "{} does not have the grant {missing}: name it as `kv auth user list` shows it",
-            user.name
-        )));
+    let held: Vec<String> = user.grants.iter().map(|stored| shown_grant(stored)).collect();
+    let mut removed = BTreeSet::new();
+    for grant in parse(grants)? {
+        // Earlier releases stored the text as it was given, and that text must still revoke.
+        let meant = [grant.stored(), grant.to_string()].map(|stored| shown_grant(&stored));
+        let mut found = held.iter().filter(|own| meant.contains(own)).peekable();
+        if found.peek().is_none() {
+            return Err(refused(format!(
+                "{} does not have the grant {grant}: name it as `kv auth user list` shows it",
+                user.name
+            )));
+        }
+        removed.extend(found.cloned());
     }
-    user.grants.retain(|grant| !grants.contains(grant));
-    Ok(grants.join(" "))
+    user.grants.retain(|stored| !removed.contains(&shown_grant(stored)));
+    Ok(Vec::from_iter(removed).join(" "))
 }
 
 #[cfg(test)]
@@ -149,7 +168,37 @@ mod tests {
     }
 
     fn grants(texts: &[&str]) -> Grants {
-        Grants { grants: texts.iter().map(ToString::to_string).collect() }
+        Grants { grants: texts.iter().map(ToString::to_string).collect(), texts: Vec::new() }
+    }
+
+    #[test]
+    fn a_new_grant_is_stored_narrow_and_an_empty_prefix_is_refused() {
+        let mut records = Records::with_user();
+        for empty in ["read:", "write:", "key-groups:"] {
+            let refusal = records.refusal("a", Change::Grant(grants(&[empty])));
+            assert!(refusal.contains(&format!("write {empty}* for all keys")), "{refusal}");
+        }
+        let new = grants(&["mq-broker:a", "only:mq-broker:a", "wide:mq-read:b", "read:*"]);
+        records.change("a", Change::Grant(new)).unwrap();
+        assert_eq!(records.1.unwrap().grants, ["mq-read:b", "only:mq-broker:a", "read:"]);
+    }
+
+    #[test]
+    fn a_stored_grant_is_revoked_by_its_old_and_its_new_text() {
+        const STORED: [&str; 3] = ["mq-broker:a", "only:mq-broker:a", "read:"];
+        let [wide, narrow, all] = STORED;
+        for (text, left) in [
+            ("mq-broker:a", &[all][..]),
+            ("wide:mq-broker:a", &[narrow, all]),
+            ("only:mq-broker:a", &[wide, all]),
+            ("read:", &[wide, narrow]),
+            ("read:*", &[wide, narrow]),
+        ] {
+            let mut records = Records::with_user();
+            records.1.as_mut().unwrap().grants = STORED.map(String::from).into();
+            records.change("a", Change::Revoke(grants(&[text]))).unwrap();
+            assert_eq!(records.1.unwrap().grants, left, "{text}");
+        }
     }
 
     #[test]

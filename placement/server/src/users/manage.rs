@@ -3,7 +3,7 @@
 use super::accounts::{new_token, unix_ms};
 use super::records::{self, HEAD, HISTORY, HISTORY_MAX, Head, history_key, refused, user_key};
 use super::{change, users};
-use flotilla_client::auth::AuthMode;
+use flotilla_client::auth::{AuthMode, Grant};
 use flotilla_client::pb::change_users_request::Change;
 use flotilla_client::{Client, Condition, Error, KeyRange, KvError, Op, Refusal, Result, Txn, pb};
 use prost::Message;
@@ -19,6 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const USERS_PAGE: usize = 200;
 const HISTORY_PAGE: u32 = 1_000;
 const HISTORY_TEXT_BYTES_MAX: usize = 2_000;
+/// The feature level of the grants `mq-tenant` and `mq-metering`.
+const SHARED_GRANTS_LEVEL: u32 = 7;
 
 /// Makes a change in the name of `actor`, and returns it with its text for the audit log.
 ///
@@ -31,14 +33,33 @@ pub async fn change(
 ) -> Result<(pb::ChangeUsersResponse, String)> {
     let unknown = || Error::Invalid { message: "the request has no known change".to_owned() };
     let change = request.change.ok_or_else(unknown)?;
+    super::closed::check(kv, &change).await?;
     if change == Change::SetMode(AuthMode::On.into()) {
         // Servers report themselves only once there is a head.
-        if Head::read(kv).await?.1 == 0 && !users().were_on() {
+        let (stored, version) = Head::read(kv).await?;
+        if version == 0 && !users().corrected(stored).is_on() {
             commit(kv, actor, "", &Change::SetMode(AuthMode::Off.into()), 0).await?;
         }
         wait_for_tls(kv).await?;
     }
+    if let Change::Grant(grants) = &change {
+        check_level(kv, &change::parse(grants)?).await?;
+    }
     commit(kv, actor, &request.user, &change, request.token_lifetime_ms).await
+}
+
+/// An earlier server ignores a grant that it does not know, so it would deny what others allow.
+async fn check_level(kv: &Client, grants: &[Grant]) -> Result<()> {
+    let is_new = |grant: &&Grant| matches!(grant, Grant::MqTenant(_) | Grant::MqMetering);
+    match grants.iter().find(is_new) {
+        Some(grant) if kv.routes_in("", "\0").await?.feature_level < SHARED_GRANTS_LEVEL => {
+            Err(refused(format!(
+                "the grant {grant} needs feature level {SHARED_GRANTS_LEVEL}: finish the upgrade; \
+                 until then, wide:mq-broker:CLUSTER opens all tenants and the metering"
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 async fn commit(

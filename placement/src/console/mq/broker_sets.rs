@@ -1,10 +1,11 @@
-//! The reports on broker sets. They join the registered brokers with the elections of masters.
+//! The reports on broker sets. They join the registered brokers with the elections of masters,
+//! and with the brokers that only the catalog has.
 
 use super::Queues;
 use super::link::{ELECTIONS, REGISTRY};
 use crate::console::query::{Column, Query};
 use flotilla_client::mq::rooms::same_room;
-use flotilla_client::mq::{MqResult, pb};
+use flotilla_client::mq::{MqError, MqResult, pb};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -19,6 +20,8 @@ struct BrokerSet {
     election: Option<pb::BrokerSet>,
     /// Whether one of its brokers is in a drained room.
     drained: bool,
+    /// `None` while the queue cluster's first scan runs.
+    catalog_topics: Option<u64>,
 }
 
 const COLUMNS: &[Column<BrokerSet>] = &[
@@ -43,8 +46,9 @@ impl BrokerSet {
         }
     }
 
-    fn topics(&self) -> u64 {
-        self.brokers.first().map_or(0, |broker| broker.topics)
+    /// Those that it serves. If none of its brokers is registered, those of the catalog.
+    fn topics(&self) -> Option<u64> {
+        self.brokers.first().map(|broker| broker.topics).or(self.catalog_topics)
     }
 
     fn describe(&self) -> Value {
@@ -81,7 +85,7 @@ fn describe_election(set: &pb::BrokerSet) -> Value {
 
 impl Queues {
     pub(in crate::console) async fn broker_sets_report(&self, query: &Query) -> MqResult<Value> {
-        let mut sets = self.broker_sets(query.required_cluster()?).await?;
+        let (mut sets, _) = self.broker_sets(query.required_cluster()?).await?;
         sets.retain(|set| {
             query.matches(&set.name) || set.brokers.iter().any(|one| query.matches(&one.address))
         });
@@ -90,13 +94,18 @@ impl Queues {
 
     pub(in crate::console) async fn broker_set_report(&self, query: &Query) -> MqResult<Value> {
         let (cluster, name) = (query.required_cluster()?, query.required_name()?);
-        let found = self.broker_sets(cluster).await?.into_iter().find(|set| set.name == name);
-        // Topics and offsets still name a set when none of its brokers is registered.
-        let empty = || BrokerSet { name: name.to_owned(), ..BrokerSet::default() };
-        Ok(found.unwrap_or_else(empty).describe())
+        let (sets, is_complete) = self.broker_sets(cluster).await?;
+        match sets.into_iter().find(|set| set.name == name) {
+            Some(set) => Ok(set.describe()),
+            None if is_complete => Err(MqError::not_found(format!(
+                "queue cluster {cluster} has no broker set {name} in its registry or its catalog"
+            ))),
+            None => Ok(json!({"pending": true})),
+        }
     }
 
-    async fn broker_sets(&self, cluster: &str) -> MqResult<Vec<BrokerSet>> {
+    /// The sets, and whether they include those of the catalog.
+    async fn broker_sets(&self, cluster: &str) -> MqResult<(Vec<BrokerSet>, bool)> {
         let mut sets = BTreeMap::<String, BrokerSet>::new();
         if let Some(mq) = self.link.mq_if_used(REGISTRY).await? {
             let rooms = mq.list_rooms(pb::ListRoomsRequest {}).await?.rooms;
@@ -117,6 +126,14 @@ impl Queues {
                 set.election = Some(election);
             }
         }
-        Ok(sets.into_iter().map(|(name, set)| BrokerSet { name, ..set }).collect())
+        let index = self.sampler.index(cluster).await?;
+        if let Some(index) = &index {
+            sets.values_mut().for_each(|set| set.catalog_topics = Some(0));
+            for (name, topics) in index.brokers() {
+                sets.entry(name.to_owned()).or_default().catalog_topics = Some(topics);
+            }
+        }
+        let sets = sets.into_iter().map(|(name, set)| BrokerSet { name, ..set });
+        Ok((sets.collect(), index.is_some()))
     }
 }

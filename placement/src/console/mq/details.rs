@@ -10,7 +10,7 @@ use flotilla_client::rocketmq::keys::{self, escape};
 use flotilla_client::rocketmq::lag::{self, Offset, Queue, QueueEnds};
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// A report covers so many topics of a consumer group, and so many queues.
 const TOPICS_MAX: usize = 500;
@@ -97,6 +97,23 @@ fn queues_report(mut rows: Vec<QueueRow>, query: &Query) -> MqResult<Value> {
     Ok(report)
 }
 
+/// The queues of a topic that are in its route or its catalog entries, but not in `reported`.
+fn queues_without_end(
+    reported: &[QueueRow],
+    routes: &[pb::RouteEntry],
+    configs: &[pb::Config],
+) -> i64 {
+    let in_catalog =
+        configs.iter().filter_map(|it| Some((&it.broker, it.topic.as_ref()?.read_queues().into())));
+    let routed =
+        routes.iter().filter_map(|it| Some((&it.name, it.queues.as_ref()?.read_queues.into())));
+    let mut missing: HashMap<&String, i64> = in_catalog.chain(routed).collect();
+    for row in reported {
+        missing.entry(&row.broker).and_modify(|queues| *queues -= 1);
+    }
+    missing.into_values().map(|queues| queues.max(0)).sum()
+}
+
 /// The first offsets of a consumer group, and whether it has more.
 async fn offsets(kv: &Client, cluster: &str, group: &str) -> MqResult<(Vec<Offset>, bool)> {
     let prefix = keys::prefix(cluster);
@@ -160,7 +177,18 @@ impl Queues {
             })
         };
         let configs = self.configs(cluster, "topic", name).await?;
-        let mut report = queues_report(queue_rows(&[], &ends), query)?;
+        let rows = queue_rows(&[], &ends);
+        // Only the index knows the topics that have nothing but offsets.
+        if rows.is_empty()
+            && routes.is_empty()
+            && configs.is_empty()
+            && self.sampler.index(cluster).await?.is_some_and(|index| !index.has_topic(name))
+        {
+            return Err(MqError::not_found(format!("queue cluster {cluster} has no topic {name}")));
+        }
+        let without_end = queues_without_end(&rows, &routes, &configs);
+        let mut report = queues_report(rows, query)?;
+        report["totals"]["queues_without_end"] = json!(without_end);
         report["routes"] = json!(routes);
         report["configs"] = configs.iter().map(config).collect();
         Ok(report)

@@ -2,19 +2,20 @@
 //!
 //! An index never changes after it is built, so reports read it without a lock.
 
+use super::lag_history::Lag;
 use super::link::{Link, REGISTRY};
 use crate::console::query::{Column, Query};
+use flotilla_client::Client;
 use flotilla_client::mq::{MqResult, pb};
 use flotilla_client::rocketmq::keys;
 use flotilla_client::rocketmq::lag::{self, QueueEnds, TopicLag};
-use flotilla_client::{Client, Record};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-/// The memory of each of the three tables. A topic with a name of 40 bytes takes 168 bytes.
+/// The memory of each of the four tables. A topic with a name of 40 bytes takes 168 bytes.
 const TABLE_BYTES_MAX: usize = 32 << 20;
 /// What a row takes besides its name.
 const ROW_BYTES: usize = 128;
@@ -37,6 +38,10 @@ struct Topic {
     groups: u32,
     /// The queues whose end was reported.
     queues: u32,
+    /// The brokers that have reported them.
+    reporting_brokers: u32,
+    /// The most that one consumer group has.
+    queues_without_end: u64,
     messages: Option<i64>,
     lag: Option<i64>,
 }
@@ -83,6 +88,8 @@ pub(in crate::console) struct Index {
     copy_age: Duration,
     groups: Table<Group>,
     topics: Table<Topic>,
+    /// The brokers that the catalog or a queue's end names, with their topics in the catalog.
+    brokers: Table<u64>,
     subscriptions: Vec<Subscription>,
     truncated: bool,
 }
@@ -116,17 +123,24 @@ impl Index {
     pub(super) async fn scan_lag(kv: &Client, cluster: &str) -> MqResult<Index> {
         let scanned = Instant::now();
         let ends = QueueEnds::read(kv, cluster).await?;
-        let (groups, topics, subscriptions) = Default::default();
+        let (groups, topics, brokers, subscriptions) = Default::default();
         let truncated = ends.is_truncated();
         let copied = ends.oldest_copy_ms().map(|ms| UNIX_EPOCH + Duration::from_millis(ms));
         let copy_age =
             copied.and_then(|at| (at + COPY_TIME_STEP).elapsed().ok()).unwrap_or_default();
-        let mut index = Index { scanned, copy_age, groups, topics, subscriptions, truncated };
+        let mut index =
+            Index { scanned, copy_age, groups, topics, brokers, subscriptions, truncated };
         lag::scan(kv, cluster, &ends, |group, topics| index.add_group(group, topics)).await?;
         for (name, reported) in ends.topics() {
             if let Some((_, topic)) = index.topics.row(name) {
                 topic.queues = reported.queues.len() as u32;
                 topic.messages = Some(reported.messages);
+                for of_broker in
+                    reported.queues.chunk_by(|a, b| ends.broker_of(a) == ends.broker_of(b))
+                {
+                    topic.reporting_brokers += 1;
+                    index.brokers.row(ends.broker_of(&of_broker[0]));
+                }
             }
         }
         Ok(index)
@@ -135,13 +149,22 @@ impl Index {
     /// Adds the names from the catalog and from the routes.
     pub(super) async fn scan_names(&mut self, link: &Link, cluster: &str) -> MqResult<()> {
         let kv = link.kv().await?;
-        scan_catalog(kv, cluster, "topic/", |name| {
+        scan_catalog(kv, cluster, "topic/", |name, broker| {
+            if let Some((_, topics)) = broker.and_then(|broker| self.brokers.row(broker)) {
+                *topics += 1;
+            }
             if let Some((_, topic)) = self.topics.row(name) {
                 topic.brokers += 1;
             }
         })
         .await?;
-        scan_catalog(kv, cluster, "group/", |name| _ = self.groups.row(name)).await?;
+        scan_catalog(kv, cluster, "group/", |name, broker| {
+            self.groups.row(name);
+            if let Some(broker) = broker {
+                self.brokers.row(broker);
+            }
+        })
+        .await?;
         if let Some(mq) = link.mq_if_used(REGISTRY).await? {
             let request = pb::ListRoutesRequest { cluster: cluster.to_owned() };
             let mut pages = mq.list_routes(request).await?;
@@ -166,6 +189,7 @@ impl Index {
             group.lag = add_lags(group.lag, lag);
             let Some((topic_id, topic)) = self.topics.row(topic) else { continue };
             topic.groups += 1;
+            topic.queues_without_end = topic.queues_without_end.max(queues_without_end);
             topic.lag = add_lags(topic.lag, lag);
             if size_of_val(&self.subscriptions[..]) >= TABLE_BYTES_MAX {
                 self.truncated = true;
@@ -176,17 +200,35 @@ impl Index {
         }
     }
 
-    /// The consumer groups whose lag is known.
-    pub(super) fn lags(&self) -> impl Iterator<Item = (&str, i64)> {
-        self.groups.rows.iter().filter_map(|(name, group)| Some((&**name, group.lag?)))
+    /// The consumer groups that have offsets.
+    pub(super) fn lags(&self) -> impl Iterator<Item = (&str, Lag)> {
+        let with_offsets = self.groups.rows.iter().filter(|(_, group)| group.topics > 0);
+        with_offsets.map(|(name, group)| {
+            let is_exact = group.lag.is_some() && group.queues_without_end == 0 && !self.truncated;
+            (&**name, Lag { messages: group.lag.unwrap_or(0), is_exact })
+        })
     }
 
+    /// The brokers that the records name, each with its topics in the catalog.
+    pub(super) fn brokers(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.brokers.rows.iter().map(|(name, topics)| (&**name, *topics))
+    }
+
+    pub(super) fn has_topic(&self, name: &str) -> bool {
+        self.topics.ids.contains_key(name) || self.topics.is_full()
+    }
+
+    /// With `queues_without_end`, the two figures of lag are lower bounds.
     pub(super) fn totals(&self) -> Value {
+        let groups = || self.groups.rows.iter().map(|(_, group)| group);
+        let lag = groups().map(|group| group.lag).fold(None, add_lags);
+        let lagging = groups().filter(|group| group.lag > Some(0)).count();
         self.with_age(json!({
             "topics": self.topics.rows.len(),
             "groups": self.groups.rows.len(),
-            "lagging_groups": self.lags().filter(|(_, lag)| *lag > 0).count(),
-            "lag": self.lags().map(|(_, lag)| lag).reduce(i64::saturating_add),
+            "lagging_groups": (lag.is_some() || self.groups.rows.is_empty()).then_some(lagging),
+            "lag": lag,
+            "queues_without_end": groups().map(|group| group.queues_without_end).sum::<u64>(),
         }))
     }
 
@@ -222,6 +264,7 @@ impl Index {
                 "queues": topic.queues,
                 "groups": topic.groups,
                 "messages": topic.messages,
+                "lacks_ends": topic.queues_without_end > 0 || topic.reporting_brokers < topic.brokers,
                 "lag": topic.lag,
             })
         });
@@ -236,21 +279,20 @@ impl Index {
     }
 }
 
-/// Calls `visit` with the name in each key `TABLE/NAME/BROKER`.
+/// Calls `visit` with the name and the broker in each key `TABLE/NAME/BROKER`.
 async fn scan_catalog(
     kv: &Client,
     cluster: &str,
     table: &str,
-    mut visit: impl FnMut(&str),
+    mut visit: impl FnMut(&str, Option<&str>),
 ) -> MqResult<()> {
     let prefix = keys::prefix(cluster) + table;
-    let name_of = |record: &Record| {
-        let rest = str::from_utf8(&record.key[prefix.len()..]).ok()?;
-        keys::unescape(rest.split('/').next()?).filter(|name| !name.is_empty())
-    };
     lag::for_each(kv.prefix_scanner(prefix.clone()).keys_only(), |record| {
-        if let Some(name) = name_of(record) {
-            visit(&name);
+        let rest = str::from_utf8(&record.key[prefix.len()..]).unwrap_or_default();
+        let mut parts =
+            rest.split('/').map(|part| keys::unescape(part).filter(|it| !it.is_empty()));
+        if let Some(name) = parts.next().flatten() {
+            visit(&name, parts.next().flatten().as_deref());
         }
         true
     })

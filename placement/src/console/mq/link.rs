@@ -2,26 +2,47 @@
 
 use flotilla_client::mq::{MqClient, MqResult};
 use flotilla_client::{Client, KeyRange};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
 use tokio::sync::OnceCell;
 
 /// The prefixes of the keys of two MQ services.
 pub(super) const REGISTRY: &str = "/mq-registry/";
 pub(super) const ELECTIONS: &str = "/mq-election/sets/";
 
+const USERS_MAX: usize = 8;
+
 pub(super) struct Link {
     address: String,
     kv: OnceCell<Client>,
     mq: OnceCell<MqClient>,
+    /// The latest first.
+    of_users: Mutex<VecDeque<(Arc<str>, Client)>>,
 }
 
 impl Link {
     pub(super) fn new(address: String) -> Link {
-        Link { address, kv: OnceCell::new(), mq: OnceCell::new() }
+        Link { address, kv: OnceCell::new(), mq: OnceCell::new(), of_users: Mutex::default() }
     }
 
     pub(super) async fn kv(&self) -> MqResult<&Client> {
         let connect = || Client::connect(std::slice::from_ref(&self.address));
         Ok(self.kv.get_or_try_init(connect).await?)
+    }
+
+    /// A client that has only the rights of `user`.
+    pub(super) async fn kv_of(&self, user: &Arc<str>) -> MqResult<Client> {
+        let known = self.of_users.lock().iter().find(|(name, _)| name == user).cloned();
+        if let Some((_, client)) = known {
+            return Ok(client);
+        }
+        let builder = Client::builder().on_behalf_of(user);
+        let client = builder.connect(std::slice::from_ref(&self.address)).await?;
+        let mut clients = self.of_users.lock();
+        clients.push_front((Arc::clone(user), client.clone()));
+        clients.truncate(USERS_MAX);
+        Ok(client)
     }
 
     /// `None` if no key has this prefix. The first call starts a store's MQ services, so a cluster

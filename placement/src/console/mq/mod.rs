@@ -15,6 +15,7 @@ mod sampler;
 use super::query::Query;
 use flotilla_client::mq::{MqResult, pb};
 use flotilla_client::rocketmq::lag;
+use flotilla_server::access::Caller;
 use futures::TryStreamExt;
 use link::{ELECTIONS, Link, REGISTRY};
 use sampler::Sampler;
@@ -35,6 +36,14 @@ impl Queues {
     /// A client with the rights of this server.
     pub(super) async fn kv(&self) -> MqResult<&flotilla_client::Client> {
         self.link.kv().await
+    }
+
+    /// A client with the rights of `caller`.
+    pub(super) async fn kv_of(&self, caller: &Caller) -> MqResult<flotilla_client::Client> {
+        match caller.user().filter(|_| caller.is_restricted()) {
+            Some(user) => self.link.kv_of(user).await,
+            None => self.link.kv().await.cloned(),
+        }
     }
 
     /// Scans the next queue cluster that is due, or waits a moment.
@@ -59,6 +68,9 @@ impl Queues {
         let Some(cluster) = named.or(with_brokers.first()).or(clusters.first()) else {
             return Ok(json!({"clusters": []}));
         };
+        if !clusters.contains(cluster) {
+            return Ok(json!({"clusters": clusters, "cluster": cluster}));
+        }
         let mut standby = None;
         if let Some(mq) = self.link.mq_if_used("/mq-standby/role/").await? {
             let request = pb::GetStandbyRequest { cluster: cluster.clone() };

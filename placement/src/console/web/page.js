@@ -4,12 +4,12 @@ import { HttpError, fetchReport } from './console/api.js';
 import { brokerSetView, brokerSetsView } from './console/brokers.js';
 import { clusterView } from './console/cluster.js';
 import { backupsView, keyView, keysView, locksView, sessionsView } from './console/data.js';
-import { element, heading, link, update } from './console/dom.js';
+import { element, heading, link, name, update } from './console/dom.js';
 import { duration } from './console/format.js';
 import { groupView, groupsView } from './console/groups.js';
 import { oxiaView } from './console/oxia.js';
 import { regionView, regionsView } from './console/region.js';
-import { currentRoute, param } from './console/route.js';
+import { currentRoute, href, param } from './console/route.js';
 import { storeView } from './console/store.js';
 import { topicView, topicsView } from './console/topics.js';
 
@@ -60,6 +60,10 @@ const pauseBox = /** @type {HTMLInputElement} */ (byId('pause'));
 let feeds = [];
 /** What the current view shows. A search, an order or a page does not change it. */
 let subject = '';
+/** It is in no cookie and no storage, and a reload forgets it. */
+let token = '';
+/** Whether the server has said who the user is, or is being asked. */
+let isIdentified = false;
 
 /** @returns {View} */
 function unknownView() {
@@ -72,8 +76,8 @@ function navigate() {
   if (wanted !== subject) {
     const [tab, build] = VIEWS.get(path) ?? ['', unknownView];
     const view = build();
-    const tabs = Object.entries(TABS).map(([name, target]) =>
-      Object.assign(link(target, {}, name), { ariaCurrent: name === tab ? 'page' : null }));
+    const tabs = Object.entries(TABS).map(([title, target]) =>
+      Object.assign(link(target, {}, title), { ariaCurrent: title === tab ? 'page' : null, className: title === 'Data' ? '' : 'monitor' }));
     update(byId('views'), ...tabs);
     byId('main').replaceChildren(...view.nodes);
     document.title = `${view.title} · Flotilla`;
@@ -104,8 +108,7 @@ async function load(feed, url) {
   feed.request?.abort();
   const request = new AbortController();
   Object.assign(feed, { url, request });
-  // The token stays in its field. It is in no cookie and no storage, and a reload forgets it.
-  const answer = await fetchReport(url, tokenField.value.trim(), request.signal);
+  const answer = await fetchReport(url, token, request.signal);
   if (request.signal.aborted) return;
   feed.request = undefined;
   feed.due = performance.now() + REFRESH_MS;
@@ -114,13 +117,50 @@ async function load(feed, url) {
     if (answer.pending) feed.due = performance.now() + PENDING_REFRESH_MS;
     else feed.dataTime = Date.now() - (answer.age_ms ?? answer.totals?.age_ms ?? 0);
     feed.source.show(answer);
+    if (!isIdentified) identify();
+  } else if (answer instanceof HttpError && [401, 403, 404].includes(answer.status) && feed.dataTime) {
+    // What the view shows is gone, or the user may no longer see it. A new view has none of it.
+    subject = '';
+    if (answer.status === 401) showUser(null);
   } else if (answer instanceof HttpError && answer.status === 403 && feed.source.denied) {
     // The server logs each denial, so the request is not repeated.
     feed.due = Infinity;
     feed.source.denied(answer.message);
   } else {
     feed.error = answer;
+    if (answer instanceof HttpError && answer.status === 403 && !isIdentified) await identify();
   }
+  tick();
+}
+
+/** @param {{user: string | null, monitor: boolean} | null} me */
+function showUser(me) {
+  isIdentified = me !== null;
+  update(byId('user'), me?.user && name(me.user));
+  byId('logout').hidden = !(me && token);
+  document.body.classList.toggle('no-monitor', me?.monitor === false);
+}
+
+/** Asks who the user is. A user who may not monitor starts at the keys. */
+async function identify() {
+  isIdentified = true;
+  const asked = token;
+  const me = await fetchReport('api/me', asked, new AbortController().signal);
+  if (asked !== token) return;
+  showUser(me instanceof Error ? null : me);
+  if (me.monitor === false && !currentRoute().path) location.replace(href('keys', {}));
+}
+
+/** @param {string} next */
+async function changeToken(next) {
+  [token, tokenField.value] = [next, ''];
+  // The requests and the data of the previous user end here.
+  feeds.forEach((feed) => feed.request?.abort());
+  feeds = [];
+  byId('main').replaceChildren();
+  showUser(null);
+  if (token) await identify();
+  subject = '';
   tick();
 }
 
@@ -150,8 +190,9 @@ function refreshNow() {
 
 byId('login').onsubmit = (event) => {
   event.preventDefault();
-  refreshNow();
+  changeToken(tokenField.value.trim());
 };
+byId('logout').onclick = () => changeToken('');
 window.ononline = window.onoffline = () => pauseBox.checked || refreshNow();
 window.onhashchange = tick;
 document.onkeydown = (event) => {

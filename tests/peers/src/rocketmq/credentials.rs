@@ -210,7 +210,8 @@ impl SecureCluster {
 
     /// Writes a settings file for checks inside the broker, with `more` lines.
     pub async fn local_jar_settings(&self, more: &str) -> Result<PathBuf, Error> {
-        let file = self.jar_settings(Some("mq-broker:shop mq-secrets:default")).await?;
+        let file =
+            self.jar_settings(Some("mq-broker:shop mq-tenant:default mq-secrets:default")).await?;
         let lines =
             std::fs::read_to_string(&file).map_err(Error::system("cannot read settings"))?;
         files::write(&file, &format!("{lines}checks=local\n{more}\n"))?;

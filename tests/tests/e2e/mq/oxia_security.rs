@@ -29,7 +29,7 @@ async fn a_token_opens_only_the_namespaces_of_its_grants() {
     let mq = MqClient::of(root.clone()).await.unwrap().with_timeout(PATIENCE);
     mq.create_oxia_namespace(create).await.unwrap();
     let anonymous = Credentials::from_ca(playground.tls_dir().unwrap().join(CA_FILE)).unwrap();
-    let token = add_user(&root, "pulsar", &["oxia:own", "read:", "write:"]).await.unwrap();
+    let token = add_user(&root, "pulsar", &["oxia:own", "read:*", "write:*"]).await.unwrap();
     let user = anonymous.clone().with_token(&token).unwrap();
     let stub =
         eventually("the grant counts", async || Stub::new(address, &user).of("own").await.ok())

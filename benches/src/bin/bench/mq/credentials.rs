@@ -42,8 +42,10 @@ pub async fn run(cli: &Cli) -> Result<(), Error> {
     let cluster = SecureCluster::start(3).await?;
     let users = vec![credentials::super_user(), credentials::application(USER)];
     cluster.mq.apply_user_changes(users).await?;
-    let (dir, jar) =
-        (cluster.playground.dir(), cluster.jar_settings(Some("mq-broker:shop")).await?);
+    let (dir, jar) = (
+        cluster.playground.dir(),
+        cluster.jar_settings(Some("mq-broker:shop mq-tenant:default")).await?,
+    );
     let local = cluster.local_jar_settings("").await?;
     let name_server = Metadata::name_server(&release, dir)?;
     let name_servers = &name_server.address;

@@ -19,6 +19,28 @@ export class HttpError extends Error {
   }
 }
 
+const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+
+/**
+ * A whole number that JavaScript would round, such as a large offset, becomes a string of its digits.
+ * @param {string} json
+ */
+const parseExactly = (json) =>
+  JSON.parse(json.replace(STRING_OR_NUMBER, (one) => (/^-?\d+$/.test(one) && !Number.isSafeInteger(Number(one)) ? `"${one}"` : one)));
+
+/**
+ * The parameter for a key that has the escapes of `kv`. In hexadecimal, the longest key fits into a URL.
+ * A text with a wrong escape stays as it is, so that the server names the mistake.
+ * @param {string} name @param {string} text
+ */
+export function keyParam(name, text) {
+  const parts = text.split(/\\(x[0-9a-fA-F]{2}|[nt\\])/);
+  if (parts.some((part, index) => index % 2 === 0 && part.includes('\\'))) return { [name]: text };
+  const hex = (/** @type {string} */ plain) => [...new TextEncoder().encode(plain)].map((byte) => byte.toString(16).padStart(2, '0')).join('');
+  const digits = parts.map((part, index) => (index % 2 === 0 ? hex(part) : { n: '0a', t: '09', '\\': '5c' }[part] ?? part.slice(1)));
+  return { [`${name}_hex`]: digits.join('') };
+}
+
 /**
  * Never rejects. It returns the report, or an Error with a message for the user.
  * @param {string} url @param {string} token @param {AbortSignal} signal
@@ -32,7 +54,7 @@ export async function fetchReport(url, token, signal) {
   try {
     const headers = new Headers(token ? { Authorization: `Bearer ${token}` } : {});
     const response = await fetch(url, { signal: request.signal, headers });
-    if (response.ok) return await response.json();
+    if (response.ok) return parseExactly(await response.text());
     const isJson = response.headers.get('Content-Type') === 'application/json';
     const reason = isJson ? (await response.json()).error.message : (await response.text()).trim();
     const message = reason || `the server answers with status ${response.status}`;

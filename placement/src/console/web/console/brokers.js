@@ -4,14 +4,17 @@ import { alertList, badges, countFigure, faint, figure, halfSection, name, showA
 import { count, visible } from './format.js';
 import { listView, nameLink, subjectHeading } from './queues.js';
 import { param, withQuery } from './route.js';
-import { showTable } from './tables.js';
+import { known, showTable } from './tables.js';
 
 /** @typedef {{id: number, address: string, room: string}} Broker */
 /** @typedef {{master: number, successor: number, epoch: number, waiting_for: string | null, members: (Broker & {alive: boolean, in_sync: boolean})[]}} Election */
-/** @typedef {{name: string, master: string | null, topics: number, drained: boolean, brokers: Broker[], election: Election | null}} BrokerSet */
+/** @typedef {{name: string, master: string | null, topics: number | null, drained: boolean, brokers: Broker[], election: Election | null}} BrokerSet */
 
 /** @param {BrokerSet} set */
-const states = (set) => badges(set.master === null && 'no master', set.drained && 'drained');
+function states(set) {
+  if (!set.brokers.length && !set.election) return badges('only in the catalog');
+  return badges(set.master === null && 'no master', set.drained && 'drained');
+}
 
 /** @param {() => string} cluster @returns {import('./tables.js').Column<BrokerSet>[]} */
 const columns = (cluster) => [
@@ -19,7 +22,7 @@ const columns = (cluster) => [
   { title: 'Master', sort: 'master', cell: (one) => [one.master && name(one.master), ' ', ...states(one)] },
   { title: 'Rooms', style: 'minor', cell: (one) => name([...new Set(one.brokers.map((broker) => broker.room).filter(Boolean))].join(', ')) },
   { title: 'Brokers', sort: 'brokers', style: 'number', cell: (one) => count(one.brokers.length) },
-  { title: 'Topics', sort: '-topics', style: 'number minor', cell: (one) => count(one.topics) },
+  { title: 'Topics', sort: '-topics', style: 'number minor', cell: (one) => known(one.topics) },
 ];
 
 export const brokerSetsView = () =>
@@ -30,13 +33,14 @@ export function brokerSetView() {
   const [state, alerts] = [faint(), alertList()];
   const [figures, brokers, members] = ['totals', 'brokers', 'members'].map((id) => slot(id));
 
-  /** @param {BrokerSet} set */
+  /** @param {BrokerSet & {pending?: boolean}} set */
   function show(set) {
+    if (set.pending) return;
     const { election } = set;
     const inSync = election?.members.filter((member) => member.in_sync).length ?? 0;
     update(state, states(set));
     showAlerts(alerts, [election?.waiting_for]);
-    update(figures, countFigure(set.brokers.length, 'registered broker'), countFigure(set.topics, 'topic'), election && [
+    update(figures, countFigure(set.brokers.length, 'registered broker'), countFigure(set.topics, 'topic', set.brokers.length ? '' : 'in the catalog'), election && [
       figure(`${inSync} of ${election.members.length}`, 'members are in sync', inSync < election.members.length ? 'warn' : 'good'),
       figure(count(election.epoch), 'master epoch'),
     ]);

@@ -5,7 +5,7 @@ import { element, faint, halfSection, styled, update } from './dom.js';
 import { duration, latency, short } from './format.js';
 
 /** @typedef {{age_ms: number} & Record<string, number | null>} Point */
-/** @typedef {{field: string, label: string, color: string, dashed?: boolean}} Series */
+/** @typedef {{field: string, label: string, color: string, dashed?: boolean, absent?: string | false}} Series `absent`: the legend without a value; false hides it */
 /** @typedef {{interval_ms: number, points: Point[]}} Traffic */
 
 const SPAN_MS_MIN = 60000;
@@ -46,10 +46,11 @@ export function lineChart(id, series, format = short, topMin = 2) {
   function select(index) {
     selected = index === null || !points.length ? null : Math.max(0, Math.min(points.length - 1, index));
     const point = points[selected ?? points.length - 1];
-    const entry = (/** @type {Series} */ { field, label, color, dashed }) => {
+    const entry = (/** @type {Series} */ { field, label, color, dashed, absent = '–' }) => {
       const value = point?.[field] ?? null;
+      if (value === null && !absent) return false;
       const sample = styled(element('i', ''), { borderTop: `2px ${dashed ? 'dashed' : 'solid'} var(--${color})` });
-      return element('span', '', sample, `${label} `, element('b', '', value === null ? '–' : format(value)), ' ');
+      return element('span', '', sample, `${label} `, element('b', '', value === null ? absent : format(value)), ' ');
     };
     update(legend, series.map(entry), faint(point ? selected !== null && `${duration(point.age_ms)} ago` : 'no samples yet'));
     plot.ariaLabel = `Chart: ${legend.textContent}`;

@@ -2,9 +2,9 @@
 
 import { trafficCharts } from './chart.js';
 import { alertList, badge, badges, countFigure, faint, figure, halfSection, heading, name, section, showAlerts, slot, update } from './dom.js';
-import { count, plural, size } from './format.js';
+import { bounded, count, plural, size } from './format.js';
 import { heatMap } from './heat.js';
-import { storeLabels, storeStates } from './store.js';
+import { storeBytes, storeLabels, storeStates, whileUp } from './store.js';
 import { describedKey, regionLink, showOperators, showTable, storeLink, withBar } from './tables.js';
 
 /** @typedef {import('./store.js').Store} Store */
@@ -23,8 +23,8 @@ import { describedKey, regionLink, showOperators, showTable, storeLink, withBar 
  * @property {import('./chart.js').Traffic} traffic
  */
 
-/** @param {{reads_per_second: number, writes_per_second: number}} of */
-const load = (of) => of.reads_per_second + of.writes_per_second;
+/** @param {{reads_per_second: number | null, writes_per_second: number | null}} of */
+const load = ({ reads_per_second: reads, writes_per_second: writes }) => (reads === null || writes === null ? null : reads + writes);
 
 /** @template Item @param {Item[]} items @param {(item: Item) => number} value */
 const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);
@@ -34,12 +34,17 @@ const share = (some, all, label) => figure(`${count(some)} of ${count(all)}`, la
 
 /** @param {Report} report */
 function totals({ stores, regions, ranges, operators_running }) {
+  // Only leaders report figures, and a new placement leader has no sample at first.
+  const [leaders, running] = [sum(stores, (one) => one.leaders), stores.filter((one) => one.state === 'up')];
+  const isSizePart = !ranges.length || ranges.some((one) => one.leaderless);
+  const rate = (/** @type {(store: Store) => number} */ of) => bounded(sum(running, of), leaders < regions);
+  const keys = sum(ranges, (one) => one.keys);
   return [
-    share(stores.filter((one) => one.state === 'up').length, stores.filter((one) => one.state !== 'lost').length, 'stores are up'),
-    share(sum(stores, (one) => one.leaders), regions, 'regions have a leader'),
-    figure(size(sum(ranges, (one) => one.bytes)), `in about ${plural(sum(ranges, (one) => one.keys), 'key')}`),
-    figure(count(sum(stores, (one) => one.reads_per_second)), 'keys read per second'),
-    figure(count(sum(stores, (one) => one.writes_per_second)), 'keys written per second'),
+    share(running.length, stores.filter((one) => one.state !== 'lost').length, 'stores are up'),
+    share(leaders, regions, 'regions have a leader'),
+    figure(bounded(sum(ranges, (one) => one.bytes), isSizePart, size), isSizePart ? 'of data' : `in about ${plural(keys, 'key')}`),
+    figure(rate((one) => one.reads_per_second), 'keys read per second'),
+    figure(rate((one) => one.writes_per_second), 'keys written per second'),
     countFigure(operators_running, 'running operator'),
   ];
 }
@@ -51,9 +56,9 @@ const STORE_COLUMNS = [
   { title: 'State', cell: storeStates },
   { title: 'Leaders', style: 'number', cell: withBar((one) => one.leaders) },
   { title: 'Replicas', style: 'number minor', cell: withBar((one) => one.replicas) },
-  { title: 'Operations/s', style: 'number', cell: withBar(load) },
-  { title: 'Data', style: 'number minor', cell: withBar((one) => one.region_bytes, size) },
-  { title: 'Free space', style: 'number minor', cell: (one) => one.capacity_bytes > 0 && `${size(one.available_bytes)} of ${size(one.capacity_bytes)}` },
+  { title: 'Operations/s', style: 'number', cell: withBar((one) => whileUp(one, load(one))) },
+  { title: 'Data', style: 'number minor', cell: withBar(storeBytes, size) },
+  { title: 'Free space', style: 'number minor', cell: (one) => (whileUp(one, one.capacity_bytes) ? `${size(one.available_bytes)} of ${size(one.capacity_bytes)}` : faint('unknown')) },
   { title: 'Labels', style: 'minor', cell: storeLabels },
 ];
 

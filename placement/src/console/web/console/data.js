@@ -1,7 +1,8 @@
 // The keys, locks and sessions that the user may read, and the recent backups.
 
+import { keyParam } from './api.js';
 import { element, facts, faint, heading, link, name, section, slot, update } from './dom.js';
-import { count, dateTime, duration, size } from './format.js';
+import { count, dateTime, duration, size, visible } from './format.js';
 import { hrefWith, param, withQuery } from './route.js';
 import { showTable } from './tables.js';
 
@@ -20,7 +21,7 @@ const TYPING_PAUSE_MS = 200;
 /** @param {string} current */
 function tabs(current) {
   const tab = (/** @type {string} */ title) =>
-    Object.assign(link(title.toLowerCase(), {}, title), { ariaCurrent: title === current ? 'page' : null });
+    Object.assign(link(title.toLowerCase(), {}, title), { ariaCurrent: title === current ? 'page' : null, className: title === 'Backups' ? 'monitor' : '' });
   return Object.assign(element('nav', 'tabs', ['Keys', 'Locks', 'Sessions', 'Backups'].map(tab)), { ariaLabel: 'Data' });
 }
 
@@ -52,31 +53,48 @@ function prefixView(title, cursor, columns) {
   function url() {
     if (param('prefix') !== shownPrefix) search.value = shownPrefix = param('prefix');
     internal.checked = Boolean(param('internal'));
-    return withQuery(`api/${report}`, { kind: internal.checked ? '' : 'user', prefix: param('prefix'), [cursor]: param('from') });
+    const start = cursor === 'key' ? keyParam(cursor, param('from')) : { [cursor]: param('from') };
+    return withQuery(`api/${report}`, { kind: internal.checked ? '' : 'user', ...keyParam('prefix', param('prefix')), ...start });
   }
+
+  /** @type {Map<string, string>} The start of the page that has led to each page. */
+  const before = new Map();
 
   /** @param {{rows: Row[], next: string | null}} page */
   function show({ rows, next }) {
-    showTable(table, rows, next ? `These keys have no ${report}. The next page searches further.` : `There are no ${report} here that you may read.`, columns);
+    const here = param('from');
+    const isSearching = !rows.length && next !== null;
+    showTable(table, rows, isSearching ? `Searching the keys for ${report}…` : `There are no ${report} here that you may read.`, columns);
+    if (next !== null && (!isSearching || before.has(here))) before.set(next, isSearching ? (before.get(here) ?? '') : here);
+    if (isSearching) return location.replace(hrefWith({ from: next }));
     const step = (/** @type {string} */ text, /** @type {string} */ from) =>
-      Object.assign(element('a', '', text), { href: hrefWith({ from }), ariaDisabled: from === param('from') ? 'true' : null });
-    update(pager, (next || param('from')) && element('span', '', step('First', ''), step('Next', next ?? param('from'))));
+      Object.assign(element('a', '', text), { href: hrefWith({ from }), ariaDisabled: from === here ? 'true' : null });
+    update(pager, (next || here) && element('span', '', step('First', ''), step('Previous', before.get(here) ?? here), step('Next', next ?? here)));
   }
 
   return { title, nodes: [tabs(title), heading(title), element('section', '', list)], sources: [{ url, show }] };
 }
 
-/** @param {StoredRecord} record */
-const value = (record) => [name(record.value), record.truncated && faint(' …')];
-
 /**
- * A server of version 0.4 reports no lease.
- * @param {StoredRecord} record
+ * Shows each line end as `lineEnd`. The other escapes stay.
+ * @param {StoredRecord} record @param {string} lineEnd
  */
+function value(record, lineEnd) {
+  const text = visible(record.value).replace(/\\./g, (one) => (one === '\\n' ? lineEnd : one));
+  return [element('code', 'name', text), record.truncated && faint(' …')];
+}
+
+/** @param {StoredRecord} record */
 function timeToLive({ session, lease }) {
   if (!lease) return faint(session ? 'unknown' : 'none');
   const kind = lease.kind === 'session' ? ', in a session' : '';
   return [`${duration(lease.remaining_ms)} left `, faint(`of ${duration(lease.ttl_ms)}${kind}`)];
+}
+
+/** @param {StoredRecord} record */
+function expiry({ session, lease }) {
+  if (!lease) return faint(session ? 'unknown' : 'never');
+  return [dateTime(Date.now() + lease.remaining_ms), lease.kind === 'session' && faint(' unless the session is renewed')];
 }
 
 /** @param {string | null | undefined} user */
@@ -90,7 +108,7 @@ function holder({ context, lease }) {
 
 export const keysView = () => prefixView('Keys', 'key', /** @type {Column<StoredRecord>[]} */ ([
   { title: 'Key', cell: (one) => link('key', { name: one.key }, name(one.key)) },
-  { title: 'Value', cell: value },
+  { title: 'Value', cell: (one) => value(one, '↵') },
   { title: 'TTL', cell: (one) => one.session && timeToLive(one) },
   { title: 'Size', style: 'number minor', cell: (one) => size(one.bytes) },
   { title: 'Revision', style: 'number minor', cell: (one) => one.mod_revision },
@@ -122,16 +140,17 @@ export function keyView() {
       ['Created at revision', record.create_revision],
       ['Changed at revision', record.mod_revision],
       ['TTL', timeToLive(record)],
+      ['Expires', expiry(record)],
       ['Session', record.session ?? faint('none')],
       ['Owner of the session', record.session ? owner(record.lease?.owner) : faint('none')],
     ]));
-    update(content, value(record));
+    update(content, value(record, '\n'));
   }
 
   return {
     title: 'Key',
     nodes: [tabs('Keys'), heading(name(key)), section('Record', details), section('Value', content)],
-    sources: [{ url: () => withQuery('api/key', { key }), show }],
+    sources: [{ url: () => withQuery('api/key', keyParam('key', key)), show }],
   };
 }
 

@@ -1,6 +1,6 @@
 // Builds and updates elements. A text of the cluster only ever becomes a text node, never markup.
 
-import { count, visible } from './format.js';
+import { bounded, visible } from './format.js';
 import { href } from './route.js';
 
 /** @typedef {Node | string | number | false | null | undefined} Leaf */
@@ -8,7 +8,7 @@ import { href } from './route.js';
 
 /** @type {Record<string, string[]>} */
 const TONES = {
-  good: ['up', 'done', 'master', 'routed', 'primary', 'serving', 'leader', 'alive', 'in sync'],
+  good: ['up', 'done', 'master', 'routed', 'primary', 'serving', 'leader', 'alive', 'in sync', 'holds the key'],
   busy: ['running', 'draining', 'drained', 'standby', 'syncing', 'successor'],
   warn: ['slow', 'hot', 'timed-out', 'refused', 'promoting', 'demoted', 'deleting', 'behind', 'disabled'],
   bad: ['down', 'lost', 'full', 'not reached', 'no master', 'no leader', 'quarantined', 'missing'],
@@ -110,8 +110,9 @@ export const halfSection = (title, ...content) => Object.assign(section(title, .
  */
 export const figure = (value, label, tone = '') => element('div', '', element('b', tone, value), faint(label));
 
-/** @param {number} number @param {string} noun in the singular */
-export const countFigure = (number, noun, rest = '', tone = '') => figure(count(number), `${noun}${number === 1 ? '' : 's'} ${rest}`.trim(), tone);
+/** @param {number | null} number @param {string} noun in the singular */
+export const countFigure = (number, noun, rest = '', tone = '', isPart = false) =>
+  figure(bounded(number, isPart), `${noun}${number === 1 ? '' : 's'} ${rest}`.trim(), tone);
 
 /** @param {[string, Content][]} rows */
 export const facts = (rows) => element('dl', '', rows.flatMap(([term, value]) => [element('dt', '', term), element('dd', '', value)]));

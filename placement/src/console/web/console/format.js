@@ -1,7 +1,16 @@
 // Numbers, times and names as text.
 
-/** @param {number} number */
-export const count = (number) => number.toLocaleString('en');
+/** @param {number | string} number A string has the digits of a number above 2^53. */
+export const count = (number) => (typeof number === 'string' ? BigInt(number) : number).toLocaleString('en');
+
+/**
+ * A figure that may be unknown, or only a part of the true one. A part that is 0 says nothing.
+ * @param {number | null} number @param {boolean} isPart @param {(number: number) => string} format
+ */
+export function bounded(number, isPart = false, format = count) {
+  if (number === null || (isPart && !number)) return 'unknown';
+  return `${isPart ? '≥ ' : ''}${format(number)}`;
+}
 
 const SHORT = new Intl.NumberFormat('en', { notation: 'compact', maximumSignificantDigits: 3 });
 /** @param {number} number */
@@ -16,10 +25,19 @@ export function size(bytes) {
   return step ? `${(bytes / 1024 ** step).toFixed(1)} ${' KMGTP'[step]}iB` : `${bytes} B`;
 }
 
-/** @param {number} ms */
+/** @type {[number, string][]} */
+const UNITS = [[86400e3, 'd'], [3600e3, 'h'], [60e3, 'min'], [1e3, 's']];
+
+/**
+ * The two largest units, rounded down.
+ * @param {number} ms
+ */
 export function duration(ms) {
-  const [unit, name] = ms < 120e3 ? [1e3, 's'] : ms < 7200e3 ? [60e3, 'min'] : [3600e3, 'h'];
-  return `${Math.round(ms / unit)} ${name}`;
+  const first = UNITS.findIndex(([unit]) => ms >= unit);
+  if (first < 0) return '0 s';
+  const [[unit, name], smaller] = [UNITS[first], UNITS[first + 1]];
+  const rest = smaller ? Math.floor((ms % unit) / smaller[0]) : 0;
+  return `${Math.floor(ms / unit)} ${name}${rest ? ` ${rest} ${smaller[1]}` : ''}`;
 }
 
 /** @param {number} ms */

@@ -1,9 +1,9 @@
 // The list of consumer groups, and the page of one consumer group.
 
 import { alertList, countFigure, faint, section, showAlerts, slot, update } from './dom.js';
-import { count, plural, visible } from './format.js';
+import { count, visible } from './format.js';
 import { pagedList } from './list.js';
-import { changeHistory, lagChart, lagFigure, listView, nameLink, subjectHeading } from './queues.js';
+import { changeHistory, lagChart, lagFigure, listView, missingEnds, nameLink, subjectHeading } from './queues.js';
 import { param } from './route.js';
 import { known, withBar } from './tables.js';
 
@@ -14,12 +14,11 @@ import { known, withBar } from './tables.js';
 
 /** @param {() => string} cluster @returns {import('./tables.js').Column<Group>[]} */
 export function groupColumns(cluster) {
-  const lag = withBar((/** @type {Group} */ one) => one.lag);
   return [
     { title: 'Consumer group', sort: 'name', style: 'wide', cell: (one) => nameLink('group', cluster(), one.name) },
     { title: 'Topics', sort: '-topics', style: 'number minor', cell: (one) => count(one.topics) },
     { title: 'Queues', sort: '-queues', style: 'number minor', cell: (one) => count(one.queues) },
-    { title: 'Lag', sort: '-lag', style: 'number', cell: (one, rows) => [one.lag !== null && one.queues_without_end > 0 && '≥ ', ...lag(one, rows)] },
+    { title: 'Lag', sort: '-lag', style: 'number', cell: withBar((one) => one.lag, count, (one) => one.queues_without_end > 0) },
   ];
 }
 
@@ -48,9 +47,13 @@ export function groupView() {
     const disabled = report.configs.filter((config) => config.consume === false).map((config) => config.broker);
     showAlerts(alerts, [
       disabled.length > 0 && `Consuming is turned off on ${disabled.join(', ')}.`,
-      queues_without_end > 0 && `The lag leaves out ${plural(queues_without_end, 'queue')} whose end no broker has reported.`,
+      missingEnds(queues_without_end),
     ]);
-    update(figures, lagFigure(lag, 'messages of lag'), countFigure(topics, 'topic'), countFigure(queueCount, 'queue'));
+    const isCut = Boolean(report.truncated);
+    update(figures,
+      lagFigure(lag, isCut || queues_without_end > 0, 'messages of lag'),
+      countFigure(topics, 'topic', '', '', isCut),
+      countFigure(queueCount, 'queue', '', '', isCut));
     chart.show(report.lag_history);
     queues.show(report);
   }

@@ -1,7 +1,7 @@
 // The map of the key space: a column for each key range, with its size, its leader and its load over time.
 
 import { element, faint, link, section, slot, styled, update } from './dom.js';
-import { count, duration, plural, size } from './format.js';
+import { bounded, count, duration, plural, size } from './format.js';
 import { keyLabel, storeColor } from './tables.js';
 
 /**
@@ -41,8 +41,8 @@ const figures = (range) => [
   range.regions === 1 ? `region ${range.first_region}` : plural(range.regions, 'region'),
   range.leaderless && `${count(range.leaderless)} without a leader`,
   range.leader_store && `leader on store ${range.leader_store}`,
-  `${size(range.bytes)}, ${plural(range.keys, 'key')}`,
-  `${count(range.reads_per_second)} reads/s, ${count(range.writes_per_second)} writes/s`,
+  range.leaderless ? `size ${bounded(range.bytes, true, size)}` : `${size(range.bytes)}, ${plural(range.keys, 'key')}`,
+  range.leaderless ? 'load unknown' : `${count(range.reads_per_second)} reads/s, ${count(range.writes_per_second)} writes/s`,
 ].filter(Boolean).join(' · ');
 
 export function heatMap() {

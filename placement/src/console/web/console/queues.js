@@ -2,7 +2,7 @@
 
 import { lineChart } from './chart.js';
 import { alertList, badges, countFigure, element, faint, figure, heading, link, name, section, showAlerts, slot, update } from './dom.js';
-import { count, dateTime, duration, visible } from './format.js';
+import { bounded, dateTime, duration, plural, visible } from './format.js';
 import { pagedList } from './list.js';
 import { currentRoute, href, param, withQuery } from './route.js';
 import { showTable } from './tables.js';
@@ -13,7 +13,8 @@ import { showTable } from './tables.js';
  * @property {string[]} clusters
  * @property {string} [cluster]
  * @property {{role: string, lag_ms: number | null, error: string} | null} standby
- * @property {{topics: number, groups: number, lagging_groups: number, lag: number | null} | null} totals
+ * @property {{topics: number, groups: number, lagging_groups: number | null, lag: number | null, queues_without_end: number,
+ *   truncated: boolean} | null} totals
  * @property {import('./chart.js').Point[]} lag_history
  */
 /** @typedef {{time_ms: number, broker: string, version: number, action: string, actor: string, summary: string}} Change */
@@ -21,10 +22,18 @@ import { showTable } from './tables.js';
 /** The path and the title of each list. */
 const LISTS = { queues: 'Consumer groups', topics: 'Topics', 'broker-sets': 'Broker sets' };
 
-export const lagChart = () => lineChart('lag', [{ field: 'lag', label: 'messages', color: 'busy' }]);
+export const lagChart = () => lineChart('lag', [
+  { field: 'lag', label: 'messages', color: 'busy', absent: 'unknown' },
+  { field: 'at_least', label: 'at least', color: 'warn', dashed: true, absent: false },
+]);
 
-/** @param {number | null} lag @param {string} label */
-export const lagFigure = (lag, label) => figure(lag === null ? 'unknown' : count(lag), label);
+/** @param {number | null} lag @param {boolean} isPart @param {string} label */
+export const lagFigure = (lag, isPart, label) => figure(bounded(lag, isPart), label);
+
+/** @param {number} queues whose end is unknown @param {string} noun what they are */
+export const missingEnds = (queues, noun = 'queue') => queues > 0 &&
+  `The figures leave out ${plural(queues, noun)} whose end no broker has reported. ` +
+  '`kv mq import` reads the ends from running brokers, and `kv mq follow on` keeps them current.';
 
 /** @param {string} path @param {string} cluster @param {string} target */
 export const nameLink = (path, cluster, target) => link(path, { cluster, name: target }, name(target));
@@ -53,27 +62,30 @@ export function listView(options, columns) {
   const [role, alerts, figures, chart, tabs] = [faint(), alertList(), slot('totals'), lagChart(), element('nav', 'tabs')];
   const choice = Object.assign(element('select', ''), { ariaLabel: 'Queue cluster', hidden: true });
   choice.onchange = () => location.assign(href(path, { cluster: choice.value }));
-  const none = Object.assign(element('p', 'empty', 'This cluster has no message queues.'), { hidden: true });
+  const none = Object.assign(element('p', 'empty'), { hidden: true });
   const sections = [section('Lag of all consumer groups', chart.node), element('section', '', tabs, list.node)];
   sections[0].hidden = path !== 'queues';
 
   /** @param {Summary} summary */
   function show({ clusters, cluster: chosen = '', standby, totals, lag_history }) {
-    cluster = chosen;
+    cluster = clusters.includes(chosen) ? chosen : '';
+    update(none, chosen ? ['There is no queue cluster ', name(chosen), '.'] : 'This cluster has no message queues.');
     none.hidden = Boolean(cluster);
-    choice.hidden = sections[1].hidden = !cluster;
+    choice.hidden = !chosen;
+    figures.hidden = alerts.hidden = sections[1].hidden = !cluster;
     sections[0].hidden = !cluster || path !== 'queues';
+    update(choice, [...new Set([...clusters, chosen])].map((one) => new Option(visible(one), one)));
+    choice.value = chosen;
     if (!cluster) return;
-    update(choice, [...new Set([...clusters, cluster])].map((one) => new Option(visible(one), one)));
-    choice.value = cluster;
     update(role, badges(standby?.role), standby && standby.lag_ms !== null && `${duration(standby.lag_ms)} behind its primary`);
-    showAlerts(alerts, [standby?.error]);
+    showAlerts(alerts, [standby?.error, totals && missingEnds(totals.queues_without_end, 'consumed queue')]);
     update(tabs, Object.entries(LISTS).map(([target, title]) => Object.assign(link(target, { cluster }, title), { ariaCurrent: target === path ? 'page' : null })));
+    const isPart = Boolean(totals?.truncated || totals?.queues_without_end);
     update(figures, totals && [
-      countFigure(totals.topics, 'topic'),
-      countFigure(totals.groups, 'consumer group'),
-      countFigure(totals.lagging_groups, 'consumer group', 'with lag'),
-      lagFigure(totals.lag, 'messages of lag'),
+      countFigure(totals.topics, 'topic', '', '', totals.truncated),
+      countFigure(totals.groups, 'consumer group', '', '', totals.truncated),
+      countFigure(totals.lagging_groups, 'consumer group', 'with lag', '', isPart),
+      lagFigure(totals.lag, isPart, 'messages of lag'),
     ]);
     chart.show(lag_history);
   }

@@ -1,12 +1,12 @@
 // The list of regions, and the page of one region.
 
 import { lineChart } from './chart.js';
-import { badge, badges, facts, faint, figure, halfSection, heading, name, section, slot, update } from './dom.js';
-import { count, plural, size } from './format.js';
+import { badges, facts, faint, figure, halfSection, heading, name, section, slot, update } from './dom.js';
+import { bounded, plural, size } from './format.js';
 import { heatMap } from './heat.js';
 import { pagedList } from './list.js';
 import { param, withQuery } from './route.js';
-import { describedKey, regionLink, showOperators, showTable, storeLink, withBar } from './tables.js';
+import { describedKey, keyLabel, known, regionLink, showOperators, showTable, storeLink, withBar } from './tables.js';
 
 /**
  * @typedef {object} Region
@@ -19,10 +19,11 @@ import { describedKey, regionLink, showOperators, showTable, storeLink, withBar 
  * @property {{version: number, members: number}} epoch
  * @property {number} leader_store
  * @property {{replica: number, store: number, role: string}[]} replicas
- * @property {number} bytes
- * @property {number} keys
- * @property {number} reads_per_second
- * @property {number} writes_per_second
+ * @property {number | null} bytes
+ * @property {number | null} keys
+ * @property {number | null} reads_per_second
+ * @property {number | null} writes_per_second
+ * @property {boolean} [holds_key] that of the search
  * @property {boolean} hot
  */
 /**
@@ -37,11 +38,12 @@ import { describedKey, regionLink, showOperators, showTable, storeLink, withBar 
 
 /** @type {import('./tables.js').Column<Region>[]} */
 const COLUMNS = [
-  { title: 'Region', sort: 'region', cell: (one) => [regionLink(one.region), ' ', one.hot && badge('hot')] },
-  { title: 'First key', sort: 'start', style: 'wide', cell: (one) => describedKey(one.start) },
+  { title: 'Region', sort: 'region', cell: (one) => [regionLink(one.region), ' ', ...badges(one.hot && 'hot', one.holds_key && 'holds the key')] },
+  { title: 'First key', sort: 'start', cell: (one) => describedKey(one.start) },
+  { title: 'Ends before', style: 'minor', cell: (one) => keyLabel(one.end, '(end)') },
   { title: 'Leader', sort: 'leader', style: 'minor', cell: (one) => storeLink(one.leader_store) },
   { title: 'Data', sort: '-bytes', style: 'number minor', cell: withBar((one) => one.bytes, size) },
-  { title: 'Keys', sort: '-keys', style: 'number minor', cell: (one) => count(one.keys) },
+  { title: 'Keys', sort: '-keys', style: 'number minor', cell: (one) => known(one.keys) },
   { title: 'Reads/s', sort: '-reads', style: 'number', cell: withBar((one) => one.reads_per_second) },
   { title: 'Writes/s', sort: '-writes', style: 'number', cell: withBar((one) => one.writes_per_second) },
 ];
@@ -86,10 +88,10 @@ export function regionView() {
     const { region, previous, next, load } = report;
     update(states, badges(region.hot && 'hot', !region.leader_store && 'no leader'));
     update(figures,
-      figure(size(region.bytes), 'of data'),
-      figure(count(region.keys), 'keys, estimated'),
-      figure(count(region.reads_per_second), 'keys read per second'),
-      figure(count(region.writes_per_second), 'keys written per second'));
+      figure(bounded(region.bytes, false, size), 'of data'),
+      figure(bounded(region.keys), 'keys, estimated'),
+      figure(bounded(region.reads_per_second), 'keys read per second'),
+      figure(bounded(region.writes_per_second), 'keys written per second'));
     update(range, facts([
       ['First key', describedKey(region.start)],
       ['Ends before', describedKey(region.end, '(end)')],

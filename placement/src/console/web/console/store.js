@@ -2,7 +2,7 @@
 
 import { trafficCharts } from './chart.js';
 import { alertList, badges, countFigure, faint, figure, heading, name, section, showAlerts, slot, update } from './dom.js';
-import { count, size } from './format.js';
+import { bounded, size } from './format.js';
 import { regionList } from './region.js';
 import { param, withQuery } from './route.js';
 
@@ -30,6 +30,18 @@ export const storeStates = (one) =>
   one.state === 'lost' && one.drain?.safe_to_stop ? badges('retired') :
   badges(one.state, one.drain && (one.drain.safe_to_stop ? 'drained' : 'draining'), one.slow && 'slow', one.full && 'full', one.unreachable && 'not reached');
 
+/**
+ * Only a store that is up reports its load and its disk.
+ * @param {Store} one @param {number | null} reported
+ */
+export const whileUp = (one, reported) => (one.state === 'up' ? reported : null);
+
+/**
+ * It is unknown until placement has heard of the store.
+ * @param {Store} one
+ */
+export const storeBytes = (one) => (one.state === 'up' || one.region_bytes || !one.replicas ? one.region_bytes : null);
+
 /** @param {Store} one */
 export const storeLabels = (one) => badges(...Object.entries(one.labels).map((label) => label.join('=')));
 
@@ -45,10 +57,10 @@ export function storeView() {
     update(figures,
       countFigure(store.leaders, 'leader'),
       countFigure(store.replicas, 'replica'),
-      figure(size(store.region_bytes), 'of data'),
-      store.capacity_bytes > 0 && figure(size(store.available_bytes), `free of ${size(store.capacity_bytes)}`, store.full ? 'bad' : ''),
-      figure(count(store.reads_per_second), 'keys read per second'),
-      figure(count(store.writes_per_second), 'keys written per second'));
+      figure(bounded(storeBytes(store), false, size), 'of data'),
+      store.capacity_bytes > 0 && figure(bounded(whileUp(store, store.available_bytes), false, size), `free of ${size(store.capacity_bytes)}`, store.full ? 'bad' : ''),
+      figure(bounded(whileUp(store, store.reads_per_second)), 'keys read per second'),
+      figure(bounded(whileUp(store, store.writes_per_second)), 'keys written per second'));
     charts.show(traffic);
   }
 

@@ -1,7 +1,7 @@
 // Tables, and the cells that several views share.
 
 import { badge, element, faint, link, styled, update } from './dom.js';
-import { count, duration, visible } from './format.js';
+import { bounded, count, duration, visible } from './format.js';
 
 /** @typedef {import('./dom.js').Content} Content */
 /**
@@ -27,21 +27,27 @@ export function showTable(parent, rows, whenEmpty, columns, header = (column) =>
   update(parent, element('div', 'table', table));
 }
 
-/** @param {number | null} value */
-export const known = (value) => (value === null ? faint('unknown') : count(value));
+/** @param {number | null} value @param {(value: number) => string} format */
+export function known(value, isPart = false, format = count) {
+  const text = bounded(value, isPart, format);
+  return text === 'unknown' ? faint(text) : text;
+}
 
 /**
  * A cell with a bar that compares its row with the largest.
  * @template Row
  * @param {(row: Row) => number | null} value
+ * @param {(value: number) => string} format
+ * @param {(row: Row) => boolean} isPart whether the true value may be larger
  * @returns {(row: Row, rows: Row[]) => import('./dom.js').Leaf[]}
  */
-export function withBar(value, format = count) {
+export function withBar(value, format = count, isPart = () => false) {
   return (row, rows) => {
     const own = value(row);
-    if (own === null) return [faint('unknown'), element('span', 'bar none')];
+    const text = known(own, isPart(row), format);
+    if (own === null || text instanceof Node) return [text, element('span', 'bar none')];
     const share = own / Math.max(1, ...rows.map((other) => value(other) ?? 0));
-    return [format(own), element('span', 'bar', styled(element('span', ''), { width: `${100 * share}%` }))];
+    return [text, element('span', 'bar', styled(element('span', ''), { width: `${100 * share}%` }))];
   };
 }
 

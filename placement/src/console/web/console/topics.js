@@ -1,14 +1,14 @@
 // The list of topics, and the page of one topic.
 
-import { badge, countFigure, faint, halfSection, name, slot, update } from './dom.js';
+import { alertList, badge, countFigure, faint, halfSection, name, showAlerts, slot, update } from './dom.js';
 import { count, visible } from './format.js';
 import { groupColumns } from './groups.js';
 import { pagedList } from './list.js';
-import { changeHistory, lagFigure, listView, nameLink, subjectHeading } from './queues.js';
+import { changeHistory, lagFigure, listView, missingEnds, nameLink, subjectHeading } from './queues.js';
 import { param } from './route.js';
 import { known, showTable, withBar } from './tables.js';
 
-/** @typedef {{name: string, routed: boolean, brokers: number, queues: number, groups: number, messages: number | null, lag: number | null}} Topic */
+/** @typedef {{name: string, routed: boolean, brokers: number, queues: number, groups: number, messages: number | null, lacks_ends: boolean, lag: number | null}} Topic */
 /** @typedef {{read_queues: number | null, write_queues: number | null, permission: number | null}} Settings */
 /** @typedef {{name: string, room: string, addresses: Record<string, string>, queues: Settings | null}} Route */
 /** @typedef {import('./groups.js').QueuePage & {routes: Route[], configs: (Settings & {broker: string})[]}} Report */
@@ -20,8 +20,8 @@ const topicColumns = (cluster) => [
   { title: 'Topic', sort: 'name', style: 'wide', cell: (one) => nameLink('topic', cluster(), one.name) },
   { title: 'Route', sort: 'routed', style: 'minor', cell: (one) => badge(one.routed ? 'routed' : 'no route') },
   { title: 'Consumer groups', sort: '-groups', style: 'number minor', cell: (one) => count(one.groups) },
-  { title: 'Messages', sort: '-messages', style: 'number', cell: (one) => known(one.messages) },
-  { title: 'Lag', sort: '-lag', style: 'number', cell: (one, rows) => one.groups > 0 && withBar((/** @type {Topic} */ row) => row.lag)(one, rows) },
+  { title: 'Messages', sort: '-messages', style: 'number', cell: (one) => known(one.messages, one.lacks_ends) },
+  { title: 'Lag', sort: '-lag', style: 'number', cell: (one, rows) => one.groups > 0 && withBar((/** @type {Topic} */ row) => row.lag, count, (row) => row.lacks_ends)(one, rows) },
 ];
 
 export const topicsView = () => listView({ id: 'topics', label: 'topics', report: 'topics', sort: 'name' }, topicColumns);
@@ -38,7 +38,7 @@ function describeQueues(settings) {
 export function topicView() {
   const [cluster, topic] = [param('cluster'), param('name')];
   const [figures, routes, configs] = ['totals', 'routes', 'configs'].map((id) => slot(id));
-  const history = changeHistory('topic');
+  const [alerts, history] = [alertList(), changeHistory('topic')];
   const groups = pagedList({
     id: 'groups', label: 'consumer groups', report: 'groups', params: () => ({ cluster, topic }), sort: '-lag',
     columns: groupColumns(() => cluster).filter((column) => column.title !== 'Topics'),
@@ -58,10 +58,11 @@ export function topicView() {
 
   /** @param {Report} report */
   function show(report) {
+    showAlerts(alerts, [missingEnds(report.totals.queues_without_end)]);
     update(figures,
       countFigure(report.routes.length, 'broker set', 'in the route', report.routes.length ? '' : 'warn'),
       countFigure(report.totals.queues, 'reported queue'),
-      lagFigure(report.totals.lag, 'messages'));
+      lagFigure(report.totals.lag, Boolean(report.truncated) || report.totals.queues_without_end > 0, 'messages'));
     showTable(routes, report.routes, 'No registered broker has this topic.', [
       { title: 'Broker set', cell: (one) => nameLink('broker-set', cluster, one.name) },
       { title: 'Master', cell: (one) => (one.addresses[0] ? name(one.addresses[0]) : badge('no master')) },
@@ -78,7 +79,7 @@ export function topicView() {
   return {
     title: `Topic ${visible(topic)}`,
     nodes: [
-      ...subjectHeading('topics'), figures, halfSection('Routes', routes), halfSection('Catalog', configs),
+      ...subjectHeading('topics'), alerts, figures, halfSection('Routes', routes), halfSection('Catalog', configs),
       halfSection('Consumer groups', groups.node), halfSection('Queues', queues.node), history.node,
     ],
     sources: [{ url: queues.url, show }, groups, history],

@@ -113,7 +113,7 @@ async fn check_keys(peers: &Site, app: &Credentials) {
             "write:other/a",
         );
         assert_eq!(client.scan("app/", "app0", 9).await.unwrap().len(), 1);
-        assert_needs(client.scan("app/", "", 9).await, "read:");
+        assert_needs(client.scan("app/", "", 9).await, "read:*");
         assert_needs(client.get("/mq-auth/key").await, "admin");
 
         client.watch(Keys::prefix("app/")).await.unwrap();
@@ -123,7 +123,7 @@ async fn check_keys(peers: &Site, app: &Credentials) {
         assert_needs(client.snapshot(Keys::prefix("other/")).page().await, "read:other/");
     }
     assert_eq!(peers.root.get("other/a").await.unwrap().value.unwrap(), "secret");
-    let everything = peers.root.delete_range("", "").await.unwrap_err();
+    let everything = peers.root.delete_all(flotilla_client::Keep::nothing()).await.unwrap_err();
     assert!(everything.message().contains("turns roles off"), "{everything}");
 }
 

@@ -69,7 +69,7 @@ async fn an_administrator_manages_users_with_kv_auth() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_bring_the_users_back_into_one_region() {
     let peers = Site::start().await;
-    peers.add_user("reader", "read:").await;
+    peers.add_user("reader", "read:*").await;
     let scheduling = peers.root.scheduling();
     scheduling.remove_key_group(PREFIX).await.unwrap();
     let split = async || scheduling.split_at([format!("{PREFIX}history/")]).await;

@@ -38,7 +38,7 @@ async fn callers(peers: &Site) -> Vec<Caller> {
         ("topics", "mq-admin:*", &[MqRead, MqAdmin]),
         ("accounts", "mq-users:* standby:*", &[MqUsers]),
         ("pulsar", "oxia:*", &[Oxia]),
-        ("monitor", "monitor read: write:", &[Monitor]),
+        ("monitor", "monitor read:* write:*", &[Monitor]),
         ("reader", "mq-read:*", &[MqRead]),
         ("client", "mq-client:*", &[MqRead, MqClient]),
         ("broker", "mq-broker:*", &[MqRead, MqClient, MqBroker]),

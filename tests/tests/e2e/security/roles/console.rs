@@ -3,7 +3,7 @@
 use super::{Person, Site, page};
 use crate::console::run_in_browser;
 use flotilla_client::auth::AuthMode;
-use flotilla_client::{Op, Txn};
+use flotilla_client::{KeyRange, Op, Txn};
 use futures::future::try_join_all;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use std::time::Duration;
 async fn the_console_shows_only_the_data_of_the_callers_grants() {
     let site = Site::start().await;
     let token = site.add_user("app", "read:app/ monitor").await;
+    let keys_token = site.add_user("keys", "read:app/").await;
     let admin_token = site.add_user("ops", "admin").await;
     site.set_mode(AuthMode::On).await;
     try_join_all((0..30).map(|n| site.root.put(format!("app/k{n:02}"), "plain"))).await.unwrap();
@@ -21,6 +22,10 @@ async fn the_console_shows_only_the_data_of_the_callers_grants() {
     for lock in ["app/job#lock", "zzz/job#lock"] {
         session.put(lock, "worker-1").await.unwrap();
     }
+    let foreign = site.root.session(Duration::from_secs(7_200)).unwrap();
+    foreign.join(KeyRange::all()).await.unwrap();
+    foreign.put("other/b", "").await.unwrap();
+    let foreign_id = foreign.id().to_string();
     for name in ["first", "second"] {
         let backup = format!("backup {}", site.cluster.dir().join(name).display());
         Person::certified(&site, "users/root").gets(&backup, 0, "");
@@ -35,6 +40,7 @@ async fn the_console_shows_only_the_data_of_the_callers_grants() {
         for report in ["/api/locks", "/api/sessions", "/api/key?key=app/job%23lock"] {
             let shown = page(&address, report, &app, 200, r#""ttl_ms":3600000"#).await;
             assert!(!shown.contains("root"), "the name of another user: {shown}");
+            assert!(!shown.contains(&foreign_id), "a session outside the grants: {shown}");
         }
         page(&address, "/api/keys?kind=user&prefix=/flotilla-auth/", &app, 200, r#""rows":[]"#)
             .await;
@@ -43,8 +49,11 @@ async fn the_console_shows_only_the_data_of_the_callers_grants() {
     page(&site.store(0), "/api/keys?kind=other", &site.as_root(), 400, "kind: give user").await;
     let list = "--json session list --prefix app/";
     Person::certified(&site, "users/root").gets(list, 0, r#""owner":"root""#);
+    Person::certified(&site, "users/root").gets(list, 0, &foreign_id);
     let listed = Person::with_token(&site, "app", &token).gets(list, 0, r#""owner":null"#);
-    assert!(!listed.out.contains("root"), "{listed:?}");
+    assert!(!listed.out.contains("root") && !listed.out.contains(&foreign_id), "{listed:?}");
+    assert!(listed.out.contains(r#""records":1,"#), "{listed:?}");
     run_in_browser(&["data", &site.store(0), &token]);
     run_in_browser(&["admin-data", &site.store(0), &admin_token]);
+    run_in_browser(&["keys-data", &site.store(0), &keys_token, &admin_token]);
 }

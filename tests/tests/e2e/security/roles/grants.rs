@@ -15,12 +15,12 @@ async fn each_job_works_with_its_own_grant_and_can_do_no_more() {
         Person::add(&site, "backup", "backup"),
         Person::add(&site, "deploy", "mq-admin:prod mq-users:prod key-groups:app/"),
         Person::add(&site, "standby", "standby:prod"),
-        site.add_user("prod", "only:mq-broker:prod read:app/"),
-        site.add_user("staging", "mq-broker:staging"),
+        site.add_user("prod", "mq-broker:prod read:app/"),
+        site.add_user("staging", "wide:mq-broker:staging"),
     );
     site.set_mode(AuthMode::On).await;
     let root = Person::certified(&site, "users/root");
-    let (confined, plain) =
+    let (confined, wide) =
         (Person::with_token(&site, "prod", &prod), Person::with_token(&site, "staging", &staging));
     let take = format!("backup {}", site.cluster.dir().join("taken").display());
     let position = format!("watch a --token-file {}", site.cluster.dir().join("prod").display());
@@ -45,17 +45,46 @@ async fn each_job_works_with_its_own_grant_and_can_do_no_more() {
         (&root, "mq log create prod/orders", 0, ""),
         (&confined, "mq log append prod/orders one", 0, ""),
         (&confined, "mq log get staging/orders 0", 3, "mq-read:staging"),
-        (&confined, "mq check a Topic:t Sub --tenant staging", 3, "mq-broker:staging"),
-        (&plain, "mq log get prod/orders 0", 0, "one"),
+        (&confined, "mq check a Topic:t Sub --tenant staging", 3, "mq-tenant:staging"),
+        (&wide, "mq log get prod/orders 0", 0, "one"),
         (&root, "auth grant deploy read:/mq/prod/", 0, "allows nothing"),
         (&root, "mq rule put a Topic:b,Topic:c Sub --deny", 2, "no list"),
     ] {
         person.gets(line, code, text);
     }
+    a_wide_grant_is_listed_and_narrowed(&root, &backup, &wide);
     a_restore_needs_the_grant_of_its_queue_cluster(&site, &root, &deploy, &confined);
     a_name_outlasts_its_broker(&site, &prod, &staging).await;
     a_token_expires(&site, &root).await;
     a_standby_takes_over(&site).await;
+}
+
+fn a_wide_grant_is_listed_and_narrowed(root: &Person, monitor: &Person, staging: &Person) {
+    let [grant, revoke] = [
+        "auth grant staging mq-broker:staging mq-tenant:default",
+        "auth revoke staging wide:mq-broker:staging",
+    ];
+    let doctor = || monitor.run_within("60s", "doctor").out;
+    let before = doctor();
+    assert!(before.contains(&format!("`kv {grant} && kv {revoke}`")), "{before}");
+    for (person, line, code, text) in [
+        (root, grant, 0, "wide:mq-broker:staging"),
+        (root, revoke, 0, "mq-tenant:default"),
+        (staging, "mq log get prod/orders 0", 3, "mq-read:prod"),
+        (staging, "mq check a Topic:t Sub --tenant prod", 3, "mq-tenant:prod"),
+        (staging, "mq check a Topic:t Sub", 3, "denied: unknown user"),
+        (staging, "mq meter status", 3, "mq-metering"),
+        (root, "auth grant staging read:", 2, "write read:* for all keys"),
+        (root, r"auth grant staging read:C:\new", 2, "--escapes"),
+        (root, "auth grant staging read:* mq-metering", 0, "read:*"),
+        (staging, "mq meter status", 0, ""),
+        (staging, "get any", 1, ""),
+        (root, "auth revoke staging read:", 0, ""),
+        (staging, "get any", 3, "read:any"),
+    ] {
+        person.gets(line, code, text);
+    }
+    assert!(!doctor().contains("user staging has the grant"));
 }
 
 fn a_restore_needs_the_grant_of_its_queue_cluster(
