@@ -59,8 +59,8 @@ Examples:
     #[command(after_help = "\
 Deleting several keys is not atomic. `kv txn` deletes keys of one region atomically.
 
-If a prefix or range has a held lock, a sequence, or a record of the queues, of Oxia or of the users,
-nothing is deleted and the exit code is 3. Add --keep-… or --include-… for that kind of record.
+If a prefix or range has a held lock, a sequence, or a record of the queues, of Oxia or of the
+users, nothing is deleted. The exit code is then 3. Add a flag to keep or to include that kind.
 
 Examples:
   kv delete greeting

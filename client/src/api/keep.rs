@@ -1,7 +1,7 @@
 //! What a delete of a range does with protected records.
 
-use crate::pb;
 use crate::pb::guard::Choice;
+use crate::{Op, pb};
 
 /// What a delete of a range does with the records of services, with held locks, and with sequences.
 /// It can keep or include each kind. By default it is [refused](crate::KvError::Protected) if its
@@ -79,6 +79,19 @@ impl Keep {
         let [services, locks, sequences] =
             [self.services, self.locks, self.sequences].map(i32::from);
         pb::Guard { all, services, locks, sequences, walk: false }
+    }
+}
+
+impl Op {
+    /// Removes all records. An empty prefix, or two empty bounds, are invalid in a delete.
+    pub fn delete_all() -> Self {
+        Op::delete("").up_to("").guard(Keep::default().guard(true))
+    }
+
+    /// A delete of a range keeps or includes protected records as `keep` says.
+    pub fn keeping(self, keep: Keep) -> Self {
+        let guard = keep.guard(self.means_all());
+        self.guard(guard)
     }
 }
 

@@ -8,7 +8,7 @@ use rand::Rng;
 use crate::pb::condition::{Comparison, Target};
 use crate::pb::guard::Choice;
 use crate::pb::op::Kind;
-use crate::{Keep, KeyRange, pb, simulation};
+use crate::{KeyRange, pb, simulation};
 
 /// A transaction in one region, for [`Client::txn`](crate::Client::txn). If all conditions hold, the
 /// operations of [`then`](Self::then) run, else those of [`otherwise`](Self::otherwise): in order,
@@ -190,15 +190,9 @@ impl Op {
         Op::new(Kind::Delete, key, 0)
     }
 
-    /// Removes all records. An empty prefix, or two empty bounds, are invalid in a delete.
-    pub fn delete_all() -> Self {
-        Op::delete("").up_to("").guard(Keep::default().guard(true))
-    }
-
-    /// A delete of a range keeps or includes protected records as `keep` says.
-    pub fn keeping(self, keep: Keep) -> Self {
-        let all = self.0.guard.is_some_and(|guard| guard.all);
-        self.guard(keep.guard(all))
+    /// Whether its guard says `all`.
+    pub(crate) fn means_all(&self) -> bool {
+        self.0.guard.is_some_and(|guard| guard.all)
     }
 
     pub(crate) fn guard(mut self, guard: pb::Guard) -> Self {

@@ -221,7 +221,7 @@ impl Evaluation<'_, '_> {
                 guard.and_then(|guard| guard.refuses(&key, session, Some(&record.value)));
             planted!("range_delete_takes_locks", let protected = protected.filter(|_| session == 0));
             if let Some(found) = protected.filter(|_| !page_full) {
-                refusal = Some(guard::refusal(found, key));
+                refusal = Some(Stop::protected(Some(found), key));
                 return Ok(false);
             }
             let take = || {

@@ -13,18 +13,12 @@
 use super::buffer::Buffer;
 use super::refusal::Stop;
 use crate::kv::region::RegionMeta;
-use bytes::Bytes;
 use flotilla_client::limits::protected::{Protected, unseen_refusal};
 use flotilla_client::pb::error::{Kind, Reason};
 use flotilla_client::{KeyRange, pb};
 
 /// Commands of this feature level and later ones obey guards.
 pub const LEVEL: u32 = 7;
-
-/// The stored words of the refusals.
-const WORDS: [(Protected, &str); 3] =
-    [(Protected::Service, "Service"), (Protected::Lock, "Lock"), (Protected::Sequence, "Sequence")];
-const UNSEEN: &str = "Unseen";
 
 /// Whether the result of `op` depends on [`LEVEL`].
 #[must_use]
@@ -42,7 +36,9 @@ pub fn needs_level(op: &pb::Op) -> bool {
 #[must_use]
 pub fn refuse_unseen(txns: &[pb::Txn]) -> Option<pb::Error> {
     let part = txns.iter().flat_map(pb::Txn::ops).flat_map(pb::Op::unchecked_services).next()?;
-    Some(error(unseen_refusal(&part.start), part.start))
+    let (kind, reason) = (Kind::Refused.into(), Reason::Protected.into());
+    let (message, keys) = (unseen_refusal(&part.start), vec![part.start]);
+    Some(pb::Error { kind, reason, message, keys, ..pb::Error::default() })
 }
 
 /// Refuses `op` if its range has a record of a service, or may have one in another region.
@@ -53,7 +49,7 @@ pub(super) fn check_services(
 ) -> Result<(), Stop> {
     for KeyRange { start, end } in op.unchecked_services() {
         if !meta.end.is_empty() && meta.end < end {
-            return Err(Stop::Refused(error(UNSEEN.to_owned(), start).into()));
+            return Err(Stop::protected(None, start));
         }
         let mut found = None;
         buffer.scan((&start, &end), |key, _, _| {
@@ -61,24 +57,8 @@ pub(super) fn check_services(
             Ok(false)
         })?;
         if let Some(key) = found {
-            return Err(refusal(Protected::Service, key));
+            return Err(Stop::protected(Some(Protected::Service), key));
         }
     }
     Ok(())
-}
-
-pub(super) fn refusal(found: Protected, key: Bytes) -> Stop {
-    let word = WORDS.into_iter().find(|(kind, _)| *kind == found).map_or(UNSEEN, |(_, word)| word);
-    Stop::Refused(error(word.to_owned(), key).into())
-}
-
-/// The message for a stored word.
-pub(super) fn explain(word: &str, key: &[u8]) -> String {
-    let found = WORDS.into_iter().find(|(_, known)| *known == word);
-    found.map_or_else(|| unseen_refusal(key), |(kind, _)| kind.refusal(key))
-}
-
-fn error(message: String, key: Bytes) -> pb::Error {
-    let (kind, reason) = (Kind::Refused.into(), Reason::Protected.into());
-    pb::Error { kind, reason, message, keys: vec![key], ..pb::Error::default() }
 }

@@ -10,9 +10,14 @@ use crate::kv::session::{
     RESULTS_MAX, SPANS_MAX,
 };
 use bytes::Bytes;
+use flotilla_client::limits::protected::{Protected, unseen_refusal};
 use flotilla_client::pb::error::{Kind, Reason};
 use flotilla_client::{VALUE_BYTES_MAX, pb};
 use flotilla_raftstore::Fatal;
+
+/// The stored words for protected records.
+const PROTECTED: [(Protected, &str); 3] =
+    [(Protected::Service, "Service"), (Protected::Lock, "Lock"), (Protected::Sequence, "Sequence")];
 
 /// What ends a transaction early.
 pub(super) enum Stop {
@@ -49,6 +54,14 @@ impl Stop {
 
     pub(super) fn at(reason: Reason, key: &Bytes) -> Stop {
         Stop::new(Kind::Refused, reason, vec![key.clone()])
+    }
+
+    /// For a protected record; with `None`, for the keys of a service in another region.
+    pub(super) fn protected(found: Option<Protected>, key: Bytes) -> Stop {
+        let word = PROTECTED.into_iter().find(|(kind, _)| Some(*kind) == found);
+        let (kind, reason) = (Kind::Refused.into(), Reason::Protected.into());
+        let (message, keys) = (word.map_or("Unseen", |(_, word)| word).into(), vec![key]);
+        Stop::Refused(Box::new(pb::Error { kind, reason, message, keys, ..pb::Error::default() }))
     }
 
     /// For a session of another user.
@@ -144,7 +157,9 @@ pub fn explain(error: &pb::Error, region: u64) -> String {
             )
         }
         (Reason::Protected, word) => {
-            super::guard::explain(word, error.keys.first().map_or(&[][..], |key| &key[..]))
+            let key = error.keys.first().map_or(&[][..], |key| &key[..]);
+            let found = PROTECTED.into_iter().find(|(_, known)| *known == word);
+            found.map_or_else(|| unseen_refusal(key), |(kind, _)| kind.refusal(key))
         }
         (_, "Owner") => format!(
             "the session belongs to another user in region {region}: open a session of your own"

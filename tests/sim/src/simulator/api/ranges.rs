@@ -42,7 +42,8 @@ async fn run(mut client: Client) -> Checked {
             let is_safe = choice == Choice::Include || client.get(&key).await?.is_some();
             ensure(is_safe, || format!("ranges: a delete with {choice:?} has taken {key:?}"))?;
         }
-        ensure(is_done != guard.has(Choice::Refuse), || {
+        let refuses = [guard.locks(), guard.sequences()].contains(&Choice::Refuse);
+        ensure(is_done != refuses, || {
             format!("ranges: a delete with {guard:?} is done: {is_done}")
         })?;
         client.think().await;
