@@ -139,26 +139,6 @@ async fn users_move_from_a_broker_and_mqadmin_changes_them_in_flotilla_long() ->
     Ok(())
 }
 
-/// The Proxy always listens on all interfaces. So its test runs again in a network namespace that has
-/// only loopback. Returns whether this is that run.
-fn is_isolated(test: &str) -> bool {
-    const INSIDE: &str = "TEST_IS_IN_NETWORK_NAMESPACE";
-    let isolated = |script: &str| {
-        let mut unshare = std::process::Command::new("unshare");
-        unshare.args(["--map-root-user", "--net", "sh", "-c", script]).env(INSIDE, "1");
-        unshare.arg(std::env::current_exe().unwrap()).arg(test);
-        unshare.status().is_ok_and(|status| status.success())
-    };
-    if std::env::var_os(INSIDE).is_some() {
-        return true;
-    }
-    match isolated("ip link set lo up") {
-        true => assert!(isolated(r#"ip link set lo up && exec "$0" --exact "$1""#)),
-        false => not_run("this user cannot create a network namespace"),
-    }
-    false
-}
-
 /// The answer of the Proxy's gRPC port to a query for the route of the topic `orders`. The user `ann`
 /// asks, with `more` headers.
 async fn query_route(address: &str, signature: &str, more: &[(&'static str, &str)]) -> String {
@@ -186,7 +166,8 @@ async fn a_proxy_checks_both_of_its_protocols_long() -> Result<(), Error> {
     /// HMAC-SHA1 of the date in `query_route`, with the key `ann-secret`.
     const SIGNATURE: &str = "A8C8F3EF36465034EDE1FF0194795EF7CFCB9D67";
     let Some(release) = release(credentials::PROXY_RELEASE) else { return Ok(()) };
-    if !is_isolated("mq::jar::a_proxy_checks_both_of_its_protocols_long") {
+    // The Proxy always listens on all interfaces.
+    if !crate::namespace::is_isolated() {
         return Ok(());
     }
     let cluster = SecureCluster::start(1).await?;

@@ -2,22 +2,24 @@
 //! playground has all that the one of version 0.3 has.
 
 use super::continued::{Unpacked, sample_key_settings};
-use super::{Fixtures, WAIT_MAX};
+use super::{Fixtures, V0_5, WAIT_MAX};
 use flotilla_harness::playground::{Kv, Playground};
 use flotilla_harness::process::{run_within, write_file};
 use flotilla_harness::wait::{require, until};
 use serde_json::{Value, json};
 use std::process::Command;
 
-/// The digests that version 0.3 gave for the records below `fix/` and `/mq/`, and for the Oxia keys.
+/// The digests that the releases gave for the records below `fix/` and `/mq/`, and for the Oxia keys.
 const RECORDS_SHA256: &str = "e16f35ab67af85bebb312162ef2702beb87ade2067bbc4e7d1929b5dbae7eac2";
+const RECORDS_OF_0_5_SHA256: &str =
+    "c703a225c22aafd8dfe2d3b1c66af55d1dddb3bb29b7e6a11d68deedbd394fc3";
 const LEDGERS_SHA256: &str = "6c81efc7c95d912ef11d615e60d34459d36cb1bfd3599f02b375d7b1c28da572";
 
 /// `check_additions` checks the content that the playground of version 0.3 lacks.
 pub(super) fn continue_directories(version: Fixtures, check_additions: fn(&Playground)) {
     let unpacked = Unpacked::new(version, "playground");
     let cluster = Playground::start(&unpacked.data, &["--secure", "--config", &unpacked.settings]);
-    check_content(&cluster);
+    check_content(version, &cluster);
     check_additions(&cluster);
 }
 
@@ -30,7 +32,7 @@ pub(super) fn restore_backup(version: Fixtures, check_additions: fn(&Playground)
     let cluster = Playground::start(&dir.path().join("cluster"), &flags);
     kv(&cluster, &["backup", "verify", backup.to_str().unwrap()]);
     kv(&cluster, &["restore", backup.to_str().unwrap(), "--with-users"]);
-    check_content(&cluster);
+    check_content(version, &cluster);
     check_additions(&cluster);
 
     let list = ["mq", "offset", "list", "GID_order_settle"];
@@ -56,7 +58,7 @@ fn a_queue_cluster_of_a_backup_is_restored_into_a_running_cluster_long() {
     assert_eq!(saved.lines().find(|line| !restored.contains(line)), None);
 }
 
-fn check_content(cluster: &Playground) {
+fn check_content(version: Fixtures, cluster: &Playground) {
     let dir = tempfile::tempdir().unwrap();
     let run = |line: &str| kv(cluster, &line.split(' ').collect::<Vec<_>>());
     let is_sample = |record: &Value| {
@@ -64,7 +66,8 @@ fn check_content(cluster: &Playground) {
     };
     let records = run("dump").json().into_iter().filter(is_sample);
     let records = records.map(|record| json!([record["key_b64"], record["value_b64"]]).to_string());
-    assert_eq!(sorted_digest(records.collect()), RECORDS_SHA256);
+    let expected = if version == V0_5 { RECORDS_OF_0_5_SHA256 } else { RECORDS_SHA256 };
+    assert_eq!(sorted_digest(records.collect()), expected);
 
     let lasting = run("--json get lasting --details").json().remove(0);
     assert!(lasting["value"] == "yes" && !lasting["session"].is_null(), "{lasting}");

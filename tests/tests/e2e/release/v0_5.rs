@@ -24,8 +24,7 @@ fn check_additions(cluster: &Playground) {
     let run = |line: &str| kv(cluster, &line.split(' ').collect::<Vec<_>>());
     assert_eq!(run("oxia get --namespace second /made/by/0.5").out, "five\n");
     assert_eq!(run("--json mq offset list restored").json()[0]["offset"], 120);
-    let following = run("mq follow status").out;
-    assert!(following.contains("observ"), "{following}");
+    assert_eq!(run("--json mq follow status").json()[0]["clusters"]["watched"], "observe");
 }
 
 /// The members have stored each other's addresses, so they need the same ports again.

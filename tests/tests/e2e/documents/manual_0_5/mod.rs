@@ -119,7 +119,7 @@ fn http(shell: &mut Shell) {
         panic!("not three examples");
     };
     prints(shell, put_and_get, r#""value":"hello""#);
-    prints(shell, "kv put job/7 new", "ok");
+    prints(shell, "kv --placement 127.0.0.1:7100 put job/7 new", "ok");
     prints(shell, txn, r#""succeeded":true"#);
     terminal_prints(shell, watch, r#""key":"greeting""#);
 }
@@ -129,7 +129,7 @@ fn rust_clients(shell: &mut Shell) {
         ("ADDR=127.0.0.1:7100 client", r#"Some(b"hello")"#),
         ("api", "16 queues"),
         ("fragments", "changed: "),
-        ("kv get jobs/7/state", "done"),
+        ("kv --placement 127.0.0.1:7100 get jobs/7/state", "done"),
         ("service_discovery 127.0.0.1:7100", "instances: 10.0.0.1:8080, 10.0.0.2:8080"),
         ("leader_election 127.0.0.1:7100", "write of worker-1: rejected"),
         ("consumer_offsets 127.0.0.1:7100", "committed offset 100, lag 150"),

@@ -27,9 +27,17 @@ async fn a_backup_is_restored_into_a_new_cluster() {
     assert!(lasting.len() > 20 && ephemeral.len() > 3);
     for old in lasting {
         let new = find(old).unwrap_or_else(|| panic!("not restored: {old}"));
-        assert_eq!(new["value_b64"], old["value_b64"], "{old}");
+        if old["key"] != "/mq-election/sets/broker-a" {
+            assert_eq!(new["value_b64"], old["value_b64"], "{old}");
+        }
         assert!(new["mod_revision"].as_u64() > old["mod_revision"].as_u64(), "{old}");
     }
+    // The load skips the member ids that the broker set may have given since the dump.
+    let set = json_lines(&cluster.kv(&["--json", "mq", "set", "list"])).remove(0);
+    assert!(
+        set["members"][0]["check_code"] == "disk-1" && set["next_id"].as_u64() > Some(2),
+        "{set}"
+    );
     assert_eq!(ephemeral.into_iter().find_map(find), None);
     assert_eq!(client.next_sequence("ids", 1).await.unwrap(), 100..101);
 }
