@@ -9,8 +9,9 @@ use super::folder::Contents;
 use super::journal::{self, ImportMarker};
 use super::split::split;
 use super::stored::{self, Stored};
+use super::tables::is_known;
 use super::writer::Writer;
-use super::{Error, Kind, coerce, keys, owner, replace};
+use super::{Error, Kind, coerce, keys, owner, passwords, replace};
 use crate::Client;
 use crate::pb::Write;
 
@@ -27,10 +28,11 @@ pub struct Import {
     pub removed: Counts,
     pub notes: Vec<String>,
     pub writes: Vec<Write>,
-    /// Why it must not be committed: nothing names the broker, and it deletes most of what is stored.
-    pub refusal: Option<String>,
-    /// What the files that it replaces had before.
-    replaced: Counts,
+    /// The files and items that it does not store, or not completely, because they have passwords.
+    pub passwords: Vec<String>,
+    /// The stored records that it replaces by other values or deletes, and the first of them.
+    lost: Counts,
+    first_lost: Option<String>,
     stored: Stored,
 }
 
@@ -47,36 +49,22 @@ impl Import {
         let in_files = || owner::single_broker(&owner::named(&contents));
         let named = broker.map(str::to_owned).or_else(in_files);
         let stored = Stored::read(client, cluster, named.as_deref()).await?;
-        let is_guess = named.is_none();
         let broker = match named {
             Some(broker) => broker,
             None => owner::broker_of_import(&contents, &stored.present()).map_err(Error::Broker)?,
         };
-        let mut import = Import::new(broker, stored, contents, keep_removed)?;
-        import.refusal = import.mass_deletion().filter(|_| is_guess);
-        Ok(import)
+        Ok(Import::new(broker, stored, contents, keep_removed)?)
     }
 
-    /// Describes the deletion of more than half of the topics, or of all rows of the replaced files.
-    /// Such files are more likely another broker's than a newer state.
-    fn mass_deletion(&self) -> Option<String> {
-        let topics = |counts: &Counts| counts[&Kind::Topic];
-        let rows = |counts: &Counts| {
-            let is_row = |kind: &Kind| {
-                !matches!(kind, Kind::File | Kind::Version) && kind.within().is_none()
-            };
-            counts.iter().filter(|(kind, _)| is_row(kind)).map(|(_, count)| count).sum()
-        };
-        let (what, removed, stored) = [
-            ("topics", topics(&self.removed), topics(&self.replaced)),
-            ("records", rows(&self.removed), rows(&self.replaced)),
-        ]
-        .into_iter()
-        .find(|(_, removed, stored)| 2 * removed > *stored)?;
+    /// Says what is lost if it is committed. The caller must not do that without the user's consent.
+    pub fn loss(&self) -> Option<String> {
+        let first = self.first_lost.as_ref()?;
+        let lost = self.lost.iter().filter(|(kind, count)| **count > 0 && kind.within().is_none());
+        let lost = lost.map(|(kind, count)| format!("{count} {}", kind.label().replace('_', " ")));
         Some(format!(
-            "the files do not name their broker, and would delete {removed} of the {stored} {what} of \
-             broker {}",
-            self.broker
+            "the import would replace or delete stored values of broker {} ({}), such as {first}",
+            self.broker,
+            Vec::from_iter(lost).join(", ")
         ))
     }
 
@@ -84,12 +72,14 @@ impl Import {
     pub fn new(
         broker: String,
         stored: Stored,
-        contents: Contents,
+        mut contents: Contents,
         keep_removed: bool,
     ) -> Result<Import, String> {
         let prefix = &stored.prefix;
         let files = contents.documents.keys().chain(contents.kept.keys());
         let files: BTreeSet<String> = files.cloned().collect();
+        // An earlier copy of a file that is left out is deleted.
+        let passwords = passwords::remove(&mut contents);
         let new = split(prefix, &broker, contents)?;
         let (records, counts) = (new.len(), counts::count(prefix, &new));
 
@@ -99,10 +89,6 @@ impl Import {
         if takes_over_legacy {
             stored.legacy.add_to(&mut before, prefix, &broker)?;
         }
-        let is_replaced = |(key, _): &(&Bytes, &Bytes)| {
-            keys::decode(prefix, key).is_some_and(|key| files.contains(key.kind.file(&key.parts)))
-        };
-        let replaced = counts::count(prefix, before.iter().filter(is_replaced));
         let not_understood = coerce::notes(prefix, &new);
         let after = replace::replace(prefix, before.clone(), new, &files, keep_removed);
         let mut existing = stored.found.clone();
@@ -128,6 +114,12 @@ impl Import {
         notes.extend(not_understood);
         let writes = replace::writes(&existing, &after);
         let removed = counts::removed(prefix, &before, &after);
+        let changed = before.iter().filter(|(key, value)| after.get(*key) != Some(value));
+        let lost = Vec::from_iter(changed.filter(|(key, _)| has_own_value(prefix, key)));
+        let first_lost = lost.first().and_then(|(key, _)| keys::decode(prefix, key));
+        let first_lost =
+            first_lost.map(|key| format!("{} {}", key.kind.word(), key.parts.join("/")));
+        let lost = counts::count(prefix, lost);
         Ok(Import {
             broker,
             records,
@@ -135,8 +127,9 @@ impl Import {
             removed,
             notes,
             writes,
-            refusal: None,
-            replaced,
+            passwords,
+            lost,
+            first_lost,
             stored,
         })
     }
@@ -199,4 +192,13 @@ impl Import {
         writer.write_all(parts, usize::MAX).await?;
         Ok(writer.unknowns)
     }
+}
+
+/// A data version, and the frame of a file whose rows are records, change with those rows.
+fn has_own_value(prefix: &str, key: &[u8]) -> bool {
+    keys::decode(prefix, key).is_some_and(|key| match key.kind {
+        Kind::Version => false,
+        Kind::File => !is_known(&key.parts[0]),
+        _ => true,
+    })
 }

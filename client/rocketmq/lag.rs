@@ -110,13 +110,6 @@ impl QueueEnds {
         self.copied_ms.values().copied().min()
     }
 
-    /// Whether a queue without an end no longer exists. All queues of a followed broker's topic have one.
-    fn is_removed(&self, offset: &Offset) -> bool {
-        let queues = self.topics.get(&offset.topic).map_or(&[][..], |topic| &topic.queues);
-        self.copied_ms.contains_key(&offset.broker)
-            && queues.iter().any(|queue| self.broker_of(queue) == offset.broker)
-    }
-
     /// Adds the queues of a topic that the table does not have yet.
     pub async fn add_topic(&mut self, kv: &Client, cluster: &str, topic: &str) -> Result<()> {
         self.add_range(kv, cluster, &format!("{}/", escape(topic))).await
@@ -233,7 +226,6 @@ impl TopicLag {
                 let consumed = queue.messages() - queue.lag(offset.offset);
                 self.lag = Some(lag.saturating_sub(consumed).max(0));
             }
-            _ if ends.is_removed(offset) => {}
             _ => {
                 self.queues += 1;
                 self.queues_without_end += 1;
@@ -336,7 +328,10 @@ mod tests {
         ends.copied_ms.insert("broker".into(), 1);
         let (group, topic, broker) = ("g".into(), "a.b".into(), "broker".into());
         lag.commit(&Offset { group, topic, broker, queue: 8, offset: 1 }, &ends);
-        assert_eq!(lag.queues, 5, "a followed broker has no such queue");
+        assert_eq!(
+            lag.queues_without_end, 2,
+            "a removed queue of a followed broker may have messages"
+        );
         assert_eq!(TopicLag::new("other", &ends).lag, None);
     }
 }

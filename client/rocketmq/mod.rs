@@ -13,9 +13,9 @@
 //! 5. [`Export`] turns the records back into files with `join` (pure): the same names, equal as
 //!    data.
 //!
-//! Nothing is lost: whatever does not fit a table (unknown fields, odd rows, other files) stays in
+//! Only passwords are left out: whatever does not fit a table (unknown fields, odd rows, other files) stays in
 //! the file's own record as it is. `coerce` converts values as a broker does, and names what is left.
-//! `passwords` finds the files that have passwords.
+//! `passwords` says what is left out.
 
 mod coerce;
 mod counts;

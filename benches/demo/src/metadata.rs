@@ -4,6 +4,7 @@
 //! of their maps is arbitrary. So they are compared as values: maps by key, and lists in order,
 //! except for lists that represent sets (the topics of a group, the results of a listing). The data
 //! versions must differ, because a broker must take the export for newer than its own files.
+//! The passwords of users must be missing, because an import does not store them.
 
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -17,7 +18,8 @@ const SETS: [&str; 1] = ["groupTopicMap"];
 
 /// The first difference between two folders, or the number of equal files.
 pub fn compare(input: &Path, output: &Path) -> Result<usize, String> {
-    let (before, after) = (read(input)?, read(output)?);
+    let (mut before, after) = (read(input)?, read(output)?);
+    take_passwords(&mut before);
     for (name, value) in &before {
         let Some(exported) = after.get(name) else {
             return Err(format!("{name} is missing in the export"));
@@ -30,6 +32,17 @@ pub fn compare(input: &Path, output: &Path) -> Result<usize, String> {
         return Err(format!("{} holds no metadata", input.display()));
     }
     Ok(before.len())
+}
+
+/// The passwords of the users in `folder`.
+pub fn passwords(folder: &Path) -> Result<Vec<String>, String> {
+    Ok(take_passwords(&mut read(folder)?))
+}
+
+fn take_passwords(files: &mut BTreeMap<String, Value>) -> Vec<String> {
+    let users = files.get_mut("users.json").and_then(Value::as_array_mut).into_iter().flatten();
+    let passwords = users.filter_map(|user| user.as_object_mut()?.remove("password"));
+    passwords.filter_map(|password| Some(password.as_str()?.to_owned())).collect()
 }
 
 /// All metadata files in `folder`, by name.

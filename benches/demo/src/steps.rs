@@ -55,6 +55,7 @@ pub async fn run(args: &Cli, screen: &mut Screen) -> Result<(), Error> {
 
     screen.step("Import message-queue metadata, written by a real RocketMQ broker");
     kv(&cluster, "import", &args.data).await?;
+    find_no_password(&client, &args.data, screen).await?;
 
     screen.step(&format!("{} live consumers commit their offsets, all the time", args.consumers));
     let mut clients = Vec::new();
@@ -304,11 +305,33 @@ fn show_pauses(pauses: &Pauses, screen: &Screen) -> Result<(), Error> {
     Ok(())
 }
 
+/// Searches all records of the cluster for the passwords of the imported users.
+async fn find_no_password(client: &Client, data: &Path, screen: &Screen) -> Result<(), Error> {
+    let passwords = metadata::passwords(data).map_err(Error::Cluster)?;
+    let (mut scanner, mut records) = (client.scanner("", ""), 0);
+    let unreadable = |error| Error::Cluster(format!("cannot read the records: {error}"));
+    while let Some(page) = scanner.page().await.map_err(unreadable)? {
+        for record in &page.records {
+            let value = String::from_utf8_lossy(&record.value);
+            if passwords.iter().any(|password| !password.is_empty() && value.contains(password)) {
+                return fail(format!("the record {:?} has a password in the clear", record.key));
+            }
+        }
+        records += page.records.len() as u64;
+    }
+    screen.print(&format!(
+        "none of the {} passwords in users.json is in any of the cluster's {} records",
+        passwords.len(),
+        thousands(records)
+    ));
+    Ok(())
+}
+
 async fn export(cluster: &Stores, data: &Path, screen: &mut Screen) -> Result<usize, Error> {
     let folder = files::temp_dir("flotilla-export-")?;
     kv(cluster, "export", folder.path()).await?;
     let files = metadata::compare(data, folder.path()).map_err(Error::Cluster)?;
-    screen.print(&format!("{files} files, equal to the input as data"));
+    screen.print(&format!("{files} files, equal to the input as data, without its passwords"));
     Ok(files)
 }
 
@@ -369,7 +392,7 @@ fn print_result(result: &DemoResult, screen: &Screen) {
         seconds(back.1),
     );
     println!(
-        "  - Real metadata survives all this: {files} files imported and exported, equal as data."
+        "  - Real metadata survives all this: {files} files imported and exported, equal as data; no password was stored."
     );
     for row in rows {
         println!(

@@ -17,13 +17,16 @@ If a file is missing, empty or damaged, its .bak file is used, as a broker would
 is unreadable, nothing is imported. Every skipped item is listed. If skipping it leaves data out,
 the rest is imported and the exit code is 2.
 
+No password is stored. Users are imported without theirs, and other files with passwords or private
+keys are left out. A note names them. `kv mq user import` stores users with encrypted passwords.
+
 A second import replaces each file completely: topics, consumer groups and so on that the file no
 longer has are deleted and counted. Records from files that DIR does not have, and from other
 brokers, are kept. `kv export` returns the old state or the new state, never a mixture. If an import
 was interrupted, import again.
 
-If neither --broker nor the files name the broker, and the import would delete more than half of the
-stored topics or records, nothing is imported and the exit code is 3.
+If the import would replace a stored value by another one, or delete it, it needs --force. Otherwise
+nothing is imported, the error says what would be lost, and the exit code is 3.
 
 Nobody else may write these records during an import. If the outcome of a write is unknown, kv reads
 the record, and repeats the write only if the record differs.
@@ -35,10 +38,10 @@ Examples:
 
 pub const EXPORT_HELP: &str = "\
 Creates DIR and writes the imported files into it, replacing files with the same names. The files
-hold the same data as the originals, but integer map keys are quoted, and maps may be in another
-order. The counter and timestamp of `dataVersion` are set to the current time in milliseconds, so
-that a broker treats these files as newer than its own. The exit code is 1 if there is nothing to
-export.
+hold the same data as the originals without the passwords, which an import leaves out. Integer map
+keys are quoted, and maps may be in another order. The counter and timestamp of `dataVersion` are set
+to the current time in milliseconds, so that a broker treats these files as newer than its own. The
+exit code is 1 if there is nothing to export, and 3 if it would replace a file that has passwords.
 
 Example:
   kv export rocketmq /tmp/config --cluster prod --broker broker-a";
@@ -59,6 +62,9 @@ pub struct Import {
     /// Keep topics, consumer groups and so on that the files no longer have
     #[arg(long)]
     pub keep_removed: bool,
+    /// Even if it replaces or deletes stored values
+    #[arg(long)]
+    pub force: bool,
     /// Only print what would be written and deleted
     #[arg(long)]
     pub dry_run: bool,

@@ -9,7 +9,7 @@ use std::time::Instant;
 use flotilla_client::Client;
 use flotilla_client::escape::escape;
 use flotilla_client::rocketmq::files::{self, Files};
-use flotilla_client::rocketmq::{self, Counts, Folder, Kind, Stored, diff, keys, passwords};
+use flotilla_client::rocketmq::{self, Counts, Folder, Stored, diff, keys, passwords};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Map, Value, json};
 
@@ -88,19 +88,19 @@ pub async fn import(
     let Place { cluster, broker, in_flight, .. } = &args.place;
     let broker = broker.as_deref();
     let is_unnamed = broker.is_none() && diff::broker(&contents).is_none();
-    let with_passwords = passwords_note(&passwords::in_folder(&contents), cluster);
     let config = migrate::config_of(&contents.documents);
     if !args.dry_run {
         check_primary(client, cluster).await?;
     }
     let import =
         rocketmq::Import::plan(client, cluster, broker, contents, args.keep_removed).await?;
-    let refusal = import.refusal.as_ref().map(|reason| {
-        Failure::refused(format!(
-            "{reason}. If they are another broker's files, give its name with --broker. To replace \
-             the stored records, add --broker {}",
-            import.broker
-        ))
+    let refusal = import.loss().filter(|_| !args.force).map(|loss| {
+        let other = if is_unnamed {
+            " If the files are another broker's, give --broker with its name."
+        } else {
+            ""
+        };
+        Failure::refused(format!("{loss}.{other} To replace the stored values, add --force"))
     });
     let unknowns = match refusal {
         _ if args.dry_run => 0,
@@ -115,8 +115,7 @@ pub async fn import(
     let seconds = started.elapsed().as_secs_f64();
     let rocketmq::Import { broker, records, counts, removed, writes, .. } = &import;
     notes.extend_from_slice(&import.notes);
-    notes.extend(with_passwords);
-    notes.extend(is_unnamed.then(|| unnamed_note(&import)).flatten());
+    notes.extend(passwords_note(&import.passwords));
     if !out.json {
         notes.iter().for_each(|note| print_note(false, note));
     }
@@ -133,6 +132,9 @@ pub async fn import(
         let verb = if args.dry_run { "would remove" } else { "removed" };
         line.push_str(&format!("; {verb}, since the files no longer have them: {removed_words}"));
     }
+    if !import.passwords.is_empty() {
+        line.push_str("; passwords are left out");
+    }
     if unknowns > 0 {
         line.push_str(&format!("; {unknowns} unknown outcomes settled by reading"));
     }
@@ -147,6 +149,7 @@ pub async fn import(
         "removed": in_json(removed),
         "notes": notes,
         "not_read": unread,
+        "passwords_left_out": import.passwords,
     });
     let (mut deleted, json) = (Vec::new(), out.json);
     if args.dry_run {
@@ -164,25 +167,12 @@ pub async fn import(
     }
 }
 
-/// For files that name no broker. Those of a name server need no name.
-fn unnamed_note(import: &rocketmq::Import) -> Option<String> {
-    let has = |kind: &Kind| import.counts.get(kind).is_some_and(|count| *count > 0);
-    [Kind::Topic, Kind::Group, Kind::Offset, Kind::DelayOffset].iter().any(has).then(|| {
+fn passwords_note(names: &[String]) -> Option<String> {
+    (!names.is_empty()).then(|| {
         format!(
-            "the files do not name their broker, so they count as those of broker {}. Each such \
-             import replaces the previous one: with more than one broker, give --broker",
-            import.broker
-        )
-    })
-}
-
-fn passwords_note(files: &[&str], cluster: &str) -> Option<String> {
-    (!files.is_empty()).then(|| {
-        format!(
-            "these files are stored unchanged, so scans and dumps show their passwords: {}; to encrypt \
-             the users of users.json and delete all these files from the cluster: kv mq user import \
-             DIR --cluster {cluster} --remove-plain",
-            files.join(", ")
+            "no password is stored, so keep the originals of: {}. An export has the users without their \
+             passwords, and lacks the others. To store users with encrypted passwords: kv mq user import PATH",
+            names.join(", ")
         )
     })
 }
@@ -225,6 +215,7 @@ pub async fn export(client: &Client, args: &Export, out: &mut Output) -> Result<
     }
     let export = rocketmq::Export::new(&stored, &broker).map_err(Failure::Usage)?;
     let rocketmq::Export { files, records, counts } = &export;
+    spare_passwords(&place.dir, files)?;
     write(&place.dir, files)?;
     let seconds = started.elapsed().as_secs_f64();
     let line = format!(
@@ -242,6 +233,25 @@ pub async fn export(client: &Client, args: &Export, out: &mut Output) -> Result<
         "counts": in_json(counts),
     });
     out.result(&object, &line)
+}
+
+/// An import leaves passwords out, so the original files may have the only copy.
+fn spare_passwords(dir: &Path, files: &Files) -> Result<(), Failure> {
+    for (name, exported) in
+        files.iter().filter(|(name, _)| passwords::FILTERED.contains(&name.as_str()))
+    {
+        let path = dir.join(name);
+        let has_password = |bytes: &[u8]| passwords::are_in(name, bytes);
+        if std::fs::read(&path).is_ok_and(|present| has_password(&present))
+            && !has_password(exported)
+        {
+            return Err(Failure::refused(format!(
+                "{} has passwords, and the export has none: export into another directory",
+                path.display()
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Writes the files, each complete or not at all. Makes the folder.

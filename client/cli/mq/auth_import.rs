@@ -1,4 +1,4 @@
-//! For `kv mq user import`: RocketMQ's files of users, and the plain records that `kv import` made of them.
+//! For `kv mq user import`: RocketMQ's files of users, and the plain records that earlier imports made of them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clap::Args;
 use flotilla_client::mq::{pb, rocketmq_users};
 use flotilla_client::rocketmq::passwords::StoredFiles;
-use flotilla_client::rocketmq::{Folder, files, keys};
+use flotilla_client::rocketmq::{Folder, Kind, files, keys};
 use flotilla_client::{Address, Client};
 
 use super::auth_plain_acl;
@@ -37,8 +37,8 @@ pub struct ImportArgs {
     /// The tenant that the users will belong to
     #[arg(long, value_name = "NAME", default_value = "default")]
     tenant: String,
-    /// Then delete all files with passwords that `kv import rocketmq` has stored for --cluster, such
-    /// as users.json and plain_acl.yml
+    /// Then delete all files with passwords that `kv import rocketmq` of version 0.5 or earlier has
+    /// stored for --cluster, such as users.json and plain_acl.yml
     #[arg(long)]
     pub remove_plain: bool,
     /// Only read, and print what would be imported and removed
@@ -117,15 +117,15 @@ pub async fn plain_records(
         return Err(Failure::refused(message.to_owned()));
     }
     let imported: BTreeSet<&String> = imported.iter().map(|user| &user.access_key).collect();
-    let users = keys_under(&client, format!("{prefix}user/")).await?;
-    let mut names = users.iter().filter_map(|key| keys::decode(&prefix, key)?.parts.pop());
+    let files = StoredFiles::find(&client, &prefix).await?;
+    let records = files.keys.iter().filter_map(|key| keys::decode(&prefix, key));
+    let mut names =
+        records.filter(|key| key.kind == Kind::User).filter_map(|mut key| key.parts.pop());
     if let Some(other) = names.find(|name| !imported.contains(name)) {
         return Err(Failure::refused(format!(
             "--remove-plain would lose user {other:?}: add it to {USERS}, or delete it under {prefix}user/"
         )));
     }
-    let mut files = StoredFiles::find(&client, &prefix).await?;
-    files.keys.splice(..0, users);
     Ok(files)
 }
 

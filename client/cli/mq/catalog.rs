@@ -8,7 +8,7 @@ use futures::TryStreamExt;
 
 use super::context::Context;
 use super::follow::Route;
-use super::history::{Named, Terms, cell, print_changes};
+use super::history::{Force, Named, Terms, cell, print_changes};
 use crate::failure::Failure;
 
 #[derive(Subcommand, Debug)]
@@ -65,14 +65,16 @@ pub enum Shared {
         #[arg(long, value_name = "GROUP")]
         owner: Option<String>,
     },
-    /// Delete one. `kv mq rollback` restores its configuration. A followed broker also deletes its
-    /// offsets, and a topic's messages. Otherwise the offsets are kept
+    /// Delete one with its offsets. `kv mq rollback` restores both. On a followed broker it restores
+    /// only the configuration: the offsets and a topic's messages are lost
     #[command(after_help = "Example:\n  kv mq topic delete orders")]
     Delete {
         #[command(flatten)]
         named: Named,
         #[command(flatten)]
         terms: Terms,
+        #[command(flatten)]
+        force: Force,
     },
 }
 
@@ -108,6 +110,8 @@ pub struct TopicFields {
     /// Whether its messages are ordered [new: false]
     #[arg(long, value_name = "BOOL")]
     ordered: Option<bool>,
+    #[command(flatten)]
+    force: Force,
 }
 
 #[derive(Args, Debug)]
@@ -184,10 +188,10 @@ impl CatalogCommand {
                     ordered: fields.ordered,
                     attributes: put.attribute.iter().cloned().collect(),
                 });
-                let broker = put.named.broker.clone();
+                let (broker, force) = (put.named.broker.clone(), fields.force.force);
                 route
                     .mq
-                    .put_topic(put_request!(PutTopicRequest { config, broker }, put, cx))
+                    .put_topic(put_request!(PutTopicRequest { config, broker, force }, put, cx))
                     .await?
             }
             Self::Group(Verb::Put { fields, put }) => {
@@ -257,7 +261,7 @@ impl Shared {
                 }
                 print_configs(cx, &kind, &configs)
             }
-            Shared::Delete { named, terms } => {
+            Shared::Delete { named, terms, force } => {
                 let route = Route::of(cx, mq, kind != "producer").await?;
                 let request = pb::DeleteConfigRequest {
                     cluster,
@@ -266,6 +270,7 @@ impl Shared {
                     broker: named.broker.clone(),
                     if_version: terms.if_version,
                     actor: terms.actor.name(),
+                    force: force.force,
                     ..Default::default()
                 };
                 let changed = route.mq.delete_config(request).await?;

@@ -310,7 +310,7 @@ impl Route {
         Ok(route)
     }
 
-    /// Prints what each broker has answered. Fails if one has not confirmed the change.
+    /// Prints the brokers that have confirmed the change.
     pub fn report(
         &self,
         cx: &mut Context<'_>,
@@ -319,30 +319,14 @@ impl Route {
         if self.is_following && brokers.is_empty() && !cx.out.json {
             print_note(false, &format!("no running broker of {} was changed", cx.cluster()));
         }
-        let mut failed = Vec::new();
         for outcome in brokers {
-            let pb::BrokerOutcome { broker, address, error } = outcome;
-            if !error.is_empty() {
-                failed.push(format!("{broker}: {error}"));
-            }
             if !cx.out.json {
-                let line = match error.is_empty() {
-                    true => format!("{broker}: confirmed by {address}"),
-                    false => format!("{broker}: failed"),
-                };
-                cx.result(outcome, &line)?;
+                cx.result(
+                    outcome,
+                    &format!("{}: confirmed by {}", outcome.broker, outcome.address),
+                )?;
             }
         }
-        if failed.is_empty() {
-            return Ok(());
-        }
-        cx.out.flush()?;
-        Err(MqError::unknown(format!(
-            "{} of {} brokers failed; repeat the command to complete it. {}",
-            failed.len(),
-            brokers.len(),
-            failed.join("; ")
-        ))
-        .into())
+        Ok(())
     }
 }

@@ -39,6 +39,8 @@ pub enum HistoryCommand {
         to: Option<u64>,
         #[command(flatten)]
         terms: Terms,
+        #[command(flatten)]
+        force: Force,
     },
     /// Print who changed what in the catalog of topics, consumer groups and producer groups
     #[command(after_help = "Example:\n  kv mq audit --name orders --follow")]
@@ -83,6 +85,13 @@ pub struct Terms {
     pub actor: Actor,
 }
 
+#[derive(Args, Debug)]
+pub struct Force {
+    /// Even if consumers of a followed broker lose unread messages, or if that broker cannot be asked
+    #[arg(long)]
+    pub force: bool,
+}
+
 impl Actor {
     pub fn name(&self) -> String {
         let name = self.actor.clone().or_else(|| std::env::var("USER").ok());
@@ -125,7 +134,7 @@ impl HistoryCommand {
                     },
                 )
             }
-            HistoryCommand::Rollback { kind, named, to, terms } => {
+            HistoryCommand::Rollback { kind, named, to, terms, force } => {
                 let route = Route::of(cx, &cx.mq().await?, kind != "producer").await?;
                 let request = pb::RollBackConfigRequest {
                     cluster: cx.cluster(),
@@ -135,6 +144,7 @@ impl HistoryCommand {
                     version: *to,
                     if_version: terms.if_version,
                     actor: terms.actor.name(),
+                    force: force.force,
                     ..Default::default()
                 };
                 let changed = route.mq.roll_back_config(request).await?;

@@ -24,6 +24,9 @@ pub struct ImportArgs {
     /// Delete what a broker no longer has. Nothing is deleted for a broker that does not answer
     #[arg(long)]
     prune: bool,
+    /// Even if it replaces or deletes stored values, as most imports after the first do
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     credentials: CredentialsFile,
 }
@@ -45,7 +48,7 @@ impl CredentialsFile {
 
 #[derive(Subcommand, Debug)]
 pub enum AutoImportCommand {
-    /// Turn the automatic import on, or change its settings
+    /// Turn the automatic import on, or change its settings. Each round replaces stored values
     #[command(after_help = "Example:\n  kv mq auto-import on --every 10s\n\n\
         For brokers with ACL, start the servers with --rocketmq-broker-credentials-file.")]
     On {
@@ -66,21 +69,28 @@ pub enum AutoImportCommand {
 
 impl ImportArgs {
     pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
-        let ImportArgs { ref from, dry_run, prune, .. } = *self;
+        let ImportArgs { ref from, dry_run, prune, force, .. } = *self;
         let credentials = self.credentials.read()?;
         let name_servers = from.into_iter().map(Address::to_string).collect();
         let cluster = cx.named_cluster.unwrap_or_default().to_owned();
         let request =
-            pb::ImportClusterRequest { name_servers, cluster, dry_run, prune, credentials };
+            pb::ImportClusterRequest { name_servers, cluster, dry_run, prune, credentials, force };
         let mut reports = cx.mq().await?.import_cluster(request).await?;
-        let mut failed = Vec::new();
+        let (mut failed, mut is_refused) = (Vec::new(), true);
         while let Some(report) = reports.try_next().await? {
             cx.result(&report, &describe(&report, dry_run))?;
             cx.out.flush()?;
+            is_refused &= report.error.is_empty() || report.needs_force;
             failed.extend((!report.error.is_empty()).then_some(report.broker));
         }
         if failed.is_empty() {
             return Ok(());
+        }
+        if is_refused {
+            let brokers = failed.join(", ");
+            return Err(Failure::refused(format!(
+                "the import lacks {brokers}, whose stored values it would replace: add --force"
+            )));
         }
         let message = format!("the import lacks {}: run it again", failed.join(", "));
         Err(if dry_run { MqError::unavailable(message) } else { MqError::unknown(message) }.into())

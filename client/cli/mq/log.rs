@@ -26,7 +26,12 @@ pub enum LogCommand {
     Retention(Retention),
     /// Delete a log with its entries and consume queues
     #[command(after_help = "Example:\n  kv mq log delete orders")]
-    Delete { log: String },
+    Delete {
+        log: String,
+        /// Even if it has entries
+        #[arg(long)]
+        force: bool,
+    },
     /// Print all logs
     #[command(after_help = "Example:\n  kv mq log list")]
     List,
@@ -137,8 +142,9 @@ impl LogCommand {
                 let request = pb::SetLogRetentionRequest { log, retention };
                 print_logs(cx, &[mq.set_log_retention(request).await?])
             }
-            Self::Delete { log } => {
-                let done = mq.delete_log(pb::DeleteLogRequest { log: log.clone() }).await?;
+            Self::Delete { log, force } => {
+                let done =
+                    mq.delete_log(pb::DeleteLogRequest { log: log.clone(), force: *force }).await?;
                 cx.result(&done, if done.existed { "deleted" } else { "there was no such log" })
             }
             Self::List => {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use flotilla_client::mq::{MqClient, MqResult, pb};
+use flotilla_client::rocketmq::passwords;
 use flotilla_client::{Address, Addresses, Client};
 use futures::TryStreamExt;
 use serde_json::Value;
@@ -113,8 +114,9 @@ pub fn config_of(documents: &BTreeMap<String, Value>) -> Vec<pb::PutNameServerCo
     let table = documents.get("kvConfig.json").and_then(|file| file["configTable"].as_object());
     let namespaces = table.into_iter().flatten().map(|(namespace, items)| {
         let items = items.as_object().into_iter().flatten();
-        let items =
-            items.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
+        let items = items
+            .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
+            .filter(|(key, value)| !passwords::is_secret_item(namespace, key, value.as_bytes()));
         pb::PutNameServerConfigRequest { namespace: namespace.clone(), items: items.collect() }
     });
     namespaces.filter(|request| !request.items.is_empty()).collect()

@@ -27,7 +27,7 @@ pub enum OffsetCommand {
     /// of a queue is unknown, so the lag may be greater
     #[command(after_help = "Example:\n  kv mq offset lag")]
     Lag(Selection),
-    /// Commit offsets of a consumer group atomically
+    /// Commit offsets of a consumer group atomically. For a followed broker, use `reset`
     #[command(after_help = "Example:\n  kv mq offset commit billing orders 0=120 1=98")]
     Commit(Commit),
     /// Move a consumer group's offsets forwards or backwards
@@ -312,13 +312,6 @@ fn print_lags(
     cx: &mut Context<'_>,
 ) -> Done {
     let groups = offsets.chunk_by(|a, b| a.group == b.group).map(|group| {
-        // All queues of a followed broker's topic have an end, so one without it was removed.
-        let reported = group.iter().filter(|at| at.end.is_some() && ages.contains_key(&at.broker));
-        let reported: BTreeSet<_> = reported.map(|at| (&at.topic, &at.broker)).collect();
-        let exists = |at: &&pb::ConsumerOffset| {
-            at.end.is_some() || !reported.contains(&(&at.topic, &at.broker))
-        };
-        let group: Vec<_> = group.iter().filter(exists).collect();
         let topics: BTreeSet<_> = group.iter().map(|at| &at.topic).collect();
         let lag = group.iter().filter_map(|at| at.lag).reduce(i64::saturating_add);
         let age = group.iter().filter_map(|at| ages.get(&at.broker)).max();
@@ -371,6 +364,7 @@ async fn commit(cx: &mut Context<'_>, mq: &MqClient, args: Commit) -> Done {
         offsets: args.queues.offsets.iter().map(offset).collect(),
         generation: args.generation.unwrap_or(0),
         member: cell(args.member),
+        ..Default::default()
     };
     let done = mq.commit_offsets(request).await?;
     let mut line = format!("committed: data version {}", done.data_version);

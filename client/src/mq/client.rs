@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,6 +28,29 @@ pub struct MqClient {
     transport: Arc<dyn Transport>,
     timeout: Duration,
     observer: Observer,
+    committer: Arc<Committer>,
+}
+
+/// Numbers the commits of a client and its clones, so that a server recognizes one that is late.
+struct Committer {
+    id: u64,
+    last_sequence: AtomicU64,
+}
+
+impl Committer {
+    fn number(&self, request: &mut dyn Any) {
+        let number = |commit: &mut pb::CommitOffsetsRequest| {
+            if commit.committer == 0 {
+                commit.committer = self.id;
+                commit.sequence = self.last_sequence.fetch_add(1, Ordering::Relaxed) + 1;
+            }
+        };
+        if let Some(many) = request.downcast_mut::<pb::CommitGroupsRequest>() {
+            many.commits.iter_mut().for_each(number);
+        } else if let Some(commit) = request.downcast_mut() {
+            number(commit);
+        }
+    }
 }
 
 impl MqClient {
@@ -65,7 +89,9 @@ impl MqClient {
 
     #[doc(hidden)]
     pub fn with_transport(transport: Arc<dyn Transport>) -> MqClient {
-        MqClient { transport, timeout: TIMEOUT, observer: Observer::default() }
+        let id = rand::random_range(1..=u64::MAX);
+        let committer = Arc::new(Committer { id, last_sequence: AtomicU64::new(0) });
+        MqClient { transport, timeout: TIMEOUT, observer: Observer::default(), committer }
     }
 
     /// A handle whose calls have this deadline in place of 10 s.
@@ -88,10 +114,11 @@ impl MqClient {
         &self.observer
     }
 
-    pub(super) async fn unary<M: Method>(&self, request: M) -> MqResult<M::Response> {
+    pub(super) async fn unary<M: Method>(&self, mut request: M) -> MqResult<M::Response> {
+        self.committer.number(&mut request);
         let response = observed!(self, M::NAME, self.first_response(self.encode(request, false)));
         let response: M::Response = decode(response)?;
-        warn_of_failed_masters(M::PATH, &response);
+        check_masters(&response)?;
         Ok(response)
     }
 
@@ -131,16 +158,11 @@ impl std::fmt::Debug for MqClient {
     }
 }
 
-/// A change succeeds even if a master has failed, and a caller can overlook the field `brokers`.
-fn warn_of_failed_masters(method: &str, response: &dyn Any) {
+/// A server of version 0.5 names a failed master in a successful response.
+fn check_masters(response: &dyn Any) -> MqResult<()> {
     let of_configs = response.downcast_ref::<pb::ConfigChanges>().map(|it| &it.brokers);
     let of_offsets = response.downcast_ref::<pb::OffsetMoves>().map(|it| &it.brokers);
-    for outcome in of_configs.or(of_offsets).into_iter().flatten() {
-        let (broker, error) = (outcome.broker.as_str(), outcome.error.as_str());
-        if !error.is_empty() {
-            tracing::warn!(method, broker, error, "a master has not confirmed the change");
-        }
-    }
+    of_configs.or(of_offsets).map_or(Ok(()), |outcomes| MqError::check_masters(outcomes))
 }
 
 fn decode<T: Message + Default>(response: MqResult<Bytes>) -> MqResult<T> {

@@ -3,11 +3,13 @@
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
+use super::pb;
 use crate::observer::Failure;
 use crate::{Error, KvError, Refusal};
 
 const KIND_METADATA: &str = "flotilla-kind";
 const TRANSIENT_METADATA: &str = "flotilla-transient";
+const FINAL_METADATA: &str = "flotilla-final";
 /// A status travels in a header, of which gRPC libraries take 8 KiB, and a byte may become three.
 const STATUS_BYTES_MAX: usize = 2_000;
 const NO_SUCH_SERVICE: &str =
@@ -25,16 +27,48 @@ pub struct MqError {
     pub kind: ErrorKind,
     /// For people.
     pub message: String,
-    pub(super) is_transient: bool,
+    pub(super) repeat: Repeat,
+}
+
+/// Whether a client repeats a failed call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Repeat {
+    /// The kind and the method decide.
+    ByKind,
+    WhileTimeIsLeft,
+    /// The server has finished the call, and applied a part.
+    Never,
 }
 
 impl MqError {
+    /// Fails unless every master has confirmed a change.
+    #[doc(hidden)]
+    pub fn check_masters(outcomes: &[pb::BrokerOutcome]) -> MqResult<()> {
+        let (confirmed, failed): (Vec<_>, Vec<_>) =
+            outcomes.iter().partition(|outcome| outcome.error.is_empty());
+        if failed.is_empty() {
+            return Ok(());
+        }
+        let mut parts =
+            Vec::from_iter(failed.iter().map(|it| format!("{}: {}", it.broker, it.error)));
+        parts.extend(
+            confirmed.iter().map(|it| format!("{}: confirmed by {}", it.broker, it.address)),
+        );
+        let message = format!(
+            "{} of {} brokers failed; repeat the change to complete it. {}",
+            failed.len(),
+            outcomes.len(),
+            parts.join("; ")
+        );
+        Err(MqError { kind: ErrorKind::Unknown, message, repeat: Repeat::Never })
+    }
+
     /// Marks a refusal that only says that a third party was silent during this attempt. Clients
     /// repeat the call while they have time, and then return the refusal.
     #[doc(hidden)]
     #[must_use]
     pub fn transient(self) -> Self {
-        MqError { is_transient: true, ..self }
+        MqError { repeat: Repeat::WhileTimeIsLeft, ..self }
     }
 
     /// Whether the server does not have the method.
@@ -60,7 +94,7 @@ macro_rules! kinds {
         impl MqError {
             $($(#[$doc])*
             pub fn $name(message: impl Into<String>) -> Self {
-                MqError { kind: ErrorKind::$kind, message: message.into(), is_transient: false }
+                MqError { kind: ErrorKind::$kind, message: message.into(), repeat: Repeat::ByKind }
             })*
         }
     };
@@ -112,7 +146,7 @@ impl From<Error> for MqError {
             Error::NotApplied { .. } | Error::Unavailable { .. } => ErrorKind::Unavailable,
             Error::Unknown { .. } => ErrorKind::Unknown,
         };
-        MqError { kind, message: error.message().to_owned(), is_transient: false }
+        MqError { kind, message: error.message().to_owned(), repeat: Repeat::ByKind }
     }
 }
 
@@ -126,13 +160,16 @@ impl From<KvError> for MqError {
 }
 
 impl From<MqError> for Status {
-    fn from(MqError { kind, mut message, is_transient }: MqError) -> Self {
+    fn from(MqError { kind, mut message, repeat }: MqError) -> Self {
         message.truncate(message.floor_char_boundary(STATUS_BYTES_MAX));
         let mut status = Status::new(KINDS[kind as usize].2, message);
         status.metadata_mut().insert(KIND_METADATA, MetadataValue::from_static(kind.name()));
-        if is_transient {
-            status.metadata_mut().insert(TRANSIENT_METADATA, MetadataValue::from_static("1"));
-        }
+        let mark = match repeat {
+            Repeat::ByKind => return status,
+            Repeat::WhileTimeIsLeft => TRANSIENT_METADATA,
+            Repeat::Never => FINAL_METADATA,
+        };
+        status.metadata_mut().insert(mark, MetadataValue::from_static("1"));
         status
     }
 }
@@ -142,8 +179,12 @@ impl From<Status> for MqError {
         let named = status.metadata().get(KIND_METADATA);
         if let Some((kind, ..)) = KINDS.iter().find(|kind| named.is_some_and(|name| name == kind.1))
         {
-            let is_transient = status.metadata().contains_key(TRANSIENT_METADATA);
-            return MqError { kind: *kind, message: status.message().to_owned(), is_transient };
+            let repeat = match status.metadata() {
+                marks if marks.contains_key(FINAL_METADATA) => Repeat::Never,
+                marks if marks.contains_key(TRANSIENT_METADATA) => Repeat::WhileTimeIsLeft,
+                _ => Repeat::ByKind,
+            };
+            return MqError { kind: *kind, message: status.message().to_owned(), repeat };
         }
         let message = crate::connection::describe(&status);
         match status.code() {

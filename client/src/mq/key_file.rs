@@ -10,6 +10,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 
 const FILE_BYTES_MAX: u64 = 64 << 10;
 const PRIVATE: u32 = 0o600;
+/// The permissions of everybody who is not the owner or in the group.
+const OTHERS: u32 = 0o007;
 
 /// A key under which secrets are stored.
 #[derive(Clone)]
@@ -36,13 +38,38 @@ pub fn read(path: &Path) -> Result<Vec<SecretsKey>, String> {
     })
 }
 
-/// Appends a random key, and returns its id. A file that gets its first key is not left readable by
-/// everyone.
+/// Takes away the permissions that all users have on the file. Its group keeps access, as a Secret of
+/// Kubernetes needs. Fails if the mode cannot be changed and all users can reach the file.
+pub fn protect(path: &Path) -> Result<(), String> {
+    let named = |error: std::io::Error| format!("{}: {error}", path.display());
+    let metadata = path.metadata().map_err(named)?;
+    let mode = metadata.permissions().mode();
+    if !metadata.is_file() || mode & OTHERS == 0 {
+        return Ok(());
+    }
+    let Err(error) = std::fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS)) else {
+        tracing::warn!(file = %path.display(), "all users had access to the key file: it is private now");
+        return Ok(());
+    };
+    let is_closed =
+        |dir: &Path| dir.metadata().is_ok_and(|it| it.permissions().mode() & 0o001 == 0);
+    if path.canonicalize().map_err(named)?.ancestors().skip(1).any(is_closed) {
+        return Ok(());
+    }
+    Err(format!(
+        "{}: all users have access to it, and its mode cannot be changed ({error}); run `chmod o-rwx` \
+         on it, or mount its Secret with `defaultMode: 0440`",
+        path.display()
+    ))
+}
+
+/// Appends a random key, and returns its id. The file is not left readable by everyone.
 pub fn add_key(path: &Path) -> Result<String, String> {
     let id = format!("key-{:08x}", rand::random::<u32>());
     let mut line = format!("{id} {}\n", BASE64_STANDARD.encode(rand::random::<[u8; 32]>()));
     if path.metadata().is_ok_and(|file| file.len() > 0) {
         read(path)?;
+        protect(path)?;
         // An editor may have left the last line open.
         line.insert(0, '\n');
     }
@@ -98,6 +125,23 @@ mod tests {
         assert!(read(file.path()).err().unwrap().contains("copy the cluster's key file there"));
         std::fs::write(file.path(), "key-1 truncated").unwrap();
         assert!(read(file.path()).err().unwrap().contains("keep this file"));
+    }
+
+    #[test]
+    fn only_the_owner_and_the_group_keep_access() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (before, after) in [(0o644, 0o640), (0o666, 0o660), (0o440, 0o440)] {
+            file.as_file().set_permissions(Permissions::from_mode(before)).unwrap();
+            protect(file.path()).unwrap();
+            assert_eq!(file.path().metadata().unwrap().permissions().mode() & 0o777, after);
+        }
+    }
+
+    /// Nobody can change the mode of this file.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_public_file_that_stays_public_is_refused() {
+        assert!(protect(Path::new("/proc/self/status")).unwrap_err().contains("chmod o-rwx"));
     }
 
     #[test]

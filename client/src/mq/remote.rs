@@ -15,6 +15,7 @@ use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::AsciiMetadataValue;
 
+use super::error::Repeat;
 use super::{
     Call, Effect, ErrorKind, MESSAGE_BYTES_MAX, MqError, MqResult, MqStream, RawCodec, Transport,
 };
@@ -102,8 +103,13 @@ impl Remote {
                 Ok(Err(error)) => error,
                 Err(_) => MqError::unknown("no answer in time"),
             };
+            if error.repeat == Repeat::Never {
+                return Err(error);
+            }
             // A shortened attempt could turn the refusal into an unknown outcome.
-            if error.is_transient && Instant::now() + PAUSE + patience < deadline {
+            if error.repeat == Repeat::WhileTimeIsLeft
+                && Instant::now() + PAUSE + patience < deadline
+            {
                 tokio::time::sleep(PAUSE).await;
                 note_retry();
                 continue;

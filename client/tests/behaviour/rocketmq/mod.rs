@@ -120,7 +120,10 @@ async fn importing_again_leaves_what_the_files_have() {
     let run = import(&store, &before(), &[]).await;
     assert!(run.code == 0 && run.out.contains("of broker broker-a"), "{}{}", run.out, run.err);
     assert_eq!(export(&store, &[]).await, as_exported(&before()));
-    let run = import(&store, &after(), &["--json"]).await;
+    let refused = import(&store, &after(), &[]).await;
+    assert!(refused.code == 3 && refused.err.contains("3 offsets"), "{}", refused.err);
+    assert_eq!(export(&store, &[]).await, as_exported(&before()));
+    let run = import(&store, &after(), &["--json", "--force"]).await;
     assert_eq!(export(&store, &[]).await, expected_after_second_import());
     let report: Value = serde_json::from_str(&run.out).unwrap();
     for (kind, count) in
@@ -137,7 +140,7 @@ async fn importing_again_leaves_what_the_files_have() {
 async fn kept_records_are_never_mixed_with_imported_ones() {
     let store = Store::start().await;
     import(&store, &before(), &[]).await;
-    assert_eq!(import(&store, &after(), &["--keep-removed"]).await.code, 0);
+    assert_eq!(import(&store, &after(), &["--keep-removed", "--force"]).await.code, 0);
     let files = export(&store, &[]).await;
     assert_eq!(files["acls.json"], json!([subject("User:a", &["y"]), subject("User:b", &["x"])]));
     let offsets = json!({"offsetTable": {"t@g": {"0": 9}, "u@g": {"0": 7}}});
@@ -180,7 +183,7 @@ async fn interrupt_after_every_write(store: &Store, old: &BTreeMap<String, Value
             state.records = records.clone();
             state.writes_left = Some(writes);
         }
-        let run = import(store, &after(), &["--in-flight", "1"]).await;
+        let run = import(store, &after(), &["--in-flight", "1", "--force"]).await;
         store.state.lock().unwrap().writes_left = None;
         let files = export(store, &[]).await;
         let new = files == expected_after_second_import();
@@ -189,7 +192,7 @@ async fn interrupt_after_every_write(store: &Store, old: &BTreeMap<String, Value
         if run.code == 0 {
             break;
         }
-        assert_eq!(import(store, &after(), &[]).await.code, 0);
+        assert_eq!(import(store, &after(), &["--force"]).await.code, 0);
         assert_eq!(export(store, &[]).await, expected_after_second_import());
         let records = store.state.lock().unwrap().records.len();
         assert_eq!(records, 13, "after {writes} writes");
@@ -246,7 +249,7 @@ async fn mixed_records_of_the_first_release_stay_until_each_broker_is_imported()
     assert_eq!(export(&store, &["--broker", "broker-a"]).await, as_exported(&after()));
     let mixed = export(&store, &["--broker", "default"]).await;
     assert_eq!(mixed["users.json"], before()["users.json"]);
-    assert_eq!(import(&store, &after(), &["--broker", "broker-b"]).await.code, 0);
+    assert_eq!(import(&store, &after(), &["--broker", "broker-b", "--force"]).await.code, 0);
     assert_eq!(export(&store, &["--broker", "broker-b"]).await, expected_after_second_import());
     let run = kv(&store, &["export", "rocketmq", "/nonexistent", "--broker", "default"]).await;
     assert_eq!(run.code, 1, "{}", run.err);
@@ -314,17 +317,18 @@ async fn exported_files_are_newer_than_the_brokers() {
 }
 
 #[tokio::test]
-async fn an_import_warns_if_nothing_names_the_broker() {
+async fn files_that_name_no_broker_do_not_replace_another_brokers_offsets() {
     let store = Store::start().await;
-    for (topic, flags, warns) in [
-        ("orders", &[][..], true),
-        ("orders", &["--broker", "default"], false),
-        ("rmq_sys_SYNC_BROKER_MEMBER_a", &[], false),
-    ] {
-        let files = Folder::from([("topics.json", json!({"topicConfigTable": {topic: {}}}))]);
-        let run = import(&store, &files, flags).await;
-        assert_eq!((run.code, run.err.contains("give --broker")), (0, warns), "{}", run.err);
+    let offsets =
+        |rows: Value| Folder::from([("consumerOffset.json", json!({"offsetTable": rows}))]);
+    assert_eq!(import(&store, &offsets(json!({"t@g": {"0": 5}})), &[]).await.code, 0);
+    let more = offsets(json!({"t@g": {"0": 5, "1": 6}}));
+    assert_eq!(import(&store, &more, &[]).await.code, 0, "it only adds");
+    let run = import(&store, &offsets(json!({"t@g": {"0": 9, "1": 6}})), &[]).await;
+    for text in ["1 offsets", "offset g/t/0", "give --broker", "--force"] {
+        assert!(run.code == 3 && run.err.contains(text), "{}", run.err);
     }
+    assert_eq!(export(&store, &[]).await, as_exported(&more));
 }
 
 #[tokio::test]
@@ -339,8 +343,8 @@ async fn files_that_name_no_broker_do_not_delete_another_brokers_topics() {
     assert_eq!(import(&store, &topic("orders"), &[]).await.code, 0);
 
     let refused = import(&store, &topic("refunds"), &[]).await;
-    assert!(refused.code == 3 && refused.err.contains("1 of the 1 topics"), "{}", refused.err);
-    for (flags, code) in [(&["--dry-run"][..], 3), (&["--dry-run", "--broker", "default"], 0)] {
+    assert!(refused.code == 3 && refused.err.contains("(1 topics)"), "{}", refused.err);
+    for (flags, code) in [(&["--dry-run"][..], 3), (&["--dry-run", "--force"], 0)] {
         let planned = import(&store, &topic("refunds"), flags).await;
         assert!(
             planned.code == code && planned.out.contains("would remove topic orders"),
@@ -350,6 +354,10 @@ async fn files_that_name_no_broker_do_not_delete_another_brokers_topics() {
     }
     assert_eq!(import(&store, &topic("refunds"), &["--broker", "b"]).await.code, 0);
     assert_eq!(topics("default").await, topic("orders")["topics.json"]);
-    assert_eq!(import(&store, &topic("refunds"), &["--broker", "default"]).await.code, 0);
+    assert_eq!(import(&store, &topic("refunds"), &["--broker", "default"]).await.code, 3);
+    assert_eq!(
+        import(&store, &topic("refunds"), &["--broker", "default", "--force"]).await.code,
+        0
+    );
     assert_eq!(topics("default").await, topic("refunds")["topics.json"]);
 }

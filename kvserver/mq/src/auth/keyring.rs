@@ -10,8 +10,6 @@ use flotilla_client::escape::escape;
 use flotilla_client::mq::key_file::{self, SecretsKey};
 use flotilla_client::mq::{MqError, MqResult};
 use parking_lot::Mutex;
-use std::fs::Metadata;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -25,14 +23,14 @@ pub struct Keyring {
     reread_at: Mutex<Option<Instant>>,
 }
 
+fn read_private(path: &Path) -> Result<Vec<SecretsKey>, String> {
+    let keys = key_file::read(path)?;
+    key_file::protect(path).map(|()| keys)
+}
+
 impl Keyring {
     pub fn load(path: Option<PathBuf>) -> MqResult<Keyring> {
-        let keys = path.as_deref().map(key_file::read).transpose().map_err(MqError::invalid)?;
-        let is_public = |file: Metadata| file.permissions().mode() & 0o004 != 0;
-        if let Some(path) = path.as_ref().filter(|path| path.metadata().is_ok_and(is_public)) {
-            let file = path.display();
-            tracing::warn!(%file, "all users can read the key file for secrets: run chmod o-r on it");
-        }
+        let keys = path.as_deref().map(read_private).transpose().map_err(MqError::invalid)?;
         Ok(Keyring {
             path,
             keys: Mutex::new(keys.unwrap_or_default()),
@@ -100,7 +98,7 @@ impl Keyring {
             return;
         }
         *self.reread_at.lock() = Some(Instant::now());
-        match key_file::read(path) {
+        match read_private(path) {
             Ok(keys) => *self.keys.lock() = keys,
             Err(error) => tracing::warn!(error, "the key file cannot be read again"),
         }

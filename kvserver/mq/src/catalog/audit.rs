@@ -98,12 +98,14 @@ impl Catalog {
             let (Ok(kind), "delete") = (Kind::parse(&change.kind), &*change.action) else {
                 continue;
             };
-            let key = Subject::new(cluster, kind, &change.name, "")?.history_key(&change.broker);
+            let subject = Subject::new(cluster, kind, &change.name, "")?;
+            let key = subject.history_key(&change.broker);
             let Some(stored) = self.context.kv.get_record(key.clone()).await? else { continue };
             let history: pb::ConfigChanges = keys::decode(&stored.key, &stored.value)?;
             if history.changes.last() == Some(&change) {
                 let unchanged = Condition::mod_revision(key.clone(), stored.mod_revision);
                 self.context.kv.txn(Txn::from(Op::delete(key)).when(unchanged)).await?;
+                self.forget_offsets(&subject).await?;
             }
         }
         Ok(())

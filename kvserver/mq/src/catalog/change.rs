@@ -6,13 +6,13 @@ use super::definition::Definition;
 use super::history::{self, Entries, Entry};
 use super::layout::{DEFAULT, Kind, Subject, optional_name, selects};
 use super::live::{Masters, Order, Reply};
-use super::{Catalog, records};
+use super::{Catalog, records, safeguards};
 use crate::context::now_ms;
 use crate::keys;
 use crate::transact::Transact;
 use flotilla_client::mq::{ErrorKind, MqError, MqResult, pb};
 use flotilla_client::rocketmq::Import;
-use flotilla_client::{Condition, Op, Txn};
+use flotilla_client::{Condition, Op, Txn, TxnResult};
 use futures::future::join_all;
 use prost::Message;
 use std::collections::BTreeMap;
@@ -41,23 +41,25 @@ struct Change {
     if_version: Option<u64>,
     actor: String,
     call_id: u64,
+    /// Followed brokers may lose unread messages.
+    force: bool,
 }
 
 type Changed = MqResult<pb::ConfigChanges>;
 
 impl Catalog {
     pub(super) async fn put_topic(self: Arc<Self>, request: pb::PutTopicRequest) -> Changed {
-        let pb::PutTopicRequest { if_version, actor, call_id, config, .. } = request;
+        let pb::PutTopicRequest { if_version, actor, call_id, config, force, .. } = request;
         let subject = Subject::new(&request.cluster, Kind::Topic, &request.name, &request.broker)?;
         let edit = Edit::Put(Patch::topic(config.unwrap_or_default(), &request.patch_json)?);
-        self.change(Change { subject, edit, if_version, actor, call_id }).await
+        self.change(Change { subject, edit, if_version, actor, call_id, force }).await
     }
 
     pub(super) async fn put_group(self: Arc<Self>, request: pb::PutGroupRequest) -> Changed {
         let pb::PutGroupRequest { if_version, actor, call_id, config, .. } = request;
         let subject = Subject::new(&request.cluster, Kind::Group, &request.name, &request.broker)?;
         let edit = Edit::Put(Patch::group(config.unwrap_or_default(), &request.patch_json)?);
-        self.change(Change { subject, edit, if_version, actor, call_id }).await
+        self.change(Change { subject, edit, if_version, actor, call_id, force: false }).await
     }
 
     pub(super) async fn put_producer_group(
@@ -67,20 +69,22 @@ impl Catalog {
         let pb::PutProducerGroupRequest { if_version, actor, call_id, config, .. } = request;
         let subject = Subject::new(&request.cluster, Kind::Producer, &request.name, "")?;
         let edit = Edit::Put(Patch::producer(config.unwrap_or_default(), &request.patch_json)?);
-        self.change(Change { subject, edit, if_version, actor, call_id }).await
+        self.change(Change { subject, edit, if_version, actor, call_id, force: false }).await
     }
 
     pub(super) async fn delete(self: Arc<Self>, request: pb::DeleteConfigRequest) -> Changed {
-        let pb::DeleteConfigRequest { if_version, actor, call_id, name, broker, .. } = request;
+        let pb::DeleteConfigRequest { if_version, actor, call_id, name, broker, force, .. } =
+            request;
         let subject = Subject::new(&request.cluster, Kind::parse(&request.kind)?, &name, &broker)?;
-        self.change(Change { subject, edit: Edit::Delete, if_version, actor, call_id }).await
+        self.change(Change { subject, edit: Edit::Delete, if_version, actor, call_id, force }).await
     }
 
     pub(super) async fn roll_back(self: Arc<Self>, request: pb::RollBackConfigRequest) -> Changed {
-        let pb::RollBackConfigRequest { if_version, actor, call_id, name, broker, .. } = request;
+        let pb::RollBackConfigRequest { if_version, actor, call_id, name, broker, force, .. } =
+            request;
         let subject = Subject::new(&request.cluster, Kind::parse(&request.kind)?, &name, &broker)?;
         let edit = Edit::RollBack(request.version);
-        self.change(Change { subject, edit, if_version, actor, call_id }).await
+        self.change(Change { subject, edit, if_version, actor, call_id, force }).await
     }
 
     /// Makes `json` the next version on the subject's broker. Returns `false` if it keeps a present one.
@@ -93,7 +97,10 @@ impl Catalog {
     ) -> MqResult<bool> {
         let (edit, if_version, actor) =
             (Edit::Restore(json), (!replace).then_some(0), actor.into());
-        match self.change(Change { subject, edit, if_version, actor, call_id: 0 }).await {
+        match self
+            .change(Change { subject, edit, if_version, actor, call_id: 0, force: false })
+            .await
+        {
             Err(error) if error.kind == ErrorKind::Conflict => Ok(false),
             changed => changed.map(|_| true),
         }
@@ -113,6 +120,7 @@ impl Catalog {
                 if_version: None,
                 actor: actor.into(),
                 call_id: 0,
+                force: false,
             })
             .await?;
         }
@@ -138,7 +146,8 @@ impl Catalog {
     ) -> MqResult<()> {
         if !same_settings(&before, &after) {
             let (edit, actor) = (Edit::Imported { before }, actor.to_owned());
-            let change = Change { subject, edit, if_version: None, actor, call_id: 0 };
+            let change =
+                Change { subject, edit, if_version: None, actor, call_id: 0, force: false };
             return self.change(change).await.map(drop);
         }
         // This is the broker's form of the last version. As a new version, a rollback would undo it
@@ -160,18 +169,34 @@ impl Catalog {
             && !matches!(change.edit, Edit::Imported { .. } | Edit::Restore(_))
             && let Some(masters) = self.masters(&subject.cluster).await?
         {
-            return self.guard(&subject.cluster, self.change_brokers(&change, &*masters)).await;
+            self.refuse_repeat(change.call_id)?;
+            let changed =
+                self.guard(&subject.cluster, self.change_brokers(&change, &*masters)).await?;
+            return self.require_confirmed(change.call_id, &changed.brokers).map(|()| changed);
         }
+        self.guard(&subject.cluster, self.change_catalog(&change)).await
+    }
+
+    async fn change_catalog(&self, change: &Change) -> Changed {
+        let subject = &change.subject;
         let homes = match change.edit {
             Edit::Put(_) | Edit::Restore(_) => self.homes(subject).await?,
             _ => Vec::new(),
         };
         let log = AuditLog::new(&subject.cluster, subject.kind);
-        let decide =
-            |read: &_, sequence| change.decide(history::entries(subject, read)?, &homes, sequence);
-        let changes = self
-            .guard(&subject.cluster, self.audited(&log, history::read(subject), &decide))
-            .await?;
+        let decide = |read: &TxnResult, sequence: u64| {
+            change.decide(history::entries(subject, read)?, &homes, sequence)
+        };
+        if matches!(change.edit, Edit::Put(_)) {
+            let kv = self.in_key_group(subject.kind.key_group(&subject.cluster));
+            if let (planned, Some(_)) = decide(&kv.transact(history::read(subject)).await?, 0)? {
+                self.before_creation(subject, &planned, &[]).await?;
+            }
+        }
+        let mut changes = self.audited(&log, history::read(subject), &decide).await?;
+        if matches!(change.edit, Edit::Delete | Edit::RollBack(_)) {
+            self.after_change(subject, &mut changes, &[]).await?;
+        }
         self.changes.inc_by(changes.len() as u64);
         Ok(pb::ConfigChanges { changes, ..Default::default() })
     }
@@ -195,17 +220,8 @@ impl Catalog {
             )));
         }
         change.complete(&mut planned, &mut definition, &before, &homes);
-        // A rollback can reach a deleted version, for example if it is repeated after it has undone a delete.
-        if matches!(change.edit, Edit::RollBack(_))
-            && let Some(it) =
-                planned.iter().find(|it| it.json.is_empty() && masters.follows(&it.broker))
-        {
-            return Err(MqError::refused(format!(
-                "this rollback would delete {} with its data: use `kv mq {} delete` for that",
-                subject.on(&it.broker),
-                subject.kind.name()
-            )));
-        }
+        change.check(masters, &before, &planned).await?;
+        self.before_creation(subject, &planned, &masters.followed()).await?;
         definition.save(&self.context.kv, subject).await?;
         let mut sent = Vec::new();
         for pb::ConfigChange { broker, json, .. } in &planned {
@@ -241,13 +257,17 @@ impl Catalog {
             Ok(change.record(history::entries(subject, read)?, &planned, sequence))
         };
         let written = self.audited(&log, history::read(subject), &decide).await;
-        let changes = written.map_err(records::in_part)?;
+        let mut changes = written.map_err(records::in_part)?;
+        self.after_change(subject, &mut changes, &masters.followed()).await?;
         if matches!(change.edit, Edit::RollBack(None)) {
             definition.unfinished.retain(|it| masters.follows(&it.broker));
             definition.sequence = changes.first().map_or(definition.sequence, |it| it.sequence);
             definition.save(&self.context.kv, subject).await.map_err(records::in_part)?;
         }
         self.changes.inc_by(changes.len() as u64);
+        let mut waiting = masters.waiting(subject).await.map_err(records::in_part)?;
+        waiting.retain(|it| brokers.iter().all(|asked| asked.broker != it.broker));
+        brokers.extend(waiting);
         Ok(pb::ConfigChanges { changes, brokers })
     }
 
@@ -264,6 +284,54 @@ impl Catalog {
 }
 
 impl Change {
+    /// Refuses a change of followed brokers that loses what nothing can bring back.
+    async fn check(
+        &self,
+        masters: &dyn Masters,
+        before: &Entries,
+        planned: &[pb::ConfigChange],
+    ) -> MqResult<()> {
+        let subject = &self.subject;
+        // A rollback can reach a deleted version, for example if it is repeated after it has undone a delete.
+        if matches!(self.edit, Edit::RollBack(_))
+            && let Some(it) =
+                planned.iter().find(|it| it.json.is_empty() && masters.follows(&it.broker))
+        {
+            return Err(MqError::refused(format!(
+                "this rollback would delete {} with its data: use `kv mq {} delete` for that",
+                subject.on(&it.broker),
+                subject.kind.name()
+            )));
+        }
+        // The set would get only the later change, and keep the offsets and messages of the deleted one.
+        let was_deleted =
+            |broker: &String| before.get(broker).is_some_and(|it| it.last().is_some());
+        let again = Vec::from_iter(
+            planned.iter().filter(|it| it.action == "create" && was_deleted(&it.broker)),
+        );
+        if !again.is_empty() {
+            let waiting = masters.waiting(subject).await?;
+            if let Some(it) =
+                again.iter().find(|it| waiting.iter().any(|set| set.broker == it.broker))
+            {
+                return Err(MqError::refused(format!(
+                    "the deletion of {} has not reached its master yet: wait for that set, or undo the \
+                     deletion with `kv mq rollback`",
+                    subject.on(&it.broker)
+                )));
+            }
+        }
+        if self.force {
+            return Ok(());
+        }
+        let mut changes = Vec::new();
+        for pb::ConfigChange { broker, json, .. } in planned {
+            let present = before.get(broker).map_or("", |entry| entry.json.as_str());
+            changes.push((broker.as_str(), [present, json.as_str()]));
+        }
+        safeguards::refuse_losses(masters, subject, &changes).await
+    }
+
     /// Returns the changes, and the transaction that makes them if one is needed.
     fn decide(
         &self,

@@ -102,6 +102,11 @@ impl Subject {
         self.key("-history", broker)
     }
 
+    /// Of the offsets that its deletion has set aside, on all brokers.
+    pub fn deleted_offsets_prefix(&self) -> String {
+        self.cluster.key(&format!("deleted/{}/{}/", self.kind.word(), keys::escape(&self.name)))
+    }
+
     fn key(&self, suffix: &str, broker: &str) -> String {
         let [name, broker] = [&self.name, broker].map(keys::escape);
         format!("{}{}{suffix}/{name}/{broker}", self.cluster.prefix, self.kind.word())

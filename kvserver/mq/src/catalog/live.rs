@@ -7,13 +7,15 @@
 //! The module of a wire protocol implements [`Brokers`].
 
 use super::Catalog;
-use super::layout::{Cluster, Kind};
+use super::layout::{Cluster, Kind, Subject};
 use crate::keys;
 use bytes::Bytes;
 use flotilla_client::Client;
 use flotilla_client::mq::pb::reset_offsets_request::To;
 use flotilla_client::mq::{MqError, MqResult, pb};
 use futures::future::BoxFuture;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 pub const SETTING: &str = "/mq-follow/setting";
@@ -138,7 +140,13 @@ pub enum Verdict {
 /// For each record: the master's value, and the verdict.
 pub type Verdicts = Vec<(Option<Bytes>, Verdict)>;
 
+/// The names of broker sets, by queue cluster.
+pub type Followed = BTreeMap<String, BTreeSet<String>>;
+
 pub trait Brokers: Send + Sync {
+    /// The sets that are observed or repaired.
+    fn followed(&self) -> BoxFuture<'_, MqResult<Followed>>;
+
     /// `None` if following is off, or if the queue cluster has no followed broker set. Fails if its
     /// sets are only observed.
     fn masters(
@@ -165,6 +173,21 @@ pub trait Masters: Send + Sync {
     /// Whether the broker set is registered, or was followed earlier.
     fn follows(&self, broker: &str) -> bool;
 
+    /// Asks the set's master how many messages in these queues of a topic some consumer group has not
+    /// read, or how many a consumer group has not read.
+    fn unread<'a>(
+        &'a self,
+        broker: String,
+        subject: &'a Subject,
+        queues: Range<u32>,
+    ) -> BoxFuture<'a, MqResult<u64>>;
+
+    /// A failure for each set that has not yet received an earlier change of the subject.
+    fn waiting<'a>(
+        &'a self,
+        subject: &'a Subject,
+    ) -> BoxFuture<'a, MqResult<Vec<pb::BrokerOutcome>>>;
+
     fn send(&self, broker: String, order: Order) -> BoxFuture<'_, Reply>;
 
     /// Compares `saved` topics, groups and offsets of the request with those of the set's master.
@@ -181,8 +204,12 @@ impl Catalog {
         self.live.get_or_init(|| brokers);
     }
 
+    pub(super) fn followers(&self) -> Option<Arc<dyn Brokers>> {
+        self.live.get().and_then(Weak::upgrade)
+    }
+
     pub(crate) async fn masters(&self, cluster: &Cluster) -> MqResult<Option<Box<dyn Masters>>> {
-        match self.live.get().and_then(Weak::upgrade) {
+        match self.followers() {
             Some(brokers) => brokers.masters(cluster.name.clone()).await,
             None => Ok(None),
         }

@@ -17,7 +17,8 @@
 //! 1. `config` (pure) turns a request into a JSON merge patch, and JSON into typed messages.
 //! 2. `change` reads the records, `history` (pure) says what becomes of each, and one transaction
 //!    writes that with the entry of `audit`, if nothing has changed meanwhile.
-//! 3. While Flotilla follows brokers, `live` sends the change to them before it is written.
+//! 3. While Flotilla follows brokers, `safeguards` asks them what the change would cost, and `live` sends
+//!    it to them before it is written. For other brokers, `lifecycle` takes the offsets along.
 
 mod audit;
 mod change;
@@ -25,9 +26,11 @@ pub(crate) mod config;
 pub(crate) mod definition;
 mod history;
 pub(crate) mod layout;
+pub(crate) mod lifecycle;
 pub(crate) mod live;
 mod read;
 pub(crate) mod records;
+pub(crate) mod safeguards;
 
 pub(crate) use audit::offsets_change;
 pub(crate) use history::summary;
@@ -53,6 +56,8 @@ pub struct Catalog {
     converted: Mutex<HashSet<String>>,
     changes: IntCounter,
     live: OnceLock<Weak<dyn live::Brokers>>,
+    offsets: OnceLock<Weak<dyn lifecycle::OffsetKeeper>>,
+    safeguards: safeguards::Safeguards,
 }
 
 impl Catalog {
@@ -62,6 +67,8 @@ impl Catalog {
             turns: Default::default(),
             converted: Mutex::default(),
             live: OnceLock::new(),
+            offsets: OnceLock::new(),
+            safeguards: Default::default(),
             changes: context
                 .counter("flotilla_mq_config_changes_total", "Changes of topics and groups"),
         });

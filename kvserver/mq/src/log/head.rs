@@ -2,7 +2,7 @@
 
 use super::block::Block;
 use crate::keys;
-use flotilla_client::mq::{MqError, MqResult, pb};
+use flotilla_client::mq::{ErrorKind, MqError, MqResult, pb};
 use flotilla_client::scheduling::KeyGroup;
 use flotilla_client::{Client, Condition, Consistency, KeyRange, KeyValue, Op, Txn, TxnResult};
 use prost::Message;
@@ -13,6 +13,7 @@ const KEY_GROUP_BYTES: u64 = 1 << 40;
 /// More than the revisions that a tail spans.
 const REVISION_MARGIN: u64 = 1 << 40;
 const DELETE_PAGE: u32 = 1_000;
+const DELETE_ATTEMPTS: u32 = 8;
 
 /// The way to one log, which need not exist.
 #[derive(Clone)]
@@ -202,13 +203,37 @@ impl Log {
     }
 
     /// Ends the log at once, and returns whether it existed. Its records stay for now.
-    pub(super) async fn mark_deleted(&self) -> MqResult<bool> {
-        let Some(id) = self.kv.get_record(self.key("id")).await? else { return Ok(false) };
-        let txn = Txn::new()
-            .when(Condition::value(self.key("id"), id.value.clone()))
-            .then(Op::delete(self.key("id")))
-            .then(Op::put(self.key("deleted"), id.value));
-        Ok(self.kv.txn(txn).await?.succeeded)
+    pub(super) async fn mark_deleted(&self, force: bool) -> MqResult<bool> {
+        // An append can come between the check and the deletion. The second check then refuses.
+        for _ in 0..DELETE_ATTEMPTS {
+            let Some(id) = self.kv.get_record(self.key("id")).await? else { return Ok(false) };
+            let mut txn = Txn::new()
+                .when(Condition::value(self.key("id"), id.value.clone()))
+                .then(Op::delete(self.key("id")))
+                .then(Op::put(self.key("deleted"), id.value));
+            if !force {
+                let Head { begin, end, .. } = match self.head().await {
+                    Err(error) if error.kind == ErrorKind::NotFound => return Ok(false),
+                    Err(error) if error.kind == ErrorKind::Refused => {
+                        return Err(MqError::refused(format!("{} with --force", error.message)));
+                    }
+                    head => head?,
+                };
+                if begin.index < end.index {
+                    return Err(MqError::refused(format!(
+                        "log {:?} has {} entries, which nothing brings back: add --force (the field \
+                         `force`) to delete them",
+                        self.name,
+                        end.index - begin.index
+                    )));
+                }
+                txn = txn.when(Condition::value(self.key("end"), end.index.to_string()));
+            }
+            if self.kv.txn(txn).await?.succeeded {
+                return Ok(true);
+            }
+        }
+        Err(MqError::busy(format!("others change log {:?} all the time: call again", self.name)))
     }
 
     /// Deletes the records of a log that is marked, the mark last.

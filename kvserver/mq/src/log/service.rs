@@ -97,7 +97,7 @@ impl Logs {
         self: Arc<Self>,
         request: pb::DeleteLogRequest,
     ) -> MqResult<pb::DeleteLogResponse> {
-        let existed = self.log(&request.log)?.mark_deleted().await?;
+        let existed = self.log(&request.log)?.mark_deleted(request.force).await?;
         self.changed.notify_one();
         Ok(pb::DeleteLogResponse { existed })
     }

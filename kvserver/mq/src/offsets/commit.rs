@@ -1,6 +1,7 @@
 //! Serves commits. A log entry costs as much as several commits, so those that overlap wait for each
 //! other and begin together: the KV client then sends one request for each region.
 
+use super::order::Stamp;
 use super::{Group, Offsets, State, layout};
 use crate::catalog::layout::Cluster;
 use crate::catalog::records;
@@ -128,6 +129,10 @@ impl Offsets {
         let cluster = Cluster::new(&request.cluster)?;
         let (kv, defaults) = (self.in_groups(&cluster).declared(), self.defaults(&cluster).await?);
         let group = Group::new(&kv, &cluster.name, &request.group)?;
+        let brokers = request.offsets.iter().map(|offset| offset.broker.as_str());
+        let remedy = "commit through the broker, or move its offsets with \
+                      `kv mq offset reset` (ResetOffsets)";
+        self.catalog.refuse_followed(&cluster, brokers.collect(), remedy).await?;
         let key = group.key("");
         let mut state = self.commits.states.lock().0.get(&key).cloned().unwrap_or_default();
         let known = state.revision;
@@ -140,11 +145,30 @@ impl Offsets {
         }
         match &result {
             Ok(done) => {
+                self.tidy_up(&cluster, &request)?;
                 self.commits.committed.inc_by((request.offsets.len() - done.kept.len()) as u64)
             }
             Err(error) if error.kind == ErrorKind::Fenced => self.commits.fenced.inc(),
             Err(_) => {}
         }
         result
+    }
+
+    /// Now and then, removes records of commits that are no longer needed.
+    fn tidy_up(
+        self: &Arc<Self>,
+        cluster: &Cluster,
+        request: &pb::CommitOffsetsRequest,
+    ) -> MqResult<()> {
+        let stamp = Stamp::of(&layout::group_prefix(cluster, &request.group)?, request)?;
+        let Some(stamp) = stamp.filter(Stamp::is_due_to_tidy) else { return Ok(()) };
+        let (service, cluster) = (Arc::clone(self), cluster.clone());
+        self.context.spawn(async move {
+            let kv = service.in_groups(&cluster);
+            if let Err(error) = service.catalog.guard(&cluster, stamp.tidy(&kv, now_ms())).await {
+                tracing::debug!(%error, "old records of commits stay for now");
+            }
+        });
+        Ok(())
     }
 }

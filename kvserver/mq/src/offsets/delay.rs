@@ -29,6 +29,8 @@ impl Offsets {
             txn = txn.then(Op::put(format!("{prefix}/{piece}/{level:010}"), value));
             offsets.push(pb::DelayOffset { broker: broker.into(), level, offset });
         }
+        let remedy = "only the broker changes its delay offsets";
+        self.catalog.refuse_followed(&cluster, vec![broker], remedy).await?;
         let kv = self.catalog.in_key_group(prefix).declared();
         self.catalog.guard(&cluster, async { Ok(kv.transact(txn).await?) }).await?;
         Ok(pb::DelayOffsets { offsets })

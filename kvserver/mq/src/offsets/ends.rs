@@ -23,12 +23,15 @@ pub struct Ends {
     pub start: i64,
     #[prost(message, required, tag = "2")]
     pub last: Sample,
+    /// When a report last had a lower end than the one before, so that the queue had lost messages.
+    #[prost(uint64, tag = "3")]
+    pub shrunk_ms: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Sample {
     #[prost(uint64, tag = "1")]
-    time_ms: u64,
+    pub time_ms: u64,
     #[prost(int64, tag = "2")]
     pub end: i64,
 }
@@ -101,7 +104,7 @@ impl Offsets {
                 )));
             }
             let keys = end_keys(&cluster.prefix, &topic, &request.broker, queue)?;
-            reports.push((keys, Ends { start, last: Sample { time_ms, end } }));
+            reports.push((keys, Ends { start, last: Sample { time_ms, end }, shrunk_ms: 0 }));
         }
         let write = async {
             for page in reports.chunks(QUEUES_AT_ONCE) {
@@ -123,7 +126,8 @@ impl Offsets {
             let same =
                 old.last.time_ms > 0 && (old.start, old.last.end) == (new.start, new.last.end);
             if !late && !same {
-                *old = new;
+                let shrunk_ms = if new.last.end < old.last.end { now_ms() } else { old.shrunk_ms };
+                *old = Ends { shrunk_ms, ..new };
             }
         };
         records::update(kv, ends.clone(), edit).await

@@ -4,6 +4,7 @@
 //! conditions say that this still holds; only if they fail, or it would be refused, the group is read.
 
 use super::layout::{self, STATE, VERSION, value};
+use super::order::{CLIENTS, Late, Stamp};
 use crate::catalog::layout::Cluster;
 use crate::catalog::records::{ATTEMPTS_MAX, contended, in_part};
 use crate::keys;
@@ -101,15 +102,23 @@ impl<'a> Group<'a> {
 
     /// The offsets on `topic`, or on all, with the group's own policy.
     pub async fn read(&self, topic: &str) -> MqResult<pb::GroupOffsets> {
-        let offsets = Op::get(self.key(&layout::topic_piece(topic)?)).prefix();
+        let all = KeyRange::prefix(self.key(&layout::topic_piece(topic)?));
+        let clients = KeyRange::prefix(self.key(CLIENTS));
+        let ranges = match topic {
+            "" => vec![(all.start, clients.start), (clients.end, all.end)],
+            _ => vec![(all.start, all.end)],
+        };
+        let gets = ranges.into_iter().map(|(start, end)| Op::get(start).up_to(end));
         let read =
-            self.kv.transact(self.head().then(offsets)).await.map_err(|error| match error {
-                KvError::TooLarge { .. } => MqError::refused(format!(
-                    "group {} has too many offsets for one read: name a topic, or list them",
-                    self.name
-                )),
-                other => other.into(),
-            })?;
+            self.kv.transact(gets.fold(self.head(), Txn::then)).await.map_err(
+                |error| match error {
+                    KvError::TooLarge { .. } => MqError::refused(format!(
+                        "group {} has too many offsets for one read: name a topic, or list them",
+                        self.name
+                    )),
+                    other => other.into(),
+                },
+            )?;
         let Rules { generation, policy, .. } =
             Arc::unwrap_or_clone(State::of(read.record(0))?.rules);
         let mut found = pb::GroupOffsets {
@@ -121,7 +130,7 @@ impl<'a> Group<'a> {
             (found.data_version, found.changed_ms) =
                 (*mod_revision, layout::number(key, value)? as u64);
         }
-        for record in &read.results[2].records {
+        for record in read.results[2..].iter().flat_map(|range| &range.records) {
             found.offsets.extend(layout::offset(&self.cluster, &record.key, &record.value)?);
         }
         Ok(found)
@@ -136,18 +145,33 @@ impl<'a> Group<'a> {
     ) -> MqResult<pb::OffsetsCommitted> {
         layout::check_count("offsets", request.offsets.len(), 1, QUEUES_MAX)?;
         let keys = self.keys(&request.offsets)?;
-        let mut read = None;
+        let stamp = Stamp::of(&self.prefix, request)?;
+        planted!("offset_commit_repeats", let stamp = stamp.filter(|_| false));
+        let (mut read, mut late) = (None::<TxnResult>, None);
         for _ in 0..ATTEMPTS_MAX {
             let rule = state.rules.policy.rule.as_ref().or(defaults.rule.as_ref());
+            let is_forward = rule.is_some_and(|rule| rule == FORWARD);
             let txn = self.change(state, now_ms);
             planted!("offset_fence_cached", let txn = self.touch(now_ms));
-            let plan = match state.rules.admit(request) {
-                Err(fenced) if read.is_some() => return Err(fenced),
-                Err(_) => None,
-                Ok(()) if rule.is_some_and(|rule| rule == FORWARD) => {
+            let txn = match (&stamp, &late, &read) {
+                (None, ..) => txn,
+                (Some(stamp), Some(late), _) => stamp.as_late(txn, &keys, late),
+                (Some(stamp), None, None) => stamp.as_highest(txn, &keys, stamp.is_first(), now_ms),
+                (Some(stamp), None, Some(read)) => {
+                    stamp.as_highest(txn, &keys, read.record(2 + keys.len()).is_none(), now_ms)
+                }
+            };
+            let plan = match (state.rules.admit(request), late.as_ref().zip(read.as_ref())) {
+                (Err(fenced), _) if read.is_some() => return Err(fenced),
+                (Err(_), _) => None,
+                (Ok(()), Some(found)) => {
+                    let queues = (&keys[..], &request.offsets[..]);
+                    Some(self.catch_up(txn, queues, found, is_forward, &state.rules)?)
+                }
+                (Ok(()), None) if is_forward => {
                     Some(self.forward(txn, &keys, &request.offsets, read.as_ref())?)
                 }
-                Ok(()) => Some((
+                (Ok(()), None) => Some((
                     keys.iter().zip(&request.offsets).map(put).fold(txn, Txn::then),
                     Vec::new(),
                 )),
@@ -158,10 +182,54 @@ impl<'a> Group<'a> {
                     return Ok(pb::OffsetsCommitted { data_version: written.revision, kept });
                 }
             }
-            let gets = keys.iter().cloned().map(Op::get).fold(self.head(), Txn::then);
-            *state = State::of(read.insert(self.kv.transact(gets).await?).record(0))?;
+            let gets = keys.iter().chain(stamp.iter().map(|stamp| &stamp.client));
+            let gets = gets.cloned().map(Op::get).fold(self.head(), Txn::then);
+            let found = self.kv.transact(gets).await?;
+            *state = State::of(found.record(0))?;
+            if let Some(stamp) = &stamp {
+                late = stamp.late(self.kv, &keys, found.record(2 + keys.len())).await?;
+            }
+            read = Some(found);
         }
         Err(contended(self.name))
+    }
+
+    /// As [`Self::forward`], for a commit that is late. It writes only queues that are as they were read.
+    fn catch_up(
+        &self,
+        mut txn: Txn,
+        (keys, offsets): (&[Bytes], &[pb::QueueOffset]),
+        (late, read): (&Late, &TxnResult),
+        is_forward: bool,
+        rules: &Rules,
+    ) -> MqResult<(Txn, Vec<pb::QueueOffset>)> {
+        let unchanged = |key: &Bytes, at: usize| {
+            Condition::mod_revision(key.clone(), read.record(at).map_or(0, |it| it.mod_revision))
+        };
+        // Under this rule the highest offset wins in any order, unless that could undo a reset.
+        let may_raise = is_forward && rules.resets.is_empty();
+        let (is_wide, mut kept) = (2 * keys.len() > QUEUES_MAX, Vec::new());
+        if is_wide {
+            txn = txn.when(unchanged(&self.key(VERSION), 1));
+        }
+        for (at, (key, new)) in keys.iter().zip(offsets).enumerate() {
+            let record = read.record(2 + at);
+            let stored = record.map(|it| layout::number(key, &it.value)).transpose()?;
+            let is_raised = may_raise && stored.is_some_and(|stored| stored < new.offset);
+            let is_overtaken = late.is_overtaken[at] && !is_raised;
+            let is_behind = is_forward && stored > Some(new.offset);
+            // An overtaken queue needs no condition, which the client's further commits would break.
+            if !is_overtaken && (is_behind || !is_wide) {
+                txn = txn.when(unchanged(key, 2 + at));
+            }
+            if is_overtaken || is_behind {
+                let other = stored.filter(|stored| *stored != new.offset);
+                kept.extend(other.map(|offset| pb::QueueOffset { offset, ..new.clone() }));
+            } else {
+                txn = txn.then(put((key, new)));
+            }
+        }
+        Ok((txn, kept))
     }
 
     /// Adds the puts that do not go backwards, and returns the stored offsets that stay. Until they
@@ -234,6 +302,15 @@ impl<'a> Group<'a> {
             }
         }
         Ok(true)
+    }
+
+    /// Deletes offsets, also while the group has members.
+    pub(super) async fn remove(&self, keys: &[Bytes], now_ms: u64) -> MqResult<()> {
+        for page in keys.chunks(QUEUES_MAX) {
+            let deletes = page.iter().cloned().map(Op::delete);
+            self.kv.transact(deletes.fold(self.touch(now_ms), Txn::then)).await?;
+        }
+        Ok(())
     }
 
     /// Writes the records of offsets that are absent. Returns the keys of the others.

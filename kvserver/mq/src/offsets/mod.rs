@@ -8,6 +8,8 @@
 //! offset/GROUP/.state               generation and policy, if it has any: `group::Rules`
 //! offset/GROUP/.version             the time of its last change, likewise 8 bytes; the revision of
 //!                                   this record is the group's data version
+//! offset/GROUP/.client…             the sequences of its clients' commits: see `order`
+//! deleted/KIND/NAME/…               the offsets of a deleted topic or group: see `deleted`
 //! policy                            the cluster's defaults: `policy::Defaults`
 //! end/TOPIC/BROKER/QUEUE            where the queue begins and ends: `ends::Ends`
 //! end-times/TOPIC/BROKER/QUEUE      where it ended earlier: `ends::Timeline`
@@ -20,11 +22,13 @@
 
 mod commit;
 mod delay;
+mod deleted;
 mod ends;
 mod group;
 mod lag_metrics;
 mod layout;
 mod operate;
+mod order;
 mod policy;
 pub(crate) mod restore;
 mod uncommitted;
@@ -34,6 +38,7 @@ pub use group::{Group, State};
 
 use crate::catalog::Catalog;
 use crate::catalog::layout::{Cluster, selects};
+use crate::catalog::lifecycle::OffsetKeeper;
 use crate::catalog::records::{self, InKeyGroup};
 use crate::context::{Context, now_ms};
 use crate::rpc::Methods;
@@ -57,6 +62,8 @@ impl Offsets {
             commits: commit::Commits::start(context),
             policies: policy::Policies::default(),
         });
+        let keeper: Arc<dyn OffsetKeeper> = offsets.clone();
+        catalog.connect_offsets(Arc::downgrade(&keeper));
         lag_metrics::start(context);
         context.spawn(flotilla_client::background::run(Arc::clone(&offsets).resume_sweeps()));
         methods.unary(&offsets, Offsets::commit_one);

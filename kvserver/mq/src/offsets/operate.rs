@@ -133,7 +133,7 @@ impl Offsets {
         let ends = self.of_queues::<Ends>(cluster.key(ENDS), offsets).await?;
         let timelines = self.of_queues::<Timeline>(cluster.key(TIMELINES), offsets).await?;
         for ((offset, ends), timeline) in offsets.iter_mut().zip(ends).zip(timelines) {
-            let Some(Ends { start, last }) = ends else {
+            let Some(Ends { start, last, .. }) = ends else {
                 let (topic, broker, queue) = queue_of(offset);
                 return Err(MqError::refused(format!(
                     "nobody has reported the ends of queue {queue} of {topic} on {broker}: reset to \
@@ -186,6 +186,7 @@ impl Offsets {
 
     async fn apply(&self, cluster: &Cluster, plan: Move<'_>) -> MqResult<pb::OffsetMoves> {
         optional_name("actor", plan.actor)?;
+        self.catalog.refuse_repeat(plan.call_id)?;
         let stored: HashMap<_, _> =
             plan.before.iter().map(|at| (queue_of(at), at.offset)).collect();
         let (mut offsets, mut orders) = (Vec::new(), BTreeMap::<String, Vec<_>>::new());
@@ -242,6 +243,7 @@ impl Offsets {
                     .map_err(records::in_part)?;
             }
         }
+        self.catalog.require_confirmed(plan.call_id, &brokers)?;
         Ok(pb::OffsetMoves { moves, brokers })
     }
 

@@ -9,7 +9,7 @@ use super::layout::Layout;
 use super::namespace::{self, or_default};
 use super::operation::{Extras, Operation, check_put, shown};
 use super::pb::{DeleteRequest, PutRequest, PutResponse, SecondaryIndex, Status};
-use super::record::revision_above;
+use super::record::{Record, revision_above};
 use super::{ledger_ids, parts, read};
 use crate::context::{Context, now_ms};
 use flotilla_client::Client;
@@ -63,6 +63,9 @@ pub async fn import(
     let (kv, name, needed) = (&context.kv, &request.namespace, Needed::Shard(request.shard));
     let survey = Survey::take(kv, name, needed).await?;
     survey.require_served()?;
+    if !request.force {
+        refuse_other_values(kv, &survey.shard(request.shard)?.0, &request.entries).await?;
+    }
     let ((layout, view), (operations, highest_id)) =
         (survey.shard(request.shard)?, imported(request.entries)?);
     let is_copy = !has_writes(kv, &layout, view).await?;
@@ -72,6 +75,27 @@ pub async fn import(
     let mut guard = guard(kv, name, &layout).await?;
     guard.marks_copy = is_copy;
     write(kv, &guard, &layout, operations).await.map(|_| pb::OxiaImported {})
+}
+
+async fn refuse_other_values(
+    kv: &Client,
+    layout: &Layout,
+    entries: &[pb::OxiaEntry],
+) -> MqResult<()> {
+    for new in entries.iter().filter_map(|entry| entry.record.as_ref()) {
+        // A repeat finds its own version.
+        let is_other = |old: Record| {
+            (old.version.version_id, old.version.modified_timestamp)
+                != (new.version_id, new.modified_ms)
+        };
+        if read::record(kv, layout, &new.key).await?.is_some_and(is_other) {
+            return Err(MqError::refused(format!(
+                "{:?} has another version, which the import would replace: set the field `force`",
+                shown(&new.key)
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// The puts that store `entries`, and their highest version id.

@@ -233,6 +233,12 @@ fn classify(
         ["topic-audit" | "group-audit", _] => {
             (Some(Class::Excluded("the entries of an audit log are not restored")), "")
         }
+        ["offset", _, ".client" | ".client-queues", ..] => {
+            (Some(Class::Excluded("the order of past commits is not restored")), "")
+        }
+        ["deleted", ..] => {
+            (Some(Class::Excluded("its topic or group was deleted before the backup")), "")
+        }
         _ => (None, ""),
     };
     let unknown = Class::Excluded("no service restores such a record: see `kv backup read`");

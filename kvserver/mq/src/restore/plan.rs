@@ -3,7 +3,8 @@
 use super::Restore;
 use super::item::{Action, Class, Item};
 use crate::catalog::live::{Masters, Verdict};
-use crate::catalog::records;
+use crate::catalog::{records, safeguards};
+use crate::rocketmq::repair::text;
 use bytes::Bytes;
 use flotilla_client::mq::{ErrorKind, MqResult};
 use flotilla_client::rocketmq::{FILE_PART_BYTES, Kind};
@@ -68,6 +69,17 @@ impl Restore<'_> {
                 Verdict::Internal => item.cancel(Action::Skip, "a broker manages its own records"),
                 Verdict::Refused(reason) => item.cancel(Action::Refuse, &reason),
                 _ => {}
+            }
+            if let Class::Config(subject) = &item.class
+                && item.is_due()
+            {
+                let (before, after) = (text(&item.present), text(&Some(item.value.clone())));
+                if let Some(loss) =
+                    safeguards::loss(masters, subject, &broker, [&before, &after]).await
+                {
+                    let remedy = "remove the queues with `kv mq topic put --force` first";
+                    item.cancel(Action::Refuse, &format!("{loss}: {remedy}"));
+                }
             }
         }
     }

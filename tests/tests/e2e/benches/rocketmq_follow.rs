@@ -125,7 +125,7 @@ async fn a_real_broker_with_acl_is_followed_changed_and_restored_long() -> Resul
         assert!(said.code == 0 && said.out.contains("have confirmed"), "{said:?}");
     };
     cluster.kv(&["backup", &backup]);
-    ok("group delete billing");
+    ok("group delete billing --force");
     restore("--group=billing");
     confirms(admin, progress, &format!("orders broker-a 0 {sent} 7")).await?;
     confirms(admin, "getConsumerConfig -g billing", "retryMaxTimes = 5").await?;
@@ -149,7 +149,7 @@ async fn a_real_broker_with_acl_is_followed_changed_and_restored_long() -> Resul
     shows("follow drift", "broker-a: 0 differences").await?;
 
     // The restarted broker has the backup's store. The saved offset counts messages that go with the topic.
-    ok("topic delete orders");
+    ok("topic delete orders --force");
     restore("--topic=orders");
     confirms(admin, progress, "orders broker-a 0 0 0").await
 }

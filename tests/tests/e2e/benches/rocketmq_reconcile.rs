@@ -234,7 +234,7 @@ async fn fail_over(settings: &str) {
     site.shows("topic put again --queues 1", "confirmed").await;
     send(&master, "again", 3, "").await;
     slave_end_is(3).await;
-    site.shows("topic delete again", "confirmed").await;
+    site.shows("topic delete again --force", "confirmed").await;
     slave_end_is(0).await;
 
     slave.signal(Signal::STOP);
@@ -364,7 +364,7 @@ async fn old_files_and_a_wrong_change_destroy_nothing_long() {
     assert_eq!(first_offset(broker).await, 50);
     site.shows("audit", "left out").await;
     site.copies(broker, 49).await;
-    site.shows("topic delete orders", "confirmed").await;
+    site.shows("topic delete orders --force", "confirmed").await;
     site.shows("offset list nightly", "no such offsets").await;
     for words in ["topic put orders --queues 4", "topic put newest --queues 1"] {
         site.shows(words, "confirmed").await;

@@ -257,7 +257,7 @@ async fn dry_runs_and_needless_commands_write_nothing(trial: &mut Trial, name: &
 /// <https://github.com/strimzi/strimzi-kafka-operator/issues/3080>
 async fn an_old_copy_undoes_nothing(trial: &mut Trial) {
     trial.create(&["revived", "dropped", "rewound"]).await;
-    trial.succeeds("topic delete revived");
+    trial.succeeds("topic delete revived --force");
     let before = trial.writes();
     trial.succeeds("follow off");
     trial.site.cluster.kill_store(0);
@@ -387,7 +387,7 @@ async fn an_empty_store_gets_no_foreign_offset(trial: &mut Trial) {
 /// <https://github.com/strimzi/strimzi-kafka-operator/issues/2775>
 async fn a_backup_brings_a_deleted_topic_back(trial: &mut Trial) {
     let store = trial.master.store_dir();
-    trial.succeeds("topic delete archive");
+    trial.succeeds("topic delete archive --force");
     trial.create(&["newer"]).await;
     trial.succeeds("follow on --observe");
     trial.master.kill();
@@ -441,7 +441,7 @@ async fn failovers_lose_no_record_and_revive_no_offset_long() {
     trial.create(&["reused"]).await;
     let is_copied = async || read(slave, &offset("reused")).await.filter(|it| it == 15);
     eventually("the slave has the offset", is_copied).await.unwrap();
-    trial.succeeds("group delete reused");
+    trial.succeeds("group delete reused --force");
     trial.succeeds("group put reused --retries 3");
     trial.keep(retries("reused"), 3);
     everyday_changes(&mut trial, "first").await;

@@ -182,8 +182,10 @@ async fn an_import_leaves_no_password_to_read(site: &Site<'_>) {
         let demo = Path::new("../demo/rocketmq").join(name.trim_end_matches(".bak"));
         fs::copy(demo, site.dir.join("config").join(name)).unwrap();
     }
-    site.kv("import rocketmq config", 0, "--remove-plain");
-    site.kv("dump", 0, "test-only");
+    site.kv("import rocketmq config", 0, "no password is stored");
+    assert!(!site.kv("dump", 0, "svc-audit-25").contains("test-only"));
+    // As version 0.5 has stored it.
+    site.kv(r#"put /mq/default/user/svc-audit-25/default {"password":"test-only"}"#, 0, "");
     fs::write(site.dir.join("users.json"), "[]").unwrap();
     site.kv("mq user import . --remove-plain", 3, "would lose user");
     site.kv("mq user import config --cluster default --remove-plain", 0, "imported 50 users");

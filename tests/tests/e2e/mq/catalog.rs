@@ -75,8 +75,13 @@ fn imported_records_are_changed_and_exported(cluster: &Cluster, shell: &Shell) {
     {
         assert_eq!(shell.column("versions", field), [version]);
     }
+    let differences = shell.ends(1, &format!("diff folder {DEMO} --offsets --exit-code"));
+    let is_deleted = |line: &&str| line.starts_with("+ offset RETURN_CONSUMER_E/");
+    let (deleted, others): (String, String) =
+        differences.split_inclusive('\n').partition(is_deleted);
+    assert!(!deleted.is_empty(), "a group takes its offsets along");
     assert_eq!(
-        shell.ends(1, &format!("diff folder {DEMO} --offsets --exit-code")),
+        others,
         "+ group RETURN_CONSUMER_E
 ~ offset flink-tax-agg-job19/notify_failed/0: 77 → 5
 - topic %DLQ%billing
@@ -90,7 +95,7 @@ fn imported_records_are_changed_and_exported(cluster: &Cluster, shell: &Shell) {
     shell.ok(&format!("diff folder {out} --offsets --exit-code"));
     assert!(std::fs::read_to_string(out + "/delayOffset.json").unwrap().contains(r#""3": 25"#));
 
-    cluster.kv(&["import", "rocketmq", DEMO]);
+    cluster.kv(&["import", "rocketmq", DEMO, "--force"]);
     let actions = shell.column("history topic cart-received", "action");
     assert_eq!(actions, ["import", "update", "update", "import"]);
     assert!(shell.ok("rollback topic cart-received").contains("perm 6 → 4"));

@@ -3,6 +3,7 @@
 use super::harness::{Gate, eventually};
 use super::mock_broker::has_no_route;
 use super::mock_master::{ACCESS_KEY, Master, SECRET_KEY, State};
+use flotilla_client::mq::{ErrorKind, pb};
 use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::playground::{Kv, http_get, kv};
 use flotilla_harness::process::command;
@@ -132,7 +133,9 @@ async fn follow_copies_changes_of_masters_and_sends_changes_to_them() {
     setup.shows("topic get new", "/0/topic/read_queues", 3).await;
     setup.shows("group get reports", "/0/group/retries_max", 2).await;
     setup.shows("offset list billing", "/0/lag", 100).await;
-    setup.ok("offset commit billing orders 0=99 --broker broker-a");
+    // Something that is written around the services is overwritten.
+    let key = "/mq/prod/offset/billing/orders/broker-a/0000000000";
+    setup.cluster.client().await.put(key, 99_i64.to_be_bytes().to_vec()).await.unwrap();
     setup.shows("offset list billing", "/0/offset", 50).await;
     setup.shows("history topic new", "/0/actor", a.address.as_str()).await;
 
@@ -144,7 +147,7 @@ async fn follow_copies_changes_of_masters_and_sends_changes_to_them() {
     a.register(setup.gate()).await;
     let has_field = async || setup.ok("topic get payments").contains("fieldOfThis").then_some(());
     eventually("the master's form is stored", has_field).await;
-    setup.ok("rollback topic payments --actor ada");
+    setup.ok("rollback topic payments --actor ada --force");
     for master in [&a, &b] {
         assert_eq!(master.state().topics["payments"]["writeQueueNums"], 4);
     }
@@ -181,10 +184,10 @@ async fn follow_copies_changes_of_masters_and_sends_changes_to_them() {
     assert_eq!(a.state().offsets["audit@reports"]["1"], 9);
     assert_eq!(setup.run("offset delete billing").code, 3);
 
-    setup.ok("topic delete audit --broker broker-a");
+    setup.ok("topic delete audit --broker broker-a --force");
     assert!(!has_no_route(setup.gate(), "audit").await);
-    setup.ok("topic delete audit");
-    setup.ok("group delete reports");
+    setup.ok("topic delete audit --force");
+    setup.ok("group delete reports --force");
     assert!(has_no_route(setup.gate(), "audit").await);
     assert!(!b.state().topics.contains_key("audit"));
     assert!(!a.state().groups.contains_key("reports"));
@@ -245,7 +248,7 @@ async fn follow_keeps_the_records_of_an_empty_master_and_restores_them() {
         (&before.topics, &json!(16))
     );
     assert_eq!(restored.offsets["orders@billing"], json!({"0": 0, "1": 0}));
-    setup.ok("topic put orders --queues 3 --broker broker-a");
+    setup.ok("topic put orders --queues 3 --broker broker-a --force");
 
     // A new master that lacks the last topic, and rejects it.
     let mut behind = State { rejects_changes: true, ..a.state().clone() };
@@ -255,7 +258,7 @@ async fn follow_keeps_the_records_of_an_empty_master_and_restores_them() {
     let copied = async || setup.ok("topic get last").contains("fieldOfThis").then_some(());
     eventually("the last topic is copied", copied).await;
     setup.ok(&format!("broker unregister broker-a {}", a.address));
-    assert!(setup.run("topic put last --queues 1").err.contains("no master is registered"));
+    assert!(setup.run("topic put last --queues 1 --force").err.contains("no master is registered"));
     behind.offsets["orders@billing"]["0"] = 12.into();
     let successor = Master::start("broker-a", "127.0.0.1", behind, setup.gate()).await;
     setup.state_of("broker-a", "held").await;
@@ -274,4 +277,115 @@ async fn follow_keeps_the_records_of_an_empty_master_and_restores_them() {
     let in_use = format!("--addr={}", setup.gate().address);
     let refused = Kv::from(command("mqgate").args([placement, in_use, file]).output().unwrap());
     assert!(refused.code != 0 && refused.err.contains("-broker-networks"), "{}", refused.err);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_followed_broker_loses_nothing_unasked_and_no_failure_passes_for_success() {
+    let setup = Setup::start().await;
+    let (a, b) = (setup.master("broker-a").await, setup.master("broker-b").await);
+    setup.switch("follow on --every 200ms");
+    let probe = "offset reset billing --to 0 --dry-run";
+    eventually("both are copied", async || {
+        (setup.run(probe).out.matches("confirmed").count() == 2).then_some(())
+    })
+    .await;
+    unread_messages_need_force(&setup, &a, &b).await;
+    a_commit_is_refused(&setup);
+    a_failed_master_fails_the_call(&setup, &b).await;
+}
+
+#[track_caller]
+fn is_refused(setup: &Setup, words: &str, reason: &str) {
+    let refused = setup.run(words);
+    assert!(refused.code == 3 && refused.err.contains(reason), "{words}: {refused:?}");
+}
+
+async fn unread_messages_need_force(setup: &Setup, a: &Master, b: &Master) {
+    setup.ok("topic put orders --queues 3");
+    for master in [a, b] {
+        master.state().offsets["orders@billing"] = json!({"0": 100, "1": 100, "2": 100});
+    }
+    // The master is asked, so this need not have been copied yet.
+    b.state().offsets["orders@billing"]["2"] = 70.into();
+    let writes = [a, b].map(|it| it.state().writes);
+    for (words, reason) in [
+        ("topic delete orders", "orders on broker-b has 30 unread messages"),
+        ("topic put orders --read-queues 2", "30 unread messages in the queues from 2 on"),
+        (r#"topic put orders --patch {"readQueueNums":1}"#, "30 unread"),
+        ("rollback topic orders", "30 unread"),
+        ("group delete billing", "billing on broker-b has 30 unread"),
+        ("topic delete audit", "audit on broker-a has 200 unread"),
+    ] {
+        is_refused(setup, words, reason);
+    }
+    assert_eq!([a, b].map(|it| it.state().writes), writes);
+
+    setup.ok("topic put orders --queues 2 --broker broker-a");
+    setup.ok("topic put orders --queues 2 --force");
+    setup.shows("offset lag billing", "/0/lag", 30).await;
+    is_refused(setup, "topic delete orders", "30 unread");
+    b.state().offsets["orders@billing"]["2"] = 100.into();
+    setup.ok("topic delete orders");
+}
+
+fn a_commit_is_refused(setup: &Setup) {
+    is_refused(setup, "offset commit billing audit 0=5 --broker broker-a", "kv mq offset reset");
+    is_refused(setup, "offset delay 3=5 --broker broker-a", "follows broker broker-a");
+    setup.ok("offset commit billing audit 0=5 --broker own");
+}
+
+async fn a_failed_master_fails_the_call(setup: &Setup, b: &Master) {
+    let put = |call_id| {
+        let (cluster, name) = ("prod".into(), "mail".into());
+        setup.gate().mq.put_group(pb::PutGroupRequest {
+            cluster,
+            name,
+            call_id,
+            ..Default::default()
+        })
+    };
+    b.state().rejects_changes = true;
+    let error = put(7).await.unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Unknown);
+    assert!(error.message.contains("disk is full"), "{error}");
+    assert!(error.message.contains("broker-a: confirmed"), "{error}");
+    assert_eq!(
+        put(7).await.unwrap_err().kind,
+        ErrorKind::Conflict,
+        "it ends an old client's repeats"
+    );
+    b.state().rejects_changes = false;
+
+    setup.ok(&format!("broker unregister broker-b {}", b.address));
+    is_refused(setup, "topic delete audit --broker broker-b", "may have unread messages");
+    for _ in 0..2 {
+        let waiting = setup.run("group put billing --retries 2");
+        assert!(waiting.code == 4 && waiting.err.contains("when it returns"), "{waiting:?}");
+    }
+    assert_eq!(setup.run("group delete billing --force").code, 4);
+    is_refused(setup, "group put billing", "has not reached its master");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gate_of_version_0_5_passes_over_the_new_records_of_offsets_long() {
+    let Some(old_programs) = crate::upgrade::old_programs("0.5") else { return };
+    let mut setup = Setup::start().await;
+    for words in [
+        "topic put orders",
+        "offset commit billing orders 0=5",
+        "offset commit billing audit 0=6",
+        "topic delete orders",
+    ] {
+        setup.ok(words);
+    }
+    let offsets = |setup: &Setup| {
+        Vec::from_iter(setup.json("offset list billing").iter().map(|it| it["offset"].clone()))
+    };
+    setup.restart_gate(Some(&old_programs)).await;
+    setup.ok("offset commit billing audit 0=7");
+    setup.ok("offset reset billing --to 8");
+    assert_eq!(offsets(&setup), [8]);
+    setup.restart_gate(None).await;
+    setup.ok("rollback topic orders");
+    assert_eq!(offsets(&setup), [8, 5]);
 }

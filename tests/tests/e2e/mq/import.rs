@@ -151,6 +151,11 @@ async fn running_brokers_are_imported_pruned_and_shown() {
     a.lock().topics.pop();
     b.lock().topics.pop();
     assert_eq!(import(&[]).code, 0);
+    let refused = import(&["--prune"]);
+    assert!(
+        refused.code == 3 && refused.out.contains("1 topics), such as topic old"),
+        "{refused:?}"
+    );
     let planned = &import(&["--prune", "--dry-run"]).json()[0];
     assert_eq!(planned["pruned"], 1);
     assert!(planned["notes"].to_string().contains("among the pruned: topic "), "{planned}");
@@ -158,7 +163,7 @@ async fn running_brokers_are_imported_pruned_and_shown() {
     for fault in [Fault::HangsUp, Fault::NoTable, Fault::RefusesGroups, Fault::ChangesBetweenPages]
     {
         b.lock().fault = Some(fault);
-        let run = import(&["--prune"]);
+        let run = import(&["--prune", "--force"]);
         assert!(run.code == 4 && run.err.contains("west@b"), "{fault:?}: {}", run.out);
         assert!(!has_old("east@a").await && has_old("west@b").await, "{fault:?}");
     }

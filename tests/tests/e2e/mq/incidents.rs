@@ -93,7 +93,7 @@ async fn the_next_owner_of_an_address_is_neither_copied_nor_changed(site: &Site,
     }
     let reason = "brokerName=broker-b";
     site.shows("follow status", reason).await;
-    site.expect("topic delete orders --broker broker-a --cluster prod", 4, reason);
+    site.expect("topic delete orders --broker broker-a --cluster prod --force", 4, reason);
     assert!(master.state().topics.contains_key("orders"));
     site.expect(&format!("import --from {}", site.gate.rocketmq), 4, reason);
     site.expect("offset list billing --cluster prod", 0, "777");

@@ -3,7 +3,7 @@
 use super::catalog::Shell;
 use super::harness::{Gate, PATIENCE, cluster, eventually};
 use flotilla_client::mq::{ErrorKind, MqClient, pb};
-use flotilla_harness::cluster::Cluster;
+use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_mq::{Services, Settings};
 use futures::future::join_all;
 use std::cell::Cell;
@@ -188,4 +188,127 @@ async fn kills_lose_and_tear_no_commit(cluster: &mut Cluster, mut gate: Gate) {
         running.set(false);
     };
     tokio::join!(join_all((0..8).map(&consumer)), faults);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_late_commit_and_no_deleted_name_gives_a_wrong_offset() {
+    let cluster = Cluster::start(Options { stores: 1, regions: 2, ..Options::default() }).await;
+    let gate = Gate::start(&cluster, &[]).await;
+    let (shell, mq) = (Shell(&gate), &gate.mq);
+    a_late_commit_changes_nothing(&shell, mq).await;
+    the_records_of_commits_are_bounded(&cluster, mq).await;
+    a_new_topic_or_group_inherits_nothing(&shell);
+    a_rollback_brings_back_the_offsets_of_the_same_messages(&shell);
+    a_log_with_entries_needs_force(&shell);
+}
+
+async fn a_late_commit_changes_nothing(shell: &Shell<'_>, mq: &MqClient) {
+    for (group, queues) in [("narrow", 3), ("wide", 1_000)] {
+        let send = async |committer, sequence, offsets: &[i64]| {
+            let request =
+                pb::CommitOffsetsRequest { committer, sequence, ..commit(group, offsets) };
+            let kept = mq.commit_offsets(request).await.unwrap().kept.len();
+            (stored(mq, group).await[..3].to_vec(), kept)
+        };
+        assert_eq!(send(1, 2, &vec![20; queues]).await, (vec![20; 3], 0));
+        assert_eq!(send(1, 1, &vec![10; queues]).await, (vec![20; 3], queues), "it was delayed");
+        assert_eq!(send(1, 4, &[5]).await, (vec![5, 20, 20], 0), "a rewind works");
+        assert_eq!(send(1, 3, &vec![8; queues]).await, (vec![5, 8, 8], 1), "only one is overtaken");
+        assert_eq!(send(2, 1, &[30, 30]).await, (vec![30, 30, 8], 0));
+        assert_eq!(send(1, 3, &vec![8; queues]).await, (vec![30, 30, 8], 2), "it is a repeat");
+        shell.ok(&format!("offset reset {group} --to 50"));
+        assert_eq!(send(1, 4, &[5]).await, (vec![50; 3], 1), "a repeat undoes no reset");
+    }
+    // The client numbers its commits in the order in which they begin.
+    let racing = (0..30).map(|offset| mq.commit_offsets(commit("racing", &[100 - offset])));
+    futures::future::try_join_all(racing).await.unwrap();
+    assert_eq!(stored(mq, "racing").await, [71]);
+}
+
+async fn the_records_of_commits_are_bounded(cluster: &Cluster, mq: &MqClient) {
+    let (kv, prefix) = (cluster.client().await, "/mq/default/offset/tidy/.client");
+    let idle =
+        [format!("{prefix}/0000000000000009"), format!("{prefix}-queues/0000000000000009/1")];
+    kv.put_list(idle.map(|key| (key, vec![0_u8; 16]))).await.unwrap();
+    let send = |sequence, offsets: &[i64]| {
+        mq.commit_offsets(pb::CommitOffsetsRequest {
+            committer: 1,
+            sequence,
+            ..commit("tidy", offsets)
+        })
+    };
+    send(1, &[1]).await.unwrap();
+    let mut sequence = 1;
+    eventually("only the last set of queues is remembered", async || {
+        for _ in 0..50 {
+            sequence += 1;
+            send(sequence, &[2, 2]).await.unwrap();
+        }
+        let records = kv.scan(prefix, format!("{prefix}~"), 10).await.unwrap();
+        (records.len() == 2).then_some(())
+    })
+    .await;
+}
+
+fn a_new_topic_or_group_inherits_nothing(shell: &Shell<'_>) {
+    let ok = |line: &str| shell.ok(&format!("{line} --cluster names"));
+    let offsets = || shell.column("offset list --cluster names", "offset");
+    ok("topic put orders");
+    ok("group put billing");
+    ok("offset commit billing other 0=7");
+    for (kind, name, left) in [("topic", "orders", vec![7]), ("group", "billing", vec![])] {
+        ok("offset commit billing orders 0=80");
+        ok("offset commit billing orders 0=81 --broker elsewhere");
+        ok("offset report orders 0=100");
+        ok(&format!("{kind} delete {name}"));
+        assert_eq!(offsets(), left);
+        ok("offset commit billing orders 1=90");
+        ok(&format!("{kind} put {name}"));
+        assert_eq!(offsets(), left, "also a commit after the deletion is gone");
+        let has_ends = kind == "group";
+        let reset = "offset reset billing --topic orders --to latest --dry-run --cluster names";
+        shell.ends(if has_ends { 0 } else { 1 }, reset);
+        ok(&format!("{kind} delete {name}"));
+        ok(&format!("rollback {kind} {name} --to 1"));
+        assert_eq!(offsets(), left);
+    }
+}
+
+fn a_rollback_brings_back_the_offsets_of_the_same_messages(shell: &Shell<'_>) {
+    let ok = |line: &str| shell.ok(&format!("{line} --cluster back"));
+    let offsets = || shell.column("offset list --cluster back", "offset");
+    ok("topic put orders");
+    ok("group put billing");
+    ok("offset commit billing orders 0=80 1=81");
+    ok("offset report orders 0=100 1=100");
+    for subject in ["topic delete orders", "group delete billing"] {
+        ok(subject);
+        assert!(
+            ok(&format!("rollback {}", subject.replace(" delete", "")))
+                .contains("2 offsets are back")
+        );
+        assert_eq!(offsets(), [80, 81]);
+    }
+
+    // One queue is emptied, and grows beyond the offset again.
+    ok("topic delete orders");
+    ok("offset report orders 1=0");
+    ok("offset report orders 0=120 1=120");
+    assert!(ok("rollback topic orders").contains("1 are not"));
+    assert_eq!(offsets(), [80]);
+
+    ok("group delete billing");
+    ok("topic delete orders");
+    ok("topic put orders");
+    ok("rollback group billing");
+    assert!(offsets().is_empty(), "the topic is a new one");
+}
+
+fn a_log_with_entries_needs_force(shell: &Shell<'_>) {
+    for line in ["create empty", "delete empty", "create paid", "append paid one two"] {
+        shell.ok(&format!("log {line}"));
+    }
+    assert!(shell.ends(3, "log delete paid").contains("has 2 entries"));
+    assert_eq!(shell.ok("log get paid 0").trim(), "one");
+    assert_eq!(shell.ok("log delete paid --force"), "deleted\n");
 }

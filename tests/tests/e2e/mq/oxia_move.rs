@@ -3,8 +3,10 @@
 use super::harness::{PATIENCE, eventually};
 use super::oxia_cli::{ok, oxia};
 use super::oxia_stub::{Stub, get, put};
-use flotilla_client::mq::MqClient;
-use flotilla_client::mq::pb::PrepareOxiaCopyRequest;
+use flotilla_client::mq::pb::{
+    ImportOxiaRecordsRequest, OxiaEntry, OxiaRecord, PrepareOxiaCopyRequest,
+};
+use flotilla_client::mq::{ErrorKind, MqClient};
 use flotilla_harness::playground::Playground;
 use flotilla_mq::oxia::pb;
 use serde_json::json;
@@ -16,6 +18,29 @@ async fn a_moved_namespace_keeps_its_records_and_its_counters_grow() {
     let cluster = Playground::start(&dir.path().join("cluster"), &flags);
     ledger_ids_do_not_restart(&cluster).await;
     a_namespace_is_copied_and_verified(&cluster).await;
+    an_import_replaces_no_record_unasked(&cluster).await;
+}
+
+async fn an_import_replaces_no_record_unasked(cluster: &Playground) {
+    let shard = ok(cluster, "put /imported old --json").json()[0]["shard"].as_i64().unwrap();
+    let mq = MqClient::connect(&[cluster.placement()]).await.unwrap().with_timeout(PATIENCE);
+    let import = |force| {
+        let (key, value) = ("/imported".into(), b"new".to_vec());
+        let record =
+            Some(OxiaRecord { key, value, version_id: 7, modified_ms: 9, ..Default::default() });
+        let entries = vec![OxiaEntry { record, ..Default::default() }];
+        mq.import_oxia_records(ImportOxiaRecordsRequest {
+            namespace: "default".into(),
+            shard,
+            entries,
+            force,
+        })
+    };
+    assert_eq!(import(false).await.unwrap_err().kind, ErrorKind::Refused);
+    assert_eq!(ok(cluster, "get /imported").out.trim(), "old");
+    import(true).await.unwrap();
+    import(false).await.expect("a repeat finds its own version");
+    assert_eq!(ok(cluster, "get /imported").out.trim(), "new");
 }
 
 async fn ledger_ids_do_not_restart(cluster: &Playground) {

@@ -28,7 +28,7 @@ async fn confirmed_changes_reach_every_master() {
     setup.state_of("broker-a", "following").await;
     setup.state_of("broker-b", "following").await;
 
-    lag_covers_the_queues_that_exist(&setup, &b).await;
+    lag_covers_removed_queues(&setup, &b).await;
     a_repetition_completes_a_change(&setup, &a, &b).await;
     an_ordered_topic_is_listed(&setup).await;
     absent_and_new_sets_get_the_definition(&setup, &b).await;
@@ -38,15 +38,15 @@ async fn confirmed_changes_reach_every_master() {
     a_copy_of_unknown_age_needs_an_administrator(&setup, &b).await;
 }
 
-async fn lag_covers_the_queues_that_exist(setup: &Setup, b: &Master) {
+async fn lag_covers_removed_queues(setup: &Setup, b: &Master) {
     setup.shows("offset lag billing", "/0/lag", 90 + 80 + 200).await;
     b.state().put_topic("orders", 1);
     b.register(setup.gate()).await;
-    setup.shows("offset lag billing", "/0/lag", 90 + 80 + 100).await;
+    setup.shows("topic get orders --broker broker-b", "/0/topic/read_queues", 1).await;
     assert!(setup.json("offset lag billing")[0]["age_ms"].is_u64());
     b.state().offsets.insert("orders@billing".into(), json!({"1": 5}));
     setup.shows("offset list billing --broker broker-b", "/0/offset", 5).await;
-    assert_eq!(setup.json("offset lag billing")[0]["queues"], 3, "a removed queue does not count");
+    setup.shows("offset lag billing", "/0/lag", 90 + 80 + 100 + 95).await;
     b.state().offsets.clear();
     assert!(setup.ok("offset lag").contains("AGE"));
 }
@@ -55,7 +55,7 @@ async fn a_repetition_completes_a_change(setup: &Setup, a: &Master, b: &Master) 
     for (command, queues) in [
         ("topic put half --queues 3", 3),
         ("topic put half --queues 5", 5),
-        ("rollback topic half", 3),
+        ("rollback topic half --force", 3),
     ] {
         b.state().rejects_changes = true;
         assert_eq!(setup.run(command).code, 4);
@@ -64,7 +64,7 @@ async fn a_repetition_completes_a_change(setup: &Setup, a: &Master, b: &Master) 
         assert!([a, b].iter().all(|it| has_queues(&it.state(), "half", queues)), "{command}");
         if queues == 5 {
             // A rollback undoes the last transaction, which must cover both sets.
-            setup.ok("topic put half --queues 3");
+            setup.ok("topic put half --queues 3 --force");
             setup.ok("topic put half --queues 5");
         }
     }
@@ -84,7 +84,7 @@ async fn absent_and_new_sets_get_the_definition(setup: &Setup, b: &Master) {
     setup.ok("topic put local --broker broker-a");
     setup.ok(&format!("broker unregister broker-b {}", b.address));
     for command in
-        ["topic put late --queues 4", "group put billing --retries 2", "topic delete half"]
+        ["topic put late --queues 4", "group put billing --retries 2", "topic delete half --force"]
     {
         let ended = setup.run(command);
         assert!(ended.code == 4 && ended.err.contains("when it returns"), "{}", ended.err);
@@ -111,7 +111,7 @@ async fn old_files_undo_nothing(setup: &Setup, a: &Master) {
         "offset reset billing --topic orders --queue 0 --to 3",
         "topic put orders --queues 4",
         "topic put newest --queues 1",
-        "topic delete local",
+        "topic delete local --force",
     ] {
         setup.ok(&format!("{command} --broker broker-a"));
     }

@@ -107,7 +107,7 @@ async fn a_restore_reaches_only_the_same_message_store() {
     setup.shows("offset list billing", "/0/offset", 50).await;
     assert_eq!(master.state().writes, 0);
 
-    setup.ok("group delete billing");
+    setup.ok("group delete billing --force");
     let writes = master.state().writes;
     site.restore("--prefix /mq/prod/offset/billing/", 3, "--group");
     site.restore(&format!("{GROUP} --dry-run"), 0, "the masters would receive 3");

@@ -1,4 +1,5 @@
-//! Keeps the stored queue ends of one broker set equal to the queues that its master has.
+//! Keeps the stored queue ends of one broker set equal to the queues that its master has. A queue that
+//! was removed from its topic keeps its messages, so it still counts for the lag.
 
 use super::tables::{Index, RECORDS_AT_ONCE};
 use super::{Follow, SetName};
@@ -13,7 +14,7 @@ const ENDS_PER_ROUND: usize = 2_000;
 
 #[derive(Default)]
 pub(super) struct Ends {
-    /// The number of read queues of each topic of the master.
+    /// The number of queues of each topic of the master.
     pub queues: HashMap<String, u32>,
     /// The topics that count for the lag, each with the number of queues that may have a stored end.
     tracked: BTreeMap<String, u32>,
@@ -31,12 +32,11 @@ impl Ends {
         ends
     }
 
-    /// Deletes the ends of the queues that no longer exist.
+    /// Deletes the ends of the topics that no longer exist.
     pub(super) async fn prune(&mut self, follow: &Follow, set: &SetName) -> MqResult<()> {
         let (mut gone, prefix) = (Vec::new(), prefix(&set.cluster));
-        let existing = |topic: &str| self.queues.get(topic).copied().unwrap_or(0);
-        for (topic, count) in &self.tracked {
-            for queue in existing(topic)..*count {
+        for (topic, count) in self.tracked.iter().filter(|it| !self.queues.contains_key(it.0)) {
+            for queue in 0..*count {
                 gone.extend(end_keys(&prefix, topic, &set.broker, queue)?);
             }
         }
@@ -44,7 +44,8 @@ impl Ends {
             follow.context.kv.delete_list(some.to_vec()).await?;
         }
         self.tracked.retain(|topic, count| {
-            *count = existing(topic);
+            let existing = self.queues.get(topic);
+            *count = existing.map_or(0, |existing| (*existing).max(*count));
             *count > 0
         });
         Ok(())
@@ -57,10 +58,14 @@ impl Ends {
         set: &SetName,
         broker: &mut Broker,
     ) -> MqResult<()> {
-        for (_, topics) in follow.consumed.lock().iter().filter(|it| it.0.cluster == set.cluster) {
-            for topic in topics.iter().filter(|topic| self.queues.contains_key(*topic)) {
+        for (name, topics) in follow.consumed.lock().iter().filter(|it| it.0.cluster == set.cluster)
+        {
+            for (topic, consumed) in topics.iter().filter(|it| self.queues.contains_key(it.0)) {
                 if !self.tracked.contains_key(topic) && keys::name("topic", topic).is_ok() {
                     self.tracked.insert(topic.clone(), 0);
+                }
+                if let Some(count) = self.tracked.get_mut(topic).filter(|_| name == set) {
+                    *count = (*count).max(*consumed);
                 }
             }
         }

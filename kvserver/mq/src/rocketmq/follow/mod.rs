@@ -9,7 +9,7 @@
 //!   *held*, and `drift` lets an administrator decide.
 //! - `inherit` fills a new set. `plugin` has the requests for a master with Flotilla's jar.
 //! - `push` runs on any server. It sends the catalog's changes with `requests`. `backup` checks those of a
-//!   restore first.
+//!   restore first, and `unread` counts what a change would take from consumers.
 //!
 //! | key under `/mq-follow/` | value |
 //! |---|---|
@@ -47,6 +47,7 @@ mod send;
 mod source;
 mod store;
 mod tables;
+mod unread;
 mod watch;
 
 use super::repair::SetName;
@@ -62,7 +63,7 @@ use flotilla_client::mq::{MqError, MqResult, pb};
 use flotilla_server::budget::Account;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -80,8 +81,8 @@ pub struct Follow {
     catalog: Arc<Catalog>,
     offsets: Arc<Offsets>,
     reads: Semaphore,
-    /// The topics in which a consumer group has an offset, for each set that this gate follows.
-    consumed: Mutex<BTreeMap<SetName, BTreeSet<String>>>,
+    /// For each set that this gate follows: see `Snapshot::consumed`.
+    consumed: Mutex<BTreeMap<SetName, BTreeMap<String, u32>>>,
     /// The sets of one change take turns at the list of an ordered topic.
     order_turn: tokio::sync::Mutex<()>,
     watch: watch::Watch,

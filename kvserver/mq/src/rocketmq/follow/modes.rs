@@ -2,6 +2,7 @@
 
 use super::Follow;
 use crate::catalog::live::{Mode, SETTING, Setting};
+use crate::catalog::safeguards::FOLLOWED_LEASE;
 use crate::catalog::{CLUSTERS_MAX, records};
 use crate::keys;
 use flotilla_client::mq::{MqError, MqResult, pb};
@@ -88,6 +89,11 @@ impl Follow {
             }
         }
         let change = |it: &mut Setting| *it = it.with(cluster, mode, interval_ms);
-        records::update(kv, SETTING.into(), change).await
+        records::update(kv, SETTING.into(), change).await?;
+        // Afterwards no server takes a commit that following would overwrite.
+        if mode != Mode::Off && !before.follows_all() {
+            tokio::time::sleep(FOLLOWED_LEASE).await;
+        }
+        Ok(())
     }
 }

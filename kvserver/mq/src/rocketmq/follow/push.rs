@@ -1,10 +1,12 @@
 //! Sends the changes of the catalog to the masters.
 
 use super::master::Connected;
-use super::{Follow, NO_MASTER, READS_MAX, SetName, backup, journal, requests};
+use super::{Follow, NO_MASTER, READS_MAX, SetName, backup, journal, requests, unread};
 use crate::catalog::config::same_settings;
-use crate::catalog::layout::Kind;
-use crate::catalog::live::{self, Brokers, Masters, Mode, Order, Reply, Setting, Verdicts};
+use crate::catalog::layout::{Kind, Subject, selects};
+use crate::catalog::live::{
+    self, Brokers, Followed, Masters, Mode, Order, Reply, Setting, Verdicts,
+};
 use crate::context::now_ms;
 use crate::rocketmq::import::broker::GROUPS;
 use crate::rocketmq::repair::{Difference, Doubts, Mark, Master, Reason, offset_value, text};
@@ -14,6 +16,7 @@ use flotilla_client::mq::{ErrorKind, MqError, MqResult, pb};
 use flotilla_client::rocketmq::Kind as RecordKind;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -34,6 +37,19 @@ struct Locked {
 }
 
 impl Brokers for Follow {
+    fn followed(&self) -> BoxFuture<'_, MqResult<Followed>> {
+        Box::pin(async move {
+            let (setting, mut followed) = (Setting::read(&self.context.kv).await?, Followed::new());
+            if setting.interval_ms() > 0 {
+                for SetName { cluster, broker } in self.sets("").await?.into_keys() {
+                    followed.entry(cluster).or_default().insert(broker);
+                }
+            }
+            followed.retain(|cluster, _| setting.mode(cluster) != Mode::Off);
+            Ok(followed)
+        })
+    }
+
     fn masters(
         self: Arc<Self>,
         cluster: String,
@@ -112,6 +128,58 @@ impl Masters for Locked {
             };
             let checked = tokio::time::timeout(TIMEOUT, check).await;
             checked.map_err(|_| MqError::unavailable(format!("it took over {TIMEOUT:?}")))?
+        })
+    }
+
+    fn unread<'a>(
+        &'a self,
+        broker: String,
+        subject: &'a Subject,
+        queues: Range<u32>,
+    ) -> BoxFuture<'a, MqResult<u64>> {
+        Box::pin(async move {
+            let status = self.sets.get(&broker).cloned().unwrap_or_default();
+            let key = subject.config_key(&broker);
+            let (follow, set) =
+                (&self.follow, &SetName { cluster: status.cluster.clone(), broker });
+            let _read = self.reads.acquire().await;
+            let count = async {
+                let master = &mut follow.connect(set, &status.address).await?;
+                let (copy, doubts) = (follow.source_of(set).await?, follow.doubts(set).await?);
+                check_copy(&status, copy.trusts(&master.process), &doubts)?;
+                // A master can have the messages of a topic whose configuration it has lost.
+                if doubts.get(key.as_bytes()).is_some_and(|doubt| doubt.actual.is_none()) {
+                    return Err(MqError::refused("it lacks the configuration"));
+                }
+                unread::count(set, master, subject, queues).await
+            };
+            let counted = tokio::time::timeout(TIMEOUT, count).await;
+            counted.map_err(|_| MqError::unavailable(format!("it took over {TIMEOUT:?}")))?
+        })
+    }
+
+    fn waiting<'a>(
+        &'a self,
+        subject: &'a Subject,
+    ) -> BoxFuture<'a, MqResult<Vec<pb::BrokerOutcome>>> {
+        Box::pin(async move {
+            let (mut outcomes, mut keys) = (Vec::new(), Vec::new());
+            for status in self.sets.values().filter(|it| selects(&subject.broker, &it.broker)) {
+                let pb::FollowedSet { cluster, broker, address, .. } = status.clone();
+                let record = subject.config_key(&broker);
+                keys.push(
+                    SetName { cluster, broker: broker.clone() }.mark_key(true, record.as_bytes()),
+                );
+                let error =
+                    "the change is stored, and the set receives it when it returns".to_owned();
+                outcomes.push(pb::BrokerOutcome { broker, address, error });
+            }
+            let marks = self.follow.context.kv.multi_get(keys).await?;
+            Ok(outcomes
+                .into_iter()
+                .zip(marks)
+                .filter_map(|(outcome, mark)| mark.map(|_| outcome))
+                .collect())
         })
     }
 

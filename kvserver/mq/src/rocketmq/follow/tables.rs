@@ -52,10 +52,11 @@ pub(super) struct Snapshot {
     pub records: BTreeMap<Bytes, Bytes>,
     pub index: Index,
     pub index_bytes: usize,
-    /// Of [`Table::Topics`]: the number of read queues of each topic.
+    /// Of [`Table::Topics`]: the number of queues of each topic, for reads or for writes.
     pub queues: HashMap<String, u32>,
-    /// Of [`Table::Offsets`]: the topics in which a consumer group has an offset.
-    pub consumed: BTreeSet<String>,
+    /// Of [`Table::Offsets`]: the topics in which a consumer group has an offset, each with the
+    /// number of queues up to the last one with an offset.
+    pub consumed: BTreeMap<String, u32>,
     pub has_prohibitions: bool,
 }
 
@@ -116,14 +117,15 @@ impl Snapshot {
         let mut queues = HashMap::new();
         let topics = documents.get("topics.json").map(|file| &file["topicConfigTable"]);
         for (topic, config) in topics.and_then(Value::as_object).into_iter().flatten() {
-            let count = config["readQueueNums"].as_u64().unwrap_or(0);
+            let count = config["readQueueNums"].as_u64().max(config["writeQueueNums"].as_u64());
+            let count = count.unwrap_or(0);
             queues.insert(topic.clone(), count.min(65_536) as u32);
         }
         let (prefix, mut contents) = (keys::prefix(&set.cluster), Folder::default().contents);
         contents.documents = documents;
         let records = diff::records(&prefix, &set.broker, contents).map_err(MqError::refused)?;
         let (mut index, mut index_bytes) = (Index::with_capacity(records.len()), 0);
-        let (mut consumed, mut has_prohibitions) = (BTreeSet::new(), false);
+        let (mut consumed, mut has_prohibitions) = (BTreeMap::<String, u32>::new(), false);
         for (key, value) in &records {
             index.insert(key.clone(), hash(value));
             index_bytes += key.len() + ENTRY_BYTES;
@@ -132,7 +134,9 @@ impl Snapshot {
             };
             has_prohibitions |= kind == Kind::Forbidden;
             if kind == Kind::Offset {
-                consumed.insert(parts.swap_remove(1));
+                let queue = parts[2].parse::<u32>().unwrap_or(0).min(65_535);
+                let count = consumed.entry(parts.swap_remove(1)).or_default();
+                *count = (*count).max(queue + 1);
             }
         }
         index_bytes += queues.len() * ENTRY_BYTES;

@@ -6,7 +6,7 @@ use crate::rocketmq::remoting::{Command, Connection, code};
 use flotilla_client::mq::{MqError, MqResult, pb};
 use flotilla_server::budget::{Account, Charge};
 use serde_json::{Map, Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const GET_BROKER_CONFIG: i32 = 26;
@@ -330,13 +330,20 @@ fn merge(whole: &mut Document, page: Document) {
     }
 }
 
-/// The queues of the topics in which some group has an offset.
+/// The queues of the topics in which some group has an offset, also those that a topic no longer has.
 fn consumed_queues(topics: &Value, offsets: &Value) -> Vec<(String, u32)> {
-    let rows = offsets["offsetTable"].as_object().into_iter().flat_map(Map::keys);
-    let consumed: BTreeSet<&str> = rows.filter_map(|row| Some(row.split_once('@')?.0)).collect();
-    let queues = consumed.into_iter().flat_map(|topic| {
-        let count = topics[TOPICS.table][topic]["readQueueNums"].as_u64().unwrap_or(0);
-        (0..count).map(move |queue| (topic.to_owned(), queue as u32))
-    });
+    let mut consumed = BTreeMap::<&str, u64>::new();
+    for (row, queues) in offsets["offsetTable"].as_object().into_iter().flatten() {
+        let Some((topic, _)) = row.split_once('@') else { continue };
+        let Some(config) = topics[TOPICS.table].get(topic) else { continue };
+        let ids = queues.as_object().into_iter().flat_map(Map::keys);
+        let committed = ids.filter_map(|id| Some(u64::from(id.parse::<u16>().ok()?) + 1));
+        let configured = ["readQueueNums", "writeQueueNums"].map(|field| config[field].as_u64());
+        let count = consumed.entry(topic).or_default();
+        *count = committed.chain(configured.into_iter().flatten()).fold(*count, u64::max);
+    }
+    let queues = consumed
+        .into_iter()
+        .flat_map(|(topic, count)| (0..count).map(move |queue| (topic.to_owned(), queue as u32)));
     queues.take(QUEUES_MAX).collect()
 }

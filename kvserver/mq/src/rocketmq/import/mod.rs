@@ -49,6 +49,8 @@ pub struct Imports {
 struct Mode<'a> {
     dry_run: bool,
     prune: bool,
+    /// It may replace and delete stored values.
+    force: bool,
     credentials: Option<&'a pb::BrokerCredentials>,
 }
 
@@ -79,7 +81,7 @@ impl Imports {
         self: Arc<Self>,
         request: pb::ImportClusterRequest,
     ) -> MqResult<MqStream<pb::BrokerImport>> {
-        let pb::ImportClusterRequest { name_servers, cluster, dry_run, prune, credentials } =
+        let pb::ImportClusterRequest { name_servers, cluster, dry_run, prune, credentials, force } =
             request;
         if !(1..=NAME_SERVERS_MAX).contains(&name_servers.len()) {
             let count = name_servers.len();
@@ -99,7 +101,7 @@ impl Imports {
                 Ok(masters) => masters,
                 Err(error) => return drop(caller.send(Err(error)).await),
             };
-            let mode = Mode { dry_run, prune, credentials: credentials.as_ref() };
+            let mode = Mode { dry_run, prune, force, credentials: credentials.as_ref() };
             for master in masters {
                 let Ok(slot) = caller.reserve().await else { return };
                 slot.send(Ok(self.import_broker(master, mode).await));
@@ -157,7 +159,11 @@ impl Imports {
             Import::new(name, stored, contents, keep_removed).map_err(MqError::refused)
         })
         .await?;
+        let loss = import.loss().filter(|_| !mode.force);
+        let refusal = loss.map(|loss| format!("{loss}: add --force (the field `force`) to do so"));
         if !mode.dry_run {
+            report.needs_force = refusal.is_some();
+            refusal.clone().map_or(Ok(()), |refusal| Err(MqError::refused(refusal)))?;
             import.commit(kv, WRITES_IN_FLIGHT, &|_, _| {}).await.map_err(not_stored)?;
             self.catalog.record_import(cluster, &import, &report.address).await?;
             for queues in ends.chunks(ENDS_PER_REPORT) {
@@ -174,7 +180,7 @@ impl Imports {
         report.written = import.writes.iter().filter(|write| write.value.is_some()).count() as u64;
         report.pruned = import.removed.values().sum();
         let named = Vec::from_iter(import.deleted_configs().take(PRUNED_NAMED)).join(", ");
-        report.notes = [notes, import.notes].concat();
+        report.notes = [notes, import.notes, Vec::from_iter(refusal)].concat();
         report.notes.extend((!named.is_empty()).then(|| format!("among the pruned: {named}")));
         Ok(())
     }

@@ -60,8 +60,9 @@ impl Imports {
         masters.retain(|broker| following.mode(&broker.cluster) == Following::Off);
         for pb::RegisteredBroker { cluster, name: broker, address, .. } in masters {
             let master = pb::BrokerImport { cluster, broker, address, ..Default::default() };
-            let report =
-                self.import_broker(master, Mode { dry_run: false, prune, credentials: None }).await;
+            // Whoever turns this on wants the brokers' values in place of the stored ones.
+            let mode = Mode { dry_run: false, prune, force: true, credentials: None };
+            let report = self.import_broker(master, mode).await;
             if report.error.is_empty() {
                 round.imported += 1;
             } else if round.failed.len() < FAILURES_KEPT {

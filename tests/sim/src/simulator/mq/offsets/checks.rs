@@ -1,5 +1,6 @@
 //! The manual's promises about a group's offsets: each change in the store is all that its call asks
-//! for, nothing else, and allowed by the generation and the rule of that moment.
+//! for, nothing else, and allowed by the generation and the rule of that moment. No commit
+//! sets a queue twice, or after a later commit of its client.
 
 use super::{CLUSTER, FORWARD, GROUP, Writer};
 use crate::simulator::mq::tasks::OUTSIDE;
@@ -16,10 +17,28 @@ type Offsets = BTreeMap<u32, i64>;
 #[derive(Default)]
 pub struct Checks {
     stored: pb::GroupOffsets,
-    /// By revision: the commit, and the stored offsets that were ahead of it and stayed.
-    commits: BTreeMap<u64, (Arc<pb::CommitOffsetsRequest>, Offsets)>,
+    /// By revision.
+    commits: BTreeMap<u64, Applied>,
     /// The calls that have reset the group.
     resets: BTreeSet<u64>,
+    /// By committer and queue.
+    sequences: BTreeMap<(u64, u32), Sequences>,
+}
+
+#[derive(Debug)]
+struct Applied {
+    request: Arc<pb::CommitOffsetsRequest>,
+    /// The stored offsets that were ahead of it and stayed.
+    ahead: Offsets,
+    /// The queues for which it, or a later commit of its client, had arrived before.
+    late: BTreeSet<u32>,
+}
+
+/// The highest of the commits that have named a queue, and of those that have written it.
+#[derive(Default)]
+struct Sequences {
+    arrived: u64,
+    written: u64,
 }
 
 fn by_queue(group: &pb::GroupOffsets) -> Offsets {
@@ -43,7 +62,11 @@ impl Checks {
         // An offset that is named may have been reset, and committed again, since it was read.
         let kept = answer.kept.iter().map(|kept| &kept.queue);
         let applied = self.commits.get(&answer.data_version);
-        ensure(applied.is_some_and(|(it, ahead)| it == request && ahead.keys().eq(kept)), || {
+        let is_true = applied.is_some_and(|it| {
+            let in_time = |queue: &&u32| !it.late.contains(queue);
+            it.request == *request && it.ahead.keys().filter(in_time).eq(kept.filter(in_time))
+        });
+        ensure(is_true, || {
             format!("a commit is answered with {answer:?}, but that revision was {applied:?}")
         })
     }
@@ -89,6 +112,7 @@ impl Checks {
                     format!("a group in use expires at {data_version}: {before:?}")
                 })?;
                 expected.clear();
+                self.sequences.clear();
             }
         }
         let found = by_queue(&self.stored);
@@ -107,17 +131,37 @@ impl Checks {
         forward: bool,
         offsets: &mut Offsets,
     ) {
-        let mut ahead = Offsets::new();
+        let (mut ahead, mut late, found) =
+            (Offsets::new(), BTreeSet::new(), by_queue(&self.stored));
+        // The highest offset wins under this rule, unless that could undo a reset.
+        let may_raise = forward && self.resets.is_empty();
         for pb::QueueOffset { queue, offset, .. } in &request.offsets {
+            let Sequences { arrived, written } =
+                self.sequences.entry((request.committer, *queue)).or_default();
+            if request.committer != 0 && *arrived >= request.sequence {
+                late.insert(*queue);
+                let must_stay = *written >= request.sequence && !may_raise;
+                if must_stay || found.get(queue) == offsets.get(queue) {
+                    continue;
+                }
+            }
+            *arrived = request.sequence.max(*arrived);
             match offsets.get(queue) {
-                Some(stored) if forward && stored > offset => ahead.insert(*queue, *stored),
-                _ => offsets.insert(*queue, *offset),
-            };
+                Some(stored) if forward && stored > offset => _ = ahead.insert(*queue, *stored),
+                _ => {
+                    offsets.insert(*queue, *offset);
+                    *written = request.sequence.max(*written);
+                }
+            }
+        }
+        if !late.is_empty() {
+            world.count("commits that were late");
         }
         world.count("commits applied");
         if !ahead.is_empty() {
             world.count("commits behind the stored offset");
         }
-        self.commits.insert(world.store.revision(), (Arc::clone(request), ahead));
+        self.commits
+            .insert(world.store.revision(), Applied { request: Arc::clone(request), ahead, late });
     }
 }

@@ -54,12 +54,28 @@ fn offset(queue: u32, offset: i64) -> pb::QueueOffset {
     pb::QueueOffset { topic: "t".into(), broker: "b".into(), queue, offset }
 }
 
-fn commit(generation: u64, member: String, offsets: Vec<pb::QueueOffset>) -> Writer {
-    let (cluster, group) = (CLUSTER.into(), GROUP.into());
-    Writer::Commit(pb::CommitOffsetsRequest { cluster, group, offsets, generation, member }.into())
+/// `number` is the committer and the sequence.
+fn commit(
+    generation: u64,
+    member: String,
+    number: (u64, u64),
+    offsets: Vec<pb::QueueOffset>,
+) -> Writer {
+    let (cluster, group, (committer, sequence)) = (CLUSTER.into(), GROUP.into(), number);
+    let request = pb::CommitOffsetsRequest {
+        cluster,
+        group,
+        offsets,
+        generation,
+        member,
+        committer,
+        sequence,
+    };
+    Writer::Commit(request.into())
 }
 
-/// It learns of generations late, and commits queues that others have, too.
+/// It learns of generations late, and commits queues that others have, too. The first consumer does not
+/// number its commits, like a client of version 0.5. The others share one client.
 async fn consume(world: Rc<World>, member: usize, queues: u32, position: Rc<Cell<i64>>) {
     let (mut generation, is_wide) = (0, queues == MANY_QUEUES);
     while !world.healed.get() {
@@ -70,7 +86,8 @@ async fn consume(world: Rc<World>, member: usize, queues: u32, position: Rc<Cell
         position.set(position.get() + 1);
         let own = (0..queues).filter(|queue| is_wide || *queue == 0 || world.chance(0.6));
         let offsets = own.map(|queue| offset(queue, position.get() + world.random(0..4)));
-        _ = call(&world, commit(generation, member.to_string(), offsets.collect())).await;
+        let number = if member == 0 { (0, 0) } else { (1, position.get() as u64) };
+        _ = call(&world, commit(generation, member.to_string(), number, offsets.collect())).await;
         world.wait(world.up_to(Duration::from_millis(if is_wide { 4_000 } else { 300 }))).await;
     }
 }
@@ -149,7 +166,7 @@ pub async fn finish(world: &Rc<World>) -> Checked {
     let pb::Generation { number, members } = world.offsets.borrow().generation();
     let (generation, member) = members.first().map_or((0, ""), |member| (number, member));
     for server in 0..world.plan.servers {
-        let last = commit(generation, member.into(), vec![offset(0, i64::from(i32::MAX))]);
+        let last = commit(generation, member.into(), (0, 0), vec![offset(0, i64::from(i32::MAX))]);
         let handle = async move |server: Rc<Server>| server.serve_offsets(last).await;
         let answer = world.call(Caller::CLIENT, server, handle).await;
         ensure(answer.is_ok(), || format!("liveness: a commit after healing gets {answer:?}"))?;

@@ -1,0 +1,203 @@
+//! Keeps the offsets of a deleted topic or consumer group for a rollback, where no consumer finds them.
+//!
+//! `deleted/KIND/NAME/GROUP/TOPIC/BROKER/QUEUE` has the offset and the time of the deletion, each in
+//! 8 bytes. Every step can be repeated.
+
+use super::ends::{ENDS, Ends, end_keys};
+use super::{Group, Offsets, layout};
+use crate::catalog::layout::{Kind, Subject};
+use crate::catalog::lifecycle::{OffsetKeeper, Returned, Scope};
+use crate::catalog::records::{self, damaged};
+use crate::context::now_ms;
+use bytes::Bytes;
+use flotilla_client::mq::{MqResult, pb};
+use flotilla_client::rocketmq;
+use futures::TryStreamExt;
+use futures::future::{BoxFuture, try_join_all};
+use std::collections::BTreeMap;
+
+const RECORDS_AT_ONCE: usize = 500;
+
+/// An offset that was set aside.
+struct Saved {
+    key: Bytes,
+    at: pb::ConsumerOffset,
+    deleted_ms: u64,
+}
+
+impl OffsetKeeper for Offsets {
+    fn set_aside<'a>(
+        &'a self,
+        subject: &'a Subject,
+        scope: &'a Scope,
+    ) -> BoxFuture<'a, MqResult<()>> {
+        Box::pin(async move {
+            let (prefix, live) =
+                (subject.deleted_offsets_prefix(), self.live(subject, scope).await?);
+            for page in live.chunks(RECORDS_AT_ONCE) {
+                let saved = page.iter().map(|at| {
+                    let key = key_of(subject, at).slice(subject.cluster.key("offset/").len()..);
+                    let value = [at.offset.to_be_bytes(), scope.deleted_ms.to_be_bytes()].concat();
+                    ([prefix.as_bytes(), &key].concat(), value)
+                });
+                self.context.kv.put_list(Vec::from_iter(saved)).await?;
+                self.remove(subject, page).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn discard<'a>(
+        &'a self,
+        subject: &'a Subject,
+        scope: &'a Scope,
+    ) -> BoxFuture<'a, MqResult<()>> {
+        Box::pin(async move {
+            // They were committed since the deletion, or an earlier version has left them.
+            for page in self.live(subject, scope).await?.chunks(RECORDS_AT_ONCE) {
+                self.remove(subject, page).await?;
+            }
+            let mut keys =
+                Vec::from_iter(self.saved(subject, scope).await?.into_iter().map(|it| it.key));
+            if subject.kind == Kind::Topic {
+                keys.extend(self.old_ends(subject, scope).await?);
+            }
+            for page in keys.chunks(RECORDS_AT_ONCE) {
+                self.context.kv.delete_list(page.to_vec()).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn bring_back<'a>(
+        &'a self,
+        subject: &'a Subject,
+        scope: &'a Scope,
+    ) -> BoxFuture<'a, MqResult<Returned>> {
+        Box::pin(async move {
+            let (mut returned, cluster) = (Returned::default(), &subject.cluster);
+            let kv = self.in_groups(cluster).declared();
+            for page in self.saved(subject, scope).await?.chunks(RECORDS_AT_ONCE) {
+                let valid = self.still_valid(subject, page).await?;
+                returned.offsets += valid.len();
+                returned.outdated += page.len() - valid.len();
+                for of_group in valid.chunk_by(|a, b| a.group == b.group) {
+                    let record = |at| (key_of(subject, at), layout::value(at.offset as u64));
+                    let records = of_group.iter().map(record).collect();
+                    Group::new(&kv, &cluster.name, &of_group[0].group)?
+                        .fill(records, now_ms())
+                        .await?;
+                }
+                self.context
+                    .kv
+                    .delete_list(Vec::from_iter(page.iter().map(|it| it.key.clone())))
+                    .await?;
+            }
+            Ok(returned)
+        })
+    }
+}
+
+fn key_of(subject: &Subject, at: &pb::ConsumerOffset) -> Bytes {
+    let parts = [at.group.as_str(), &at.topic, &at.queue.to_string()];
+    rocketmq::keys::encode(&subject.cluster.prefix, &at.broker, rocketmq::Kind::Offset, &parts)
+        .into()
+}
+
+impl Offsets {
+    /// The offsets that consumers find, ordered by group.
+    async fn live(&self, subject: &Subject, scope: &Scope) -> MqResult<Vec<pb::ConsumerOffset>> {
+        // No offset can have a name with `@`.
+        if layout::topic_piece(&subject.name).is_err() {
+            return Ok(Vec::new());
+        }
+        let (cluster, name) = (&subject.cluster, subject.name.as_str());
+        let (group, topic) = if subject.kind == Kind::Topic { ("", name) } else { (name, "") };
+        let mut found: Vec<_> = self.scan(cluster, group, topic, "")?.try_concat().await?;
+        // An import takes names that no request can have.
+        found
+            .retain(|at| scope.has(&at.broker) && layout::group_prefix(cluster, &at.group).is_ok());
+        Ok(found)
+    }
+
+    async fn remove(&self, subject: &Subject, offsets: &[pb::ConsumerOffset]) -> MqResult<()> {
+        let (kv, mut removals) = (self.in_groups(&subject.cluster).declared(), Vec::new());
+        for of_group in offsets.chunk_by(|a, b| a.group == b.group) {
+            let group = Group::new(&kv, &subject.cluster.name, &of_group[0].group)?;
+            let keys = Vec::from_iter(of_group.iter().map(|at| key_of(subject, at)));
+            removals.push(async move { group.remove(&keys, now_ms()).await });
+        }
+        try_join_all(removals).await.map(drop)
+    }
+
+    async fn saved(&self, subject: &Subject, scope: &Scope) -> MqResult<Vec<Saved>> {
+        let (prefix, mut saved) = (subject.deleted_offsets_prefix(), Vec::new());
+        for record in records::all(self.context.kv.prefix_scanner(prefix.clone())).await? {
+            let key =
+                [subject.cluster.key("offset/").as_bytes(), &record.key[prefix.len()..]].concat();
+            let Some(at) = layout::queue(&subject.cluster, &key) else { continue };
+            let ([offset, time], []) = record.value.as_chunks() else {
+                return Err(damaged(&record.key, "not 16 bytes"));
+            };
+            let at = pb::ConsumerOffset { offset: i64::from_be_bytes(*offset), ..at };
+            saved.push(Saved {
+                key: record.key.clone(),
+                at,
+                deleted_ms: u64::from_be_bytes(*time),
+            });
+        }
+        saved.retain(|it| scope.has(&it.at.broker));
+        Ok(saved)
+    }
+
+    /// Leaves out the offsets whose queue has lost messages, or whose topic or group is a new one.
+    async fn still_valid(
+        &self,
+        subject: &Subject,
+        saved: &[Saved],
+    ) -> MqResult<Vec<pb::ConsumerOffset>> {
+        let offsets = Vec::from_iter(saved.iter().map(|it| it.at.clone()));
+        let ends = self.of_queues::<Ends>(subject.cluster.key(ENDS), &offsets).await?;
+        let (mut renewals, mut valid) = (BTreeMap::new(), Vec::new());
+        for (Saved { at, deleted_ms, .. }, ends) in saved.iter().zip(ends) {
+            let mut is_outdated = ends.is_some_and(|Ends { last, shrunk_ms, .. }| {
+                shrunk_ms >= *deleted_ms || (last.time_ms >= *deleted_ms && last.end < at.offset)
+            });
+            for (kind, name) in [(Kind::Topic, &at.topic), (Kind::Group, &at.group)] {
+                let owner = (kind.name(), name.clone());
+                if !renewals.contains_key(&owner) {
+                    let subject = Subject {
+                        kind,
+                        name: name.clone(),
+                        broker: String::new(),
+                        ..subject.clone()
+                    };
+                    renewals.insert(owner.clone(), self.catalog.renewals(&subject).await?);
+                }
+                is_outdated |= renewals[&owner].has_one_since(&at.broker, *deleted_ms);
+            }
+            valid.extend((!is_outdated).then(|| at.clone()));
+        }
+        Ok(valid)
+    }
+
+    /// The keys of the ends that were reported before the deletion of the topic.
+    async fn old_ends(&self, subject: &Subject, scope: &Scope) -> MqResult<Vec<Bytes>> {
+        let (cluster, mut keys) = (&subject.cluster, Vec::new());
+        if layout::topic_piece(&subject.name).is_err() {
+            return Ok(keys);
+        }
+        let mut queues = self.queues(cluster, &subject.name).await?;
+        queues.retain(|at| scope.has(&at.broker));
+        for page in queues.chunks(RECORDS_AT_ONCE) {
+            for (at, ends) in
+                page.iter().zip(self.of_queues::<Ends>(cluster.key(ENDS), page).await?)
+            {
+                if ends.is_some_and(|ends| ends.last.time_ms <= scope.deleted_ms) {
+                    keys.extend(end_keys(&cluster.prefix, &at.topic, &at.broker, at.queue)?);
+                }
+            }
+        }
+        Ok(keys)
+    }
+}
