@@ -52,6 +52,8 @@ Examples:
 
 /// No further put starts while the values in flight have this size.
 const BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
+/// Each raise for a plain dump is at least this far ahead of its record, so few raises are needed.
+const PLAIN_DUMP_AGE_MIN: Duration = Duration::from_secs(1);
 const RAISING: &str = "raising revisions (--records-only does without)";
 
 #[derive(Args, Debug)]
@@ -308,8 +310,8 @@ struct FileState {
     is_foreign: bool,
     /// From its header, or else from the time of the file.
     age: Duration,
-    /// The revisions are high enough for the lines of a plain dump.
-    is_raised: bool,
+    /// The revision to which the lines of a plain dump have raised the regions.
+    raised_to: Option<u64>,
 }
 
 struct Loader<'a> {
@@ -417,7 +419,7 @@ impl Loader<'_> {
             self.check_edited(&key, &value).await?;
         }
         if let Some(revision) = mod_revision.filter(|_| !self.file.has_header && !records_only) {
-            self.raise_for_plain_dump(&key, revision).await?;
+            self.raise_for_plain_dump(revision).await?;
         }
         if users::turns_roles_on(&key, &value) && !Credentials::process_default().has_tls() {
             let note = "roles are on in the input, but they need TLS: everybody can read and change \
@@ -457,34 +459,17 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// A plain dump names neither its cluster nor its range, so its first record decides. If this cluster
-    /// has that key from `mod_revision` or later, it continues the dump's history, or has left it behind.
-    async fn raise_for_plain_dump(
-        &mut self,
-        key: &Bytes,
-        mod_revision: u64,
-    ) -> Result<(), Failure> {
-        if std::mem::replace(&mut self.file.is_raised, true) {
+    /// A plain dump names neither its cluster nor its range, and no record proves that it is from this
+    /// cluster. So all regions are raised before its first record, and again for a record above that.
+    async fn raise_for_plain_dump(&mut self, mod_revision: u64) -> Result<(), Failure> {
+        if self.file.raised_to.is_some_and(|raised_to| mod_revision <= raised_to) {
             return Ok(());
         }
-        let live = match self.client.get(key.clone()).await {
-            Ok(live) if live.found() && live.mod_revision >= mod_revision => return Ok(()),
-            Ok(live) => Some(live),
-            Err(error) if error.is_denied() => None,
-            Err(error) => return Err(self.failed_at(self.position, error)),
-        };
-        let revision = numbers::first_revision(mod_revision, self.file.age, numbers::now_us());
-        match numbers::raise_ordinary_keys(self.client, KeyRange::all(), revision).await {
-            // The user may be loading deleted keys into their own cluster, which needs no raise.
-            Err(error)
-                if error.is_denied() && live.is_none_or(|it| it.revision >= mod_revision) =>
-            {
-                Ok(())
-            }
-            raised => {
-                raised.map_err(|error| self.failed_at(self.position, error.with_context(RAISING)))
-            }
-        }
+        let age = self.file.age.max(PLAIN_DUMP_AGE_MIN);
+        let revision = numbers::first_revision(mod_revision, age, numbers::now_us());
+        self.file.raised_to = Some(revision);
+        let raised = numbers::raise_ordinary_keys(self.client, KeyRange::all(), revision).await;
+        raised.map_err(|error| self.failed_at(self.position, error.with_context(RAISING)))
     }
 
     /// Whoever has changed only the text of a line does not expect the original record to be written.

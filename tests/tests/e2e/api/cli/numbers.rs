@@ -60,16 +60,21 @@ fn loads_and_restores_lose_no_value_and_repeat_no_number() {
     until(|| old.run("kv backup early").code == 0);
     old.ok("kv seq next app/ids --step 100 && kv seq next app/late --step 5000000");
     let last_token = (0..3).map(|_| token(&old)).max().unwrap();
+    assert_eq!(number(&old, "kv seq latest fresh"), 0);
+    old.ok("kv load plain --records-only");
+    assert_eq!(number(&old, "kv seq next fresh"), 0, "nothing was raised");
     old.ok("kv load plain && kv load plain --force");
     assert_eq!(number(&old, "kv seq latest app/ids"), 200);
-    assert_eq!(number(&old, "kv seq next fresh"), 0, "its own dump raises nothing");
     a_load_overwrites_only_with_force(&old);
 
     let mut clusters = Vec::new();
-    for line in ["kv restore early", "kv load plain", "kv restore early --prefix app/"] {
+    // A deployment may have written the first key of the dump already.
+    let load = "kv put app/a saved && kv load plain";
+    for line in ["kv restore early", load, "kv restore early --prefix app/"] {
         let (cluster, new) = empty(Some(&old));
         new.ok(line);
         assert!(number(&new, "kv seq next app/ids") >= 200, "{line}");
+        assert!(number(&new, "kv seq latest app/late") >= 5_000_000, "{line}");
         // The cluster may still be raising its feature level.
         until(|| {
             number(&new, "kv delete app/late#seq > /dev/null; kv seq next app/late") >= 5_000_000
