@@ -106,6 +106,9 @@ async fn users_move_from_a_broker_and_mqadmin_changes_them_in_flotilla_long() ->
     is_refused(new, &login("ann"), "User:ann is not found").await;
     kv(&cluster, &import, 0, "imported 2 users with 2 rules");
     kv(&cluster, "mq rule list ann", 0, "127.0.0.0/8");
+    kv(&cluster, "mq user put ann --disabled true", 0, "");
+    kv(&cluster, &import, 3, "\"ann\" (other rules or status)");
+    kv(&cluster, &format!("{import} --force"), 0, "imported 2 users");
     only_right_signatures_pass(new, &login("ann")).await;
 
     let mut mqadmin = async |line: &str| admin.run(&format!("{line} -b {new}")).await;
