@@ -34,7 +34,7 @@ enum RegionCommand {
         /// The number of parts. A region with too few keys gets fewer parts
         #[arg(long, value_name = "N", default_value_t = 2)]
         parts: u32,
-        /// The keys at which new regions will start. Write a comma in a key as \x2c
+        /// The keys at which new regions will start. With --escapes, write a comma in a key as \x2c
         #[arg(long, value_name = "KEY,…", num_args = 1.., value_delimiter = ',', conflicts_with_all = ["region", "parts"])]
         at: Vec<String>,
     },

@@ -15,6 +15,10 @@ use crate::operation::OpResponse;
 use crate::routing::attempt::runtime_shut_down;
 use crate::{Condition, Error, KeyValue, KvError, KvResult, Op, Txn, TxnResult};
 
+/// From this revision on, which only a restore or a recovery reaches, a new sequence begins at the
+/// revision.
+const RAISED_REVISION_MIN: u64 = 1_000_000_000_000;
+
 /// What a record must be like for a conditional get, put or delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -194,8 +198,8 @@ impl Client {
             .map(Written::from)
     }
 
-    /// Takes the next `step` numbers (1 or more) of a sequence, which begins at 0. It is the counter
-    /// `NAME#seq`.
+    /// Takes the next `step` numbers (1 or more) of a sequence, which begins at 0, or in a restored
+    /// cluster at the revision of its region. It is the counter `NAME#seq`.
     ///
     /// # Errors
     /// [`KvError::Overflow`] when it is used up.
@@ -209,10 +213,17 @@ impl Client {
         })
     }
 
-    /// The first number of the sequence that nobody has taken.
+    /// The first number of the sequence that nobody has taken. For an unused sequence of a restored
+    /// cluster, the present revision of its region.
     pub async fn latest_sequence(&self, name: impl Into<Bytes>) -> KvResult<i64> {
         observed!(self, "latest_sequence", {
-            counter(self.get_record(named(&name.into(), SEQUENCE)?).await?.as_ref())
+            let read = self.txn(Op::get(named(&name.into(), SEQUENCE)?)).await?;
+            match read.record(0) {
+                None if read.revision >= RAISED_REVISION_MIN => {
+                    Ok(read.revision.try_into().unwrap_or(i64::MAX))
+                }
+                record => counter(record),
+            }
         })
     }
 
