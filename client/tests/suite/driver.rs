@@ -178,6 +178,8 @@ impl Worker {
                 let step = request[2].as_i64().expect("a step");
                 number = client.next_sequence(key, step).await?.start as u64;
             }
+            "latest_sequence" => number = client.latest_sequence(key).await? as u64,
+            "reset_sequence" => client.reset_sequence(key).await?,
             "open_session" => self.session = Some(client.session(time(1).expect("a TTL"))?),
             "session_put" => number = session?.put(key, value).await?.revision,
             "session_ended" => number = (session?.state() == SessionState::Expired).into(),

@@ -40,6 +40,9 @@ ABSENT = 0
 """As `if_revision`: the key must have no record."""
 
 _ALL = Range()
+# From this feature level on, a new sequence begins at the revision if a restore has raised that.
+_RAISED_LEVEL = 7
+_RAISED_REVISION = 10**12
 
 
 class Client:
@@ -256,9 +259,12 @@ class Client:
     @blocking
     async def latest_sequence(self, name: Data, *, timeout: float | None = None) -> int:
         """Where the next step of a sequence begins."""
-        record = await self._get(to_key(_sequence_key(name)), "linearizable", timeout)
+        read = await self._run([op.get(_sequence_key(name))], timeout)
+        if not (record := read.results[0].record):
+            is_raised = read.revision >= _RAISED_REVISION and self._router.level >= _RAISED_LEVEL
+            return read.revision if is_raised else 0
         try:
-            return int(record.value) if record else 0
+            return int(record.value)
         except ValueError:
             raise RefusedError(f"the value of sequence {name!r} is no number: reset it") from None
 

@@ -126,6 +126,13 @@ class Worker(socketserver.StreamRequestHandler):
     def next_sequence(self, name: str, step: int) -> Reply:
         return self.client.next_sequence(name, step).start, []
 
+    def latest_sequence(self, name: str) -> Reply:
+        return self.client.latest_sequence(name), []
+
+    def reset_sequence(self, name: str) -> Reply:
+        self.client.reset_sequence(name)
+        return 0, []
+
     def open_session(self, ttl: float) -> Reply:
         self.session = self.opened.enter_context(self.client.session(ttl))
         return 0, []

@@ -1,6 +1,7 @@
 """What each client does by itself, on a healthy cluster."""
 
 import subprocess
+from pathlib import Path
 
 from cluster import PATIENCE, Cluster, metric, until, write
 
@@ -72,6 +73,24 @@ def test_a_range_delete_takes_only_what_its_caller_meant(
     assert worker.attempt("delete_prefix", "/ox").outcome == "protected"
     assert worker("delete_prefix", "/ox", "keep_services").number == 1
     assert worker("delete_prefix", "/oxia/suite").number == 1
+
+
+def test_a_new_sequence_begins_high_after_a_load_and_at_0_after_a_reset(
+    workers: list[Worker], tmp_path: Path
+) -> None:
+    dump = tmp_path / "dump"
+    dump.write_text('{"key":"a","value":"1","mod_revision":1}\n')
+    with Cluster(tmp_path, stores=1).running() as cluster:
+        cluster.await_feature_level()
+        cluster.kv("load", str(dump))
+        for worker in workers:
+            name = worker.language
+            worker("connect", cluster.placement, PATIENCE)
+            latest = worker("latest_sequence", name).number
+            assert 10**12 <= latest <= worker("next_sequence", name, 1).number, name
+            worker("reset_sequence", name)
+            assert worker("latest_sequence", name).number == 0
+            assert worker("next_sequence", name, 1).number == 0
 
 
 def test_a_record_with_a_ttl_expires(worker: Worker, key: str) -> None:

@@ -38,6 +38,9 @@ import java.util.function.Supplier;
  */
 public final class Client implements AutoCloseable {
     static final ByteString SEQUENCE = ByteString.copyFromUtf8("#seq");
+    /** From this feature level on, a new sequence starts at the revision if a restore has raised that. */
+    private static final int RAISED_LEVEL = 7;
+    private static final long RAISED_REVISION = 1_000_000_000_000L;
 
     final Core core;
     final long timeoutMs;
@@ -288,7 +291,11 @@ public final class Client implements AutoCloseable {
     /** The next number of a sequence, without taking it. */
     public CompletableFuture<Long> latestSequence(byte[] name) {
         return txn("latest_sequence", () -> new Txn().then(Op.get(Limits.named(name, SEQUENCE))), done ->
-            done.record(0).map(KeyValue::number).orElse(0L));
+            done.record(0).map(KeyValue::number).orElse(firstNumber(done.revision())));
+    }
+
+    private long firstNumber(long revision) {
+        return revision >= RAISED_REVISION && core.router.level >= RAISED_LEVEL ? revision : 0;
     }
 
     /** The next number of a sequence, without taking it. */

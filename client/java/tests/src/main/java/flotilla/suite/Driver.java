@@ -166,6 +166,11 @@ public final class Driver {
                         .then(Op.put(key, row.get(1).getAsString()));
                 }
                 return commit(swap);
+            case "latest_sequence":
+                return kv.latestSequence(text(1));
+            case "reset_sequence":
+                kv.resetSequence(text(1));
+                return 0;
             case "next_sequence":
                 return kv.nextSequence(text(1), request.get(2).getAsLong());
             default:

@@ -42,7 +42,7 @@ public final class Router {
     /** Null until it is known. */
     public volatile String cluster;
     /** The highest feature level that routes have named. */
-    int level;
+    public volatile int level;
     /** Why the last server gave no routes. */
     String failure = "no server has answered";
     /** The server that has last answered a look-up. */
