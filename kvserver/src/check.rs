@@ -1,7 +1,7 @@
 //! `kvserver check`: validates the settings of a store, and prints the source of each.
 //!
-//! It changes no file, except the mode of a key file that all can read. It takes no lock and calls no
-//! server, so the store may be running. A setting names the file of a secret, and is never a secret itself.
+//! It only reads files. It takes no lock and calls no server, so the store may be running. A setting
+//! names the file of a secret, and is never a secret itself.
 
 use crate::config::{self, File, RunArgs, Settings};
 use crate::folder::{Identity, KIND, check_engines};

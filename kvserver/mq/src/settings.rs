@@ -5,8 +5,8 @@ use crate::networks::NetworkGrants;
 use crate::port_settings::{self, Networks, StaleRoutes, TlsMode};
 use clap::Args;
 use flotilla_base::listen::is_loopback;
+use flotilla_client::mq::pb;
 use flotilla_client::mq::rooms::check_room;
-use flotilla_client::mq::{key_file, pb};
 use flotilla_client::settings::{given, unless_empty};
 use flotilla_client::{Address, Addresses, Credentials};
 use flotilla_server::hosts::HostPattern;
@@ -254,13 +254,9 @@ impl Settings {
         }
         self.primary_credentials().map_err(|error| format!("primary_*: {}", error.message()))?;
         if let Some(path) = &self.secrets_key_file {
-            key_file::read(path)
-                .and_then(|_| key_file::protect(path))
-                .map_err(|why| format!("secrets_key_file = {why}"))?;
+            Settings::check_key_file(path).map_err(|why| format!("secrets_key_file = {why}"))?;
         } else if let Some(path) = &self.fallback_key_file {
-            key_file::read(path)
-                .and_then(|_| key_file::protect(path))
-                .map_err(|why| format!("fallback_key_file = {why}"))?;
+            Settings::check_key_file(path).map_err(|why| format!("fallback_key_file = {why}"))?;
         }
         Ok(())
     }

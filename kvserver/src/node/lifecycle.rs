@@ -42,6 +42,7 @@ pub(crate) fn run(
     let member_port = settings.placement_member.as_ref().map(member::bind).transpose()?;
     let folder = Folder::open(&settings.dir, settings.storage, settings.log.engine)?;
     owner.on_locked(folder.lock());
+    settings.mq.protect_key_file().map_err(NodeError::Tls)?;
     users().save_first_mark(false).map_err(folder.files().failed("writing", "roles"))?;
     let resources = Arc::<Resources>::default();
     resources.configure(settings.memory_budget_mib);
