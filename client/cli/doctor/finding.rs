@@ -114,7 +114,7 @@ remedies! {
     USE_ROLES: "security.md#turn-roles-on-in-a-running-cluster", "Unless all callers are trusted, create users, and run `kv auth mode on`. Roles need TLS.";
     WIDE_GRANT: "../reference/roles.md#narrow-a-grant", "First upgrade all gates, and grant the other tenants, logs and mq-metering that the user needs.";
     ALL_KEYS: "../reference/roles.md#narrow-a-grant", "No action is needed if the user must have all keys.";
-    CLEAR_PASSWORDS: "../reference/mq/auth.md#stored-files-with-passwords", "Run `kv mq user import DIR --cluster NAME --remove-plain`, or import the files again with `kv import rocketmq DIR --cluster NAME --force`. Then change these passwords, because older dumps and backups have them.";
+    CLEAR_PASSWORDS: "../reference/mq/auth.md#stored-files-with-passwords", "Delete these files with `kv mq user remove-plain --cluster NAME --force`, which changes no user. Then change these passwords, because older dumps and backups have them.";
     PASSWORDS_UNREAD: "../reference/mq/auth.md#stored-files-with-passwords", "Run `kv doctor` again with a longer --timeout.";
     BACKUP: "runbooks/README.md#the-last-backup-is-too-old", "Take a backup with `kv backup`, and check the schedule of backups.";
     RESTORE: "backup.md#an-unfinished-restore", "Wait for `kv restore`, or run it again.";

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use flotilla_client::mq::{key_file, pb};
+use flotilla_client::mq::{MqClient, key_file, pb};
 use flotilla_client::rocketmq::passwords::StoredFiles;
 use serde_json::json;
 
@@ -87,13 +87,21 @@ Examples:
     #[command(after_help = "Example:\n  kv mq user delete billing")]
     Delete(UserName),
     /// Take users and rules from a running broker, from users.json and acls.json, or from
-    /// plain_acl.yml; other users stay
+    /// plain_acl.yml. Stored users change only with --force
     #[command(after_help = "\
 Examples:
   kv mq user import --from-broker 10.0.0.5:10911 --broker-credentials-file tools.yml
   kv mq user import conf/plain_acl.yml
   kv mq user import demo/rocketmq --remove-plain")]
     Import(ImportArgs),
+    /// Delete the files with passwords that `kv import rocketmq` of version 0.5 or earlier has stored
+    /// for --cluster. No user is imported or changed
+    #[command(after_help = "Example:\n  kv mq user remove-plain --cluster prod --force")]
+    RemovePlain {
+        /// Confirm it. Without this flag, the command names the files
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 #[derive(Args, Debug)]
@@ -174,7 +182,10 @@ pub enum KeyCommand {
 
 impl AuthCommand {
     pub fn concerns_a_cluster(&self) -> bool {
-        matches!(self, AuthCommand::User(UserCommand::Import(args)) if args.remove_plain)
+        match self {
+            AuthCommand::User(UserCommand::Import(args)) => args.remove_plain,
+            command => matches!(command, AuthCommand::User(UserCommand::RemovePlain { .. })),
+        }
     }
 
     pub async fn run(&self, cx: &mut Context<'_>) -> Result<(), Failure> {
@@ -219,8 +230,11 @@ impl RuleName {
 }
 
 async fn apply(changes: Vec<pb::UserChange>, cx: &Context<'_>) -> Result<(), Failure> {
-    let mq = cx.mq().await?.with_timeout(cx.common.timeout.saturating_add(LEASES_TIME));
-    Ok(mq.apply_user_changes(changes).await?)
+    Ok(patient(cx).await?.apply_user_changes(changes).await?)
+}
+
+async fn patient(cx: &Context<'_>) -> Result<MqClient, Failure> {
+    Ok(cx.mq().await?.with_timeout(cx.common.timeout.saturating_add(LEASES_TIME)))
 }
 
 async fn user(command: &UserCommand, cx: &mut Context<'_>) -> Result<(), Failure> {
@@ -234,6 +248,7 @@ async fn user(command: &UserCommand, cx: &mut Context<'_>) -> Result<(), Failure
         UserCommand::List { tenant } => list(tenant.as_deref(), cx).await,
         UserCommand::Delete(name) => name.change(pb::UserChange { delete: true, ..same }, cx).await,
         UserCommand::Import(args) => import(args, cx).await,
+        UserCommand::RemovePlain { force } => auth_import::remove_plain(*force, cx).await,
     }
 }
 
@@ -262,7 +277,10 @@ async fn import(args: &ImportArgs, cx: &mut Context<'_>) -> Result<(), Failure> 
         );
         return cx.result(&object, &line);
     }
-    apply(changes, cx).await?;
+    match args.force {
+        true => apply(changes, cx).await?,
+        false => patient(cx).await?.add_users(changes).await?,
+    }
     let mut line = format!("imported {users} users with {rules} rules");
     if args.remove_plain {
         cx.connector.client(cx.common).await?.delete_list(keys).await?;

@@ -10,6 +10,7 @@ use flotilla_client::mq::{pb, rocketmq_users};
 use flotilla_client::rocketmq::passwords::StoredFiles;
 use flotilla_client::rocketmq::{Folder, Kind, files, keys};
 use flotilla_client::{Address, Client};
+use serde_json::json;
 
 use super::auth_plain_acl;
 use super::context::Context;
@@ -41,6 +42,9 @@ pub struct ImportArgs {
     /// stored for --cluster, such as users.json and plain_acl.yml
     #[arg(long)]
     pub remove_plain: bool,
+    /// Even if it changes the password, status or rules of a stored user, or brings back a deleted one
+    #[arg(long)]
+    pub force: bool,
     /// Only read, and print what would be imported and removed
     #[arg(long)]
     pub dry_run: bool,
@@ -58,6 +62,7 @@ impl ImportArgs {
             tenant: self.tenant.clone(),
             credentials: self.credentials.read()?,
             dry_run: self.dry_run,
+            force: self.force,
         };
         let mq = cx.mq().await?.with_timeout(cx.common.timeout.saturating_add(BROKER_TIME));
         Ok(Some(mq.import_users(request).await?))
@@ -105,19 +110,38 @@ impl ImportArgs {
     }
 }
 
-/// All records that may show a password. Refused if a user would be lost with them.
-pub async fn plain_records(
-    imported: &[pb::UserChange],
-    cx: &Context<'_>,
-) -> Result<StoredFiles, Failure> {
+/// Runs `kv mq user remove-plain`.
+pub async fn remove_plain(force: bool, cx: &mut Context<'_>) -> Result<(), Failure> {
+    let (StoredFiles { names, keys }, cluster) = (stored_files(cx).await?, cx.cluster());
+    let (removed, files) = (keys.len(), Vec::from_iter(names.iter().cloned()).join(", "));
+    if removed > 0 && !force {
+        return Err(Failure::refused(format!(
+            "queue cluster {cluster} has passwords in the clear in: {files}. If you have no other copy, \
+             save them with `kv export rocketmq`. To delete them, add --force"
+        )));
+    }
+    cx.connector.client(cx.common).await?.delete_list(keys).await?;
+    let line = format!("removed {removed} plain records of queue cluster {cluster}");
+    cx.result(&json!({"removed": removed, "removed_files": names}), &line)
+}
+
+async fn stored_files(cx: &Context<'_>) -> Result<StoredFiles, Failure> {
     let (client, prefix) = (cx.connector.client(cx.common).await?, keys::prefix(&cx.cluster()));
     if !keys_under(&client, format!("{prefix}import-part/")).await?.is_empty() {
         let message =
             "a `kv import rocketmq` is unfinished and may hold passwords: repeat it first";
         return Err(Failure::refused(message.to_owned()));
     }
+    Ok(StoredFiles::find(&client, &prefix).await?)
+}
+
+/// All records that may show a password. Refused if a user would be lost with them.
+pub async fn plain_records(
+    imported: &[pb::UserChange],
+    cx: &Context<'_>,
+) -> Result<StoredFiles, Failure> {
+    let (files, prefix) = (stored_files(cx).await?, keys::prefix(&cx.cluster()));
     let imported: BTreeSet<&String> = imported.iter().map(|user| &user.access_key).collect();
-    let files = StoredFiles::find(&client, &prefix).await?;
     let records = files.keys.iter().filter_map(|key| keys::decode(&prefix, key));
     let mut names =
         records.filter(|key| key.kind == Kind::User).filter_map(|mut key| key.parts.pop());

@@ -17,6 +17,16 @@ impl MqClient {
     /// Calls [`change_users`](Self::change_users) for every 250 changes or 1 MiB.
     /// If only some of these calls are applied, the outcome is unknown.
     pub async fn apply_user_changes(&self, changes: Vec<pb::UserChange>) -> MqResult<()> {
+        self.apply_in_batches(changes, false).await
+    }
+
+    /// The same for an import. A call is refused if it would change a user who exists, or bring back one
+    /// who was deleted.
+    pub async fn add_users(&self, changes: Vec<pb::UserChange>) -> MqResult<()> {
+        self.apply_in_batches(changes, true).await
+    }
+
+    async fn apply_in_batches(&self, changes: Vec<pb::UserChange>, only_add: bool) -> MqResult<()> {
         observed!(self, "apply_user_changes", {
             let (mut left, mut done) = (changes.into_iter(), 0);
             while left.len() > 0 {
@@ -29,10 +39,8 @@ impl MqClient {
                     changes.push(change);
                 }
                 let count = changes.len();
-                match self
-                    .change_users(pb::ChangeUsersRequest { changes, ..Default::default() })
-                    .await
-                {
+                let request = pb::ChangeUsersRequest { changes, only_add, ..Default::default() };
+                match self.change_users(request).await {
                     Ok(_) => done += count,
                     Err(error) if done == 0 => return Err(error),
                     Err(error) => {

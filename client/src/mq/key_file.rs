@@ -51,16 +51,26 @@ pub fn protect(path: &Path) -> Result<(), String> {
         tracing::warn!(file = %path.display(), "all users had access to the key file: it is private now");
         return Ok(());
     };
-    let is_closed =
-        |dir: &Path| dir.metadata().is_ok_and(|it| it.permissions().mode() & 0o001 == 0);
-    if path.canonicalize().map_err(named)?.ancestors().skip(1).any(is_closed) {
-        return Ok(());
-    }
-    Err(format!(
+    if is_public(path) { Err(stays_public(path, &error.to_string())) } else { Ok(()) }
+}
+
+/// Whether all users have a permission on the file, and can reach it.
+#[doc(hidden)]
+pub fn is_public(path: &Path) -> bool {
+    let mode = |path: &Path| path.metadata().map_or(0, |it| it.permissions().mode());
+    let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let is_reachable = real.ancestors().skip(1).all(|dir| mode(dir) & 0o001 != 0);
+    real.is_file() && mode(&real) & OTHERS != 0 && is_reachable
+}
+
+/// The error for a public file whose mode cannot be changed.
+#[doc(hidden)]
+pub fn stays_public(path: &Path, error: &str) -> String {
+    format!(
         "{}: all users have access to it, and its mode cannot be changed ({error}); run `chmod o-rwx` \
          on it, or mount its Secret with `defaultMode: 0440`",
         path.display()
-    ))
+    )
 }
 
 /// Appends a random key, and returns its id. The file is not left readable by everyone.

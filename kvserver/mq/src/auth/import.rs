@@ -2,6 +2,7 @@
 //! `mqadmin listAcl`.
 
 use super::Auth;
+use super::record::{StoredUser, user_key};
 use crate::rocketmq::remoting::{Command, Connection};
 use flotilla_client::mq::{MqError, MqResult, USER_CHANGES_MAX, pb, rocketmq_users};
 use futures::future::join_all;
@@ -43,18 +44,34 @@ impl Auth {
         })?;
         // Before the first write, so that one bad rule does not leave a partial import.
         changes.iter().try_for_each(super::users::check_new_user)?;
+        if !request.force {
+            self.check_overwrites(&changes).await?;
+        }
         let imported = pb::ImportedUsers {
             users: changes.len() as u64,
             rules: changes.iter().map(|change| change.put_rules.len() as u64).sum(),
         };
         if !request.dry_run {
-            self.write(changes).await?;
+            self.write(changes, !request.force).await?;
         }
         Ok(imported)
     }
 
-    async fn write(self: &Arc<Self>, changes: Vec<pb::UserChange>) -> MqResult<()> {
-        let batches = batches(changes);
+    /// Each write checks its own users again.
+    async fn check_overwrites(&self, changes: &[pb::UserChange]) -> MqResult<()> {
+        let mut names = Vec::new();
+        for some in changes.chunks(USER_CHANGES_MAX) {
+            let keys = some.iter().map(|change| user_key(&change.tenant, &change.access_key));
+            let keys = keys.collect::<MqResult<Vec<_>>>()?;
+            let records = self.kv.multi_get(keys.clone()).await?;
+            let users = records.iter().map(|record| StoredUser::read(record.as_ref()));
+            names.extend(self.overwritten(&keys, &users.collect::<MqResult<Vec<_>>>()?, some)?);
+        }
+        super::users::refuse_overwrites(&names)
+    }
+
+    async fn write(self: &Arc<Self>, changes: Vec<pb::UserChange>, only_add: bool) -> MqResult<()> {
+        let batches = batches(changes, only_add);
         for some in batches.chunks(BATCHES_IN_FLIGHT) {
             let writes = some.iter().map(|batch| Arc::clone(self).change_users(batch.clone()));
             match join_all(writes).await.into_iter().find_map(Result::err) {
@@ -81,7 +98,7 @@ async fn list(broker: &mut Connection, code: i32) -> MqResult<Value> {
     serde_json::from_slice(&response.body).map_err(invalid)
 }
 
-fn batches(changes: Vec<pb::UserChange>) -> Vec<pb::ChangeUsersRequest> {
+fn batches(changes: Vec<pb::UserChange>, only_add: bool) -> Vec<pb::ChangeUsersRequest> {
     let (mut batches, mut bytes) = (Vec::<pb::ChangeUsersRequest>::new(), 0);
     for change in changes {
         bytes += change.encoded_len();
@@ -92,7 +109,7 @@ fn batches(changes: Vec<pb::UserChange>) -> Vec<pb::ChangeUsersRequest> {
             _ => {
                 bytes = change.encoded_len();
                 let call_id = rand::random::<u64>().max(1);
-                batches.push(pb::ChangeUsersRequest { call_id, changes: vec![change] });
+                batches.push(pb::ChangeUsersRequest { call_id, changes: vec![change], only_add });
             }
         }
     }

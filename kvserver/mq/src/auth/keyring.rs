@@ -4,12 +4,16 @@
 //! A server that lacks a key answers *unavailable*: another one may have it.
 
 use super::record::Sealed;
+use crate::Settings;
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
 use flotilla_client::escape::escape;
 use flotilla_client::mq::key_file::{self, SecretsKey};
 use flotilla_client::mq::{MqError, MqResult};
 use parking_lot::Mutex;
+use std::fs::{File, metadata};
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -21,6 +25,31 @@ pub struct Keyring {
     /// The oldest first.
     keys: Mutex<Vec<SecretsKey>>,
     reread_at: Mutex<Option<Instant>>,
+}
+
+impl Settings {
+    /// Fails if all users can read the key file, and this process could not change that. It only reads.
+    pub(crate) fn check_key_file(path: &Path) -> Result<(), String> {
+        key_file::read(path)?;
+        if !key_file::is_public(path) {
+            return Ok(());
+        }
+        let [owner, user] =
+            [path, Path::new("/proc/self")].map(|it| metadata(it).ok().map(|it| it.uid()));
+        // Opening it changes nothing.
+        let why = match File::options().append(true).open(path) {
+            Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => "a read-only mount",
+            _ if user.is_some_and(|user| user != 0) && user != owner => "another user owns it",
+            _ => return Ok(()),
+        };
+        Err(key_file::stays_public(path, why))
+    }
+
+    /// Makes the key file private, for a store that starts its services only later.
+    #[doc(hidden)]
+    pub fn protect_key_file(&self) -> Result<(), String> {
+        self.key_file().map_or(Ok(()), |path| key_file::protect(&path))
+    }
 }
 
 fn read_private(path: &Path) -> Result<Vec<SecretsKey>, String> {
@@ -102,5 +131,23 @@ impl Keyring {
             Ok(keys) => *self.keys.lock() = keys,
             Err(error) => tracing::warn!(error, "the key file cannot be read again"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn validation_leaves_a_public_key_file_alone_and_a_start_makes_it_private() {
+        let path = std::env::temp_dir().join(format!("flotilla-key-{:x}", rand::random::<u64>()));
+        key_file::add_key(&path).unwrap();
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o644)).unwrap();
+        let settings = Settings { secrets_key_file: Some(path.clone()), ..Settings::default() };
+        let mode = |()| path.metadata().unwrap().mode() & 0o777;
+        let modes = [settings.validate().map(mode), settings.protect_key_file().map(mode)];
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(modes, [Ok(0o644), Ok(0o640)]);
     }
 }

@@ -13,6 +13,8 @@ use std::sync::Arc;
 pub const ATTEMPTS_MAX: usize = 100;
 const SECRET_BYTES_MAX: usize = 1_024;
 const PAGE_USERS: u32 = 250;
+/// In one refusal.
+const NAMES_MAX: usize = 10;
 
 impl Auth {
     pub(super) async fn change_users(
@@ -47,6 +49,9 @@ impl Auth {
         if users.iter().any(|user| user.call_ids.contains(&request.call_id)) {
             return Ok(true);
         }
+        if request.only_add {
+            refuse_overwrites(&self.overwritten(keys, &users, &request.changes)?)?;
+        }
         for (index, user) in users.into_iter().enumerate() {
             let (key, change) = (&keys[index], &request.changes[index]);
             let seal =
@@ -57,6 +62,33 @@ impl Auth {
             txn = txn.then(Op::put(key.clone(), user.encode_to_vec()));
         }
         self.commit(txn).await
+    }
+
+    /// Names the users that `changes` would alter or bring back. The three lists have the same order.
+    pub(super) fn overwritten(
+        &self,
+        keys: &[String],
+        users: &[StoredUser],
+        changes: &[pb::UserChange],
+    ) -> MqResult<Vec<String>> {
+        let mut names = Vec::new();
+        for ((key, user), change) in keys.iter().zip(users).zip(changes) {
+            let what = match &user.secret {
+                None if user.call_ids.is_empty() => continue,
+                None => "deleted",
+                Some(_) if user.clone().changed(1, change, None)?.user != user.user => {
+                    "other rules or status"
+                }
+                Some(sealed) => match &change.secret {
+                    Some(new) if self.keyring.open(key.as_bytes(), sealed)? != new.as_bytes() => {
+                        "other password"
+                    }
+                    _ => continue,
+                },
+            };
+            names.push(format!("{:?} ({what})", change.access_key));
+        }
+        Ok(names)
     }
 
     /// Returns whether its conditions have held.
@@ -106,6 +138,18 @@ impl Auth {
     }
 }
 
+pub fn refuse_overwrites(names: &[String]) -> MqResult<()> {
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(MqError::refused(format!(
+        "the import would overwrite or bring back {} users, among them {}: leave them out, or add \
+         --force (the field `force`)",
+        names.len(),
+        names[..names.len().min(NAMES_MAX)].join(", ")
+    )))
+}
+
 pub fn unchanged(key: impl Into<Bytes>, read: Option<&KeyValue>) -> Condition {
     Condition::mod_revision(key, read.map_or(0, |record| record.mod_revision))
 }
@@ -120,7 +164,8 @@ pub fn check_new_user(change: &pb::UserChange) -> MqResult<()> {
         let name = &change.access_key;
         return Err(MqError::refused(format!("user {name:?} has no password")));
     }
-    checked_keys(&pb::ChangeUsersRequest { call_id: 1, changes: vec![change.clone()] })?;
+    let changes = vec![change.clone()];
+    checked_keys(&pb::ChangeUsersRequest { call_id: 1, changes, only_add: false })?;
     StoredUser::default().changed(1, change, Some(Default::default())).map(drop)
 }
 

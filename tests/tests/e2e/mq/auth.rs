@@ -171,7 +171,10 @@ async fn a_late_repeat_undoes_nothing(site: &Site<'_>) {
         (2, &delete, true),
     ] {
         let changes = vec![change.clone()];
-        site.mq.change_users(pb::ChangeUsersRequest { call_id, changes }).await.unwrap();
+        site.mq
+            .change_users(pb::ChangeUsersRequest { call_id, changes, only_add: false })
+            .await
+            .unwrap();
         assert_eq!(site.mq.check_access(login("late", "s")).await.unwrap().allowed, exists);
     }
 }
@@ -197,6 +200,27 @@ async fn an_import_leaves_no_password_to_read(site: &Site<'_>) {
         assert!(!site.kv(words, 0, "svc-audit-25").contains("test-only"), "{words}");
     }
     assert!(!site.peers.process(0).log().contains("test-only"));
+
+    // Old files undo no later change, unless they are meant to.
+    site.kv("mq user import config", 0, "imported 50 users");
+    let disabled = pb::UserChange { secret: None, disabled: Some(true), ..user("ops-admin-1", "") };
+    let deleted = pb::UserChange { secret: None, delete: true, ..user("ops-admin-2", "") };
+    let changes = vec![user("svc-audit-25", "rotated"), disabled, deleted];
+    site.mq.apply_user_changes(changes).await.unwrap();
+    let refusal = site.kv("mq user import config", 3, "3 users");
+    for reason in
+        ["\"ops-admin-1\" (other rules", "\"ops-admin-2\" (deleted", "25\" (other password"]
+    {
+        assert!(refusal.contains(reason), "{refusal}");
+    }
+    site.kv(r#"put /mq/default/user/ops-admin-2/default {"password":"test-only"}"#, 0, "");
+    site.kv("mq user remove-plain", 3, "users.json");
+    site.kv("mq user remove-plain --force", 0, "plain records of queue cluster default");
+    assert!(!site.kv("dump", 0, "svc-audit-25").contains("test-only"));
+    site.kv("mq user get ops-admin-2", 1, "");
+    assert_eq!(site.reason(login("svc-audit-25", "rotated")).await, "authenticated");
+    site.kv("mq user import config --force", 0, "imported 50 users");
+    assert_eq!(site.reason(login("svc-audit-25", "test-only-d8d2b242")).await, "authenticated");
 }
 
 async fn the_accounts_of_plain_acl_keep_their_permissions(site: &Site<'_>) {
