@@ -44,8 +44,8 @@ enum Command {
     Run(Box<RunArgs>),
     /// Check the settings and certificates of a store, and print where each setting comes from.
     ///
-    /// Give it the flags and variables of `kvserver run`, and run it as the store's user. It only
-    /// reads files, so the store may be running. It prints no secret, and does not check whether the
+    /// Give it the flags and variables of `kvserver run`, and run it as the store's user. It changes
+    /// no data, so the store may be running. It prints no secret, and does not check whether the
     /// ports are free.
     #[command(after_help = "\
 Example:
