@@ -94,6 +94,13 @@ impl rustyline::completion::Completer for Completer {
             command.get_subcommands().map(|command| format!("{} ", command.get_name())).collect()
         };
         words.retain(|word| word.starts_with(begun));
+        if let [key] = &mut words[..]
+            && key.contains('\\')
+            && !self.common.escapes
+            && !statement.contains("--escapes")
+        {
+            key.push_str(" --escapes");
+        }
         Ok((cursor - begun.len(), words))
     }
 }
@@ -101,9 +108,9 @@ impl rustyline::completion::Completer for Completer {
 impl Completer {
     /// The first keys with this prefix, and the last: what those have in common, all have.
     async fn keys(&self, begun: &str) -> Option<Vec<String>> {
-        // A completed key may have escapes. The line is then refused until it has `--escapes`.
-        let escapes = !self.common.hex && !self.common.raw;
-        let prefix = Common { escapes, ..self.common.clone() }.decode(begun).ok()?;
+        // Completion writes escapes, and adds `--escapes` when the key is complete.
+        let escaped = Common { escapes: !self.common.hex, raw: false, ..self.common.clone() };
+        let prefix = escaped.decode(begun).ok()?;
         let scanner = || self.client.prefix_scanner(prefix.clone()).keys_only();
         let mut keys = Vec::new();
         for mut scanner in [scanner().limit(KEYS_MAX - 1), scanner().reverse().limit(1)] {
