@@ -137,7 +137,7 @@ def test_threads_do_not_grow_with_what_a_thread_holds(kv: Client) -> None:
     locks = [kv.lock(name, ttl=HOUR) for name in names]
     assert all(lock.acquire() for lock in locks)
     until(lambda: threading.active_count() < before + 15)
-    kv.delete_range(prefix("volume/blocking/"))
+    kv.delete_range(prefix("volume/blocking/"), include_locks=True)
     assert all(lock.lost.wait(PATIENCE) for lock in locks)
     assert all(watch.poll(PATIENCE) for watch in watches)
 
