@@ -14,6 +14,7 @@ use flotilla_base::durable;
 use flotilla_client::auth::AuthMode;
 use flotilla_client::authority::{Authority, ROOT};
 use flotilla_client::pb::founding_client::FoundingClient;
+use flotilla_client::pb::placement_members_client::PlacementMembersClient;
 use flotilla_client::{Addresses, Channel, Client, Credentials, Error, member_address, pb};
 use futures::future::join_all;
 use serde_json::json;
@@ -69,7 +70,10 @@ pub async fn with_addresses(
     let mut servers = Servers::new(addresses, Credentials::process_default(), common.timeout);
     let deadline = Instant::now() + wait;
     let (cluster, remedy) = match &common.cluster_id {
-        Some(cluster) => (cluster.clone(), "omit --cluster-id"),
+        Some(cluster) => {
+            servers.has_stores = true;
+            (cluster.clone(), "omit --cluster-id")
+        }
         None => {
             let remedy = "all servers of --peers or --members must run, and be in --placement";
             (servers.create(deadline, remedy).await?, "run this command again")
@@ -116,15 +120,15 @@ struct Servers {
     addresses: BTreeSet<String>,
     credentials: Credentials,
     call_timeout: Duration,
-    /// Each has a store, so the cluster needs no further server.
-    are_peers: bool,
+    /// Otherwise they are a separate placement, whose stores may start later.
+    has_stores: bool,
     /// All that answered had no cluster when this command began.
     were_empty: bool,
 }
 
 impl Servers {
     fn new(addresses: BTreeSet<String>, credentials: Credentials, call_timeout: Duration) -> Self {
-        Servers { addresses, credentials, call_timeout, are_peers: false, were_empty: false }
+        Servers { addresses, credentials, call_timeout, has_stores: false, were_empty: false }
     }
 
     fn of_directory(dir: &Path, call_timeout: Duration) -> Result<Servers, Failure> {
@@ -136,7 +140,7 @@ impl Servers {
         })?;
         let members = stores.iter().filter_map(|store| member_address(store.as_str())).collect();
         let root = Credentials::from_dir(Authority::at(dir).user_dir(ROOT))?;
-        Ok(Servers { are_peers: true, ..Servers::new(members, root, call_timeout) })
+        Ok(Servers { has_stores: true, ..Servers::new(members, root, call_timeout) })
     }
 
     /// Returns the cluster's id as soon as one server has it.
@@ -154,7 +158,7 @@ impl Servers {
         let answers = join_all(self.addresses.iter().map(|address| self.permit(address))).await;
         let (mut failures, mut waiting, mut cluster) = (Vec::new(), Vec::new(), None);
         for (address, (answer, is_store)) in self.addresses.iter().zip(answers) {
-            self.are_peers |= is_store && answer.is_ok();
+            self.has_stores |= is_store && answer.is_ok();
             match answer {
                 Ok(answer) if !answer.cluster.is_empty() => cluster = Some(answer.cluster),
                 Ok(answer) => waiting.push(format!("{address}: {}", answer.waiting)),
@@ -206,13 +210,38 @@ impl Servers {
 
     /// A new cluster must also have all its voters. An administrator can have changed them since.
     async fn check(&self, cluster: &str, is_new: bool) -> Result<(), String> {
+        let voters = match self.has_stores {
+            true => self.check_regions(cluster, is_new).await?,
+            false => self.placement_voters().await?,
+        };
+        if is_new && voters < self.addresses.len() {
+            return Err(format!("a Raft group has {voters} of {} voters", self.addresses.len()));
+        }
+        Ok(())
+    }
+
+    /// Asks without a [`Client`], which connects only when there are regions.
+    async fn placement_voters(&self) -> Result<usize, String> {
+        let mut failures = Vec::new();
+        for address in &self.addresses {
+            let mut client =
+                PlacementMembersClient::new(Channel::lazy(address, &self.credentials)?);
+            match timeout(self.call_timeout, client.list(pb::ListMembersRequest {})).await {
+                Ok(Ok(answer)) => return Ok(count_voters(&answer.into_inner().members)),
+                Ok(Err(status)) => failures.push(format!("{address}: {}", cause(&status))),
+                Err(_) => failures.push(format!("{address}: no answer in time")),
+            }
+        }
+        Err(failures.join("; "))
+    }
+
+    /// Returns the lowest number of voters in placement and in any region.
+    async fn check_regions(&self, cluster: &str, is_new: bool) -> Result<usize, String> {
         let text = |error: Error| error.message().to_owned();
         let builder = Client::builder().credentials(self.credentials.clone());
         let builder = builder.timeout(self.call_timeout).cluster(cluster);
         let client = builder.connect(&Vec::from_iter(&self.addresses)).await.map_err(text)?;
-        let members = client.admin().placement_members().await.map_err(text)?;
-        let mut voters = members.iter().filter(|member| member.role == "voter").count();
-        if self.are_peers {
+        if self.credentials.has_tls() {
             // The users are records, so this read also shows that a region serves.
             let stored = client.auth().list().await.map_err(text)?.mode();
             // The servers enforce roles before they store the mode.
@@ -220,22 +249,27 @@ impl Servers {
             if is_new && enforced == AuthMode::On && stored != AuthMode::On {
                 return Err("the servers have not stored yet that roles are on".to_owned());
             }
-            for region in client.routes().await.map_err(text)?.regions {
-                voters = voters.min(region.replicas.iter().filter(|it| it.role == "voter").count());
-            }
+        } else {
+            // Without TLS there are no users. Any key shows that a region serves.
+            client.get(ID_FILE).await.map_err(text)?;
         }
-        if is_new && voters < self.addresses.len() {
-            return Err(format!("a Raft group has {voters} of {} voters", self.addresses.len()));
+        let mut voters = count_voters(&client.admin().placement_members().await.map_err(text)?);
+        for region in client.routes().await.map_err(text)?.regions {
+            voters = voters.min(region.replicas.iter().filter(|it| it.role == "voter").count());
         }
-        Ok(())
+        Ok(voters)
     }
 
     fn report(&self, cluster: &str, is_new: bool, out: &mut Output) -> Result<(), Failure> {
         let state = if is_new { "is created" } else { "exists already" };
-        let serves = if self.are_peers { "serves" } else { "its placement serves" };
+        let serves = if self.has_stores { "serves" } else { "its placement serves" };
         let line = format!("cluster {cluster} {state}, and {serves}");
         out.result(&json!({"cluster": cluster, "created": is_new}), &line)
     }
+}
+
+fn count_voters(members: &[pb::PlacementMember]) -> usize {
+    members.iter().filter(|member| member.role == "voter").count()
 }
 
 /// The innermost cause says what happened.
