@@ -10,7 +10,7 @@ use flotilla_client::rocketmq::passwords::StoredFiles;
 use serde_json::json;
 
 use super::auth_import::{self, ImportArgs};
-use super::context::Context;
+use super::context::{Context, NameParser};
 use crate::failure::Failure;
 use crate::input;
 
@@ -48,7 +48,7 @@ pub struct UserName {
     /// The user's name
     access_key: String,
     /// The tenant that the user belongs to
-    #[arg(long, value_name = "NAME", default_value = "default")]
+    #[arg(long, value_name = "NAME", default_value = "default", value_parser = NameParser)]
     tenant: String,
 }
 

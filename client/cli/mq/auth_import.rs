@@ -13,7 +13,7 @@ use flotilla_client::{Address, Client};
 use serde_json::json;
 
 use super::auth_plain_acl;
-use super::context::Context;
+use super::context::{Context, NameParser};
 use super::import::CredentialsFile;
 use crate::failure::{Failure, print_note};
 use crate::input;
@@ -36,7 +36,7 @@ pub struct ImportArgs {
     #[command(flatten)]
     credentials: CredentialsFile,
     /// The tenant that the users will belong to
-    #[arg(long, value_name = "NAME", default_value = "default")]
+    #[arg(long, value_name = "NAME", default_value = "default", value_parser = NameParser)]
     tenant: String,
     /// Then delete all files with passwords that `kv import rocketmq` of version 0.5 or earlier has
     /// stored for --cluster, such as users.json and plain_acl.yml

@@ -17,6 +17,40 @@ use crate::output::{Output, table};
 
 pub const CLUSTER_VARIABLE: &str = "FLOTILLA_CLUSTER";
 
+/// For a name whose absence means "all" or "the default". The services read an empty name in the same
+/// way, so an unset variable of a script would widen the command.
+#[derive(Clone)]
+pub struct NameParser;
+
+impl TypedValueParser for NameParser {
+    type Value = String;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<String, clap::Error> {
+        self.parse_ref_(command, arg, value, ValueSource::CommandLine)
+    }
+
+    fn parse_ref_(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        value: &OsStr,
+        source: ValueSource,
+    ) -> Result<String, clap::Error> {
+        let check = move |name: String| match source {
+            _ if !name.is_empty() => Ok(name),
+            ValueSource::DefaultValue => Ok(name),
+            ValueSource::EnvVariable => Err("its variable is empty: give a name, or unset it"),
+            _ => Err("the name is empty: give one, or leave the argument out"),
+        };
+        StringValueParser::new().try_map(check).parse_ref(command, arg, value)
+    }
+}
+
 /// The value of `--cluster`, or of its variable.
 #[derive(Clone, Debug)]
 pub struct ClusterName {
@@ -46,7 +80,7 @@ impl TypedValueParser for ClusterNameParser {
         value: &OsStr,
         source: ValueSource,
     ) -> Result<ClusterName, clap::Error> {
-        let name = StringValueParser::new().parse_ref(command, arg, value)?;
+        let name = NameParser.parse_ref_(command, arg, value, source)?;
         Ok(ClusterName { name, is_flag: source == ValueSource::CommandLine })
     }
 }

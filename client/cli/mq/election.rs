@@ -7,7 +7,7 @@ use flotilla_client::escape::printable;
 use flotilla_client::mq::{MqClient, MqError, MqResult, pb};
 use futures::TryStreamExt;
 
-use super::context::Context;
+use super::context::{Context, NameParser};
 use crate::failure::Failure;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,6 +35,7 @@ pub enum SetCommand {
     #[command(after_help = "Example:\n  kv mq set policy broker-a --acknowledge other-room")]
     Policy {
         /// The name of the broker set [default: the policy of all broker sets without their own]
+        #[arg(value_parser = NameParser)]
         set: Option<String>,
         /// Whether a member that lacks messages may be elected if no in-sync member is alive
         #[arg(long, value_name = "BOOL")]

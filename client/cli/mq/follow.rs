@@ -8,7 +8,7 @@ use flotilla_client::mq::{ErrorKind, MqClient, MqError, MqStream, pb};
 use futures::TryStreamExt;
 use serde_json::json;
 
-use super::context::Context;
+use super::context::{Context, NameParser};
 use super::journal;
 use crate::common::parse_timeout;
 use crate::failure::{Failure, print_note};
@@ -58,6 +58,7 @@ Example:
   kv mq follow journal broker-a")]
     Journal {
         /// Only this broker set
+        #[arg(value_parser = NameParser)]
         broker: Option<String>,
     },
     /// Print the setting, and the state of each broker set
@@ -67,12 +68,14 @@ Example:
     #[command(after_help = "Example:\n  kv mq follow drift broker-a")]
     Drift {
         /// Only this broker set
+        #[arg(value_parser = NameParser)]
         broker: Option<String>,
     },
     /// Send the stored topics, consumer groups and offsets to a master that has lost them
     #[command(after_help = "Example:\n  kv mq follow restore broker-a")]
     Restore {
         /// The broker set
+        #[arg(value_parser = NameParser)]
         broker: String,
     },
     /// Replace the stored records with what a master has. For a broker set that is no longer
@@ -80,6 +83,7 @@ Example:
     #[command(after_help = "Example:\n  kv mq follow accept broker-a")]
     Accept {
         /// The broker set
+        #[arg(value_parser = NameParser)]
         broker: String,
     },
 }

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use flotilla_client::mq::{ErrorKind, pb};
 use futures::TryStreamExt;
 
-use super::context::Context;
+use super::context::{Context, NameParser};
 use super::follow::Route;
 use crate::failure::{Failure, print_note};
 
@@ -65,7 +65,7 @@ pub struct Named {
     /// Its name
     pub name: String,
     /// Only on this broker
-    #[arg(long, default_value = "", hide_default_value = true)]
+    #[arg(long, default_value = "", hide_default_value = true, value_parser = NameParser)]
     pub broker: String,
 }
 

@@ -9,7 +9,7 @@ use flotilla_client::mq::{ErrorKind, MqClient, MqResult, pb};
 use futures::TryStreamExt;
 use serde_json::json;
 
-use super::context::Context;
+use super::context::{Context, NameParser};
 use super::follow::{Route, copy_ages};
 use super::history::{Actor, cell};
 use crate::common::parse_time;
@@ -59,12 +59,13 @@ pub enum OffsetCommand {
 #[derive(Args, Clone, Debug)]
 pub struct Selection {
     /// The consumer group
+    #[arg(value_parser = NameParser)]
     group: Option<String>,
     /// Only on this topic
-    #[arg(long, default_value = "", hide_default_value = true)]
+    #[arg(long, default_value = "", hide_default_value = true, value_parser = NameParser)]
     topic: String,
     /// Only on this broker
-    #[arg(long, default_value = "", hide_default_value = true)]
+    #[arg(long, default_value = "", hide_default_value = true, value_parser = NameParser)]
     broker: String,
 }
 
@@ -76,7 +77,7 @@ struct Queues {
     #[arg(required = true, value_name = "QUEUE=OFFSET", value_parser = pair)]
     offsets: Vec<(u32, i64)>,
     /// The broker of the queues [default: the only one]
-    #[arg(long)]
+    #[arg(long, value_parser = NameParser)]
     broker: Option<String>,
 }
 
@@ -127,7 +128,7 @@ pub struct CloneGroup {
     /// The consumer group to copy to
     group: String,
     /// Only on this topic
-    #[arg(long)]
+    #[arg(long, value_parser = NameParser)]
     topic: Option<String>,
     #[command(flatten)]
     order: Order,
@@ -138,7 +139,7 @@ pub struct Delete {
     #[command(flatten)]
     selection: Selection,
     /// All consumer groups whose names have this prefix
-    #[arg(long, conflicts_with = "group")]
+    #[arg(long, conflicts_with = "group", value_parser = NameParser)]
     prefix: Option<String>,
     #[command(flatten)]
     order: Order,
@@ -147,6 +148,7 @@ pub struct Delete {
 #[derive(Args, Clone, Debug)]
 pub struct Policy {
     /// The consumer group [default: the policy of all consumer groups without their own]
+    #[arg(value_parser = NameParser)]
     group: Option<String>,
     /// newest: the last commit wins; forward: offsets never go backwards
     #[arg(long, value_parser = ["newest", "forward"])]
@@ -187,7 +189,7 @@ pub struct Delay {
     #[arg(value_name = "LEVEL=OFFSET", value_parser = pair, requires = "broker")]
     offsets: Vec<(u32, i64)>,
     /// Of this broker
-    #[arg(long)]
+    #[arg(long, value_parser = NameParser)]
     broker: Option<String>,
 }
 

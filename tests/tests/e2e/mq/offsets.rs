@@ -200,6 +200,7 @@ async fn no_late_commit_and_no_deleted_name_gives_a_wrong_offset() {
     a_new_topic_or_group_inherits_nothing(&shell);
     a_rollback_brings_back_the_offsets_of_the_same_messages(&shell);
     a_log_with_entries_needs_force(&shell);
+    an_empty_name_selects_nothing(&shell, mq).await;
 }
 
 async fn a_late_commit_changes_nothing(shell: &Shell<'_>, mq: &MqClient) {
@@ -302,6 +303,30 @@ fn a_rollback_brings_back_the_offsets_of_the_same_messages(shell: &Shell<'_>) {
     ok("topic put orders");
     ok("rollback group billing");
     assert!(offsets().is_empty(), "the topic is a new one");
+}
+
+async fn an_empty_name_selects_nothing(shell: &Shell<'_>, mq: &MqClient) {
+    shell.ok("topic put orders");
+    shell.ok("offset commit g orders 0=5");
+    for line in [
+        "offset delete g --topic=",
+        "offset delete  --topic orders",
+        "offset delete --prefix= --topic orders",
+        "offset delete g --broker=",
+        "offset reset g --topic= --to 0",
+        "offset clone narrow g --topic=",
+        "offset policy  --retention 1s",
+        "topic delete orders --broker=",
+        "topic delete orders --cluster=",
+    ] {
+        let said = shell.ends(2, line);
+        assert!(said.contains("leave the argument out"), "{line}: {said}");
+    }
+    for broker in ["", "default"] {
+        let nothing = pb::DeleteOffsetsRequest { broker: broker.into(), ..Default::default() };
+        assert_eq!(mq.delete_offsets(nothing).await.unwrap_err().kind, ErrorKind::Invalid);
+    }
+    assert_eq!(stored(mq, "g").await, [5]);
 }
 
 fn a_log_with_entries_needs_force(shell: &Shell<'_>) {
