@@ -77,6 +77,19 @@ pub fn session_id(text: &str) -> Result<u64, &'static str> {
     session_name(text).map(|name| name.id)
 }
 
+/// An unset variable leaves a bound empty. So one empty bound needs `force`, and two need `all`.
+pub fn check_deleted_range(range: &KeyRange, all: bool, force: bool) -> Checked {
+    match (range.start.is_empty(), range.end.is_empty()) {
+        (true, true) if all => Ok(()),
+        (true, true) => Err(EMPTY_RANGE.into()),
+        (true, _) | (_, true) if !force => Err(
+            "the range has no start or no end: to delete so much, add --force (in JSON: `force`)"
+                .into(),
+        ),
+        _ => check_range(&range.start, &range.end),
+    }
+}
+
 impl Lifetime {
     pub fn attach(self, txn: impl Into<Txn>) -> pb::Txn {
         match self {
@@ -92,15 +105,7 @@ impl Call {
         match self {
             Call::Get(key, _) | Call::Contains(key) => check_key("key", key),
             Call::Write(write) => write.check(),
-            Call::DeleteRange { all: true, .. } => Ok(()),
-            Call::DeleteRange { range, .. } if *range == KeyRange::all() => Err(EMPTY_RANGE.into()),
-            Call::DeleteRange { range, force: false, .. }
-                if range.start.is_empty() || range.end.is_empty() =>
-            {
-                Err("the range has no start or no end: to delete so much, add --force (in JSON: `force`)"
-                    .into())
-            }
-            Call::DeleteRange { range, .. } => check_range(&range.start, &range.end),
+            Call::DeleteRange { range, force, all, .. } => check_deleted_range(range, *all, *force),
             Call::Txn(txn) => {
                 check_txn(txn).map_err(|error| match error.strip_prefix("otherwise[") {
                     Some(rest) => format!("else[{rest}"),

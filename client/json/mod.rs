@@ -13,7 +13,7 @@ mod fields;
 mod reply;
 mod txn;
 
-pub use call::{Call, Lifetime, SessionName, Write, session_id, session_name};
+pub use call::{Call, Lifetime, SessionName, Write, check_deleted_range, session_id, session_name};
 pub use cluster::*;
 pub use feed::{Feed, FeedItem, FeedStart};
 pub use fields::{Fields, Object, Parsed, insert_bytes};

@@ -1,5 +1,6 @@
 //! Transactions from JSON, as docs/reference/http.md describes it.
 
+use super::call::check_deleted_range;
 use super::fields::{Fields, Parsed};
 use crate::limits::TXN_OPS_MAX;
 use crate::pb;
@@ -79,7 +80,8 @@ fn op(fields: &mut Fields) -> Parsed<pb::Op> {
         None => fields.key_or_range()?,
     };
     let mut op = pb::Op { end, ..fields.operands(kind, key)? };
-    if let Some((_, all)) = deleted {
+    if let Some((range, all)) = deleted {
+        check_deleted_range(&range, all, fields.flag("force")?)?;
         op.set_guard(fields.keep()?.guard(all));
     }
     if matches!(kind, Kind::Get | Kind::Delete) {

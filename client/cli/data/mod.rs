@@ -61,6 +61,7 @@ Deleting several keys is not atomic. `kv txn` deletes keys of one region atomica
 
 If a prefix or range has a held lock, a sequence, or a record of the queues, of Oxia or of the
 users, nothing is deleted. The exit code is then 3. Add a flag to keep or to include that kind.
+A range that lies inside /mq/, /mq-, /oxia/ or /flotilla-auth/ deletes those records without a flag.
 
 Examples:
   kv delete greeting

@@ -35,8 +35,8 @@ Operations:
 Conditions, get and delete take a range with --prefix or --to END at their end. A written record
 belongs to --session only if its operation has --ephemeral.
 
-`delete --all` deletes all keys. A delete of a range takes the flags --keep-… and --include-… of
-`kv delete`, and is refused for the same records without them.
+`delete --all` deletes all keys. A delete of a range takes the flags --force, --keep-… and
+--include-… of `kv delete`, and is refused in the same cases without them.
 
 All keys must be in one region. If a condition fails, the else part runs and the exit code is 3.
 A text that begins with { is JSON, as the HTTP API takes it.

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use bytes::Bytes;
-use flotilla_client::json::{Parsed, TARGETS, comparison};
+use flotilla_client::json::{Parsed, TARGETS, check_deleted_range, comparison};
 use flotilla_client::limits::{TXN_OPS_MAX, check_key, check_range};
 use flotilla_client::pb::condition::Target;
 use flotilla_client::pb::op::Kind;
@@ -112,7 +112,7 @@ impl<'a> Statement<'a> {
             false => (self.bytes("KEY")?, None),
         };
         let mut op = pb::Op { kind: kind.into(), key, end, ..Default::default() };
-        let mut choices = Vec::new();
+        let (mut choices, mut force) = (Vec::new(), false);
         match kind {
             Kind::Put | Kind::Append => op.value = self.bytes("VALUE")?,
             Kind::Add => op.number = self.number()?,
@@ -145,6 +145,7 @@ impl<'a> Statement<'a> {
                 ("--limit", Kind::Get | Kind::Delete) => {
                     op.limit = self.number::<std::num::NonZeroU32>()?.get();
                 }
+                ("--force", Kind::Delete) => force = true,
                 (text, Kind::Delete) if CHOICES.contains(&text) => {
                     choices.push(text[2..].replace('-', "_"));
                 }
@@ -153,6 +154,9 @@ impl<'a> Statement<'a> {
                 }
                 _ => return Err(too_much(flag)),
             }
+        }
+        if let Some((range, _)) = op.guarded() {
+            check_deleted_range(&range, all, force).map_err(|error| name.error(&error))?;
         }
         let keep = Keep::from_flags(|flag| Ok(choices.iter().any(|choice| choice == flag)));
         op.set_guard(keep.map_err(|error| name.error(&error))?.guard(all));
@@ -274,6 +278,7 @@ mod tests {
                 "delete a --prefix --keep-locks --include-locks",
                 "line 1, column 1: `keep_locks` and",
             ),
+            ("delete a --to ''", "line 1, column 1: the range has no start or no end"),
             ("get a; get b --to a", "line 1, column 8: end: "),
             ("get \\q", "line 1, column 5: known escapes"),
         ] {

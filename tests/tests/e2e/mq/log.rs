@@ -270,7 +270,7 @@ fn commands(cluster: &Cluster) {
         r#"{"topic":"paid","queue":3,"begin":0,"end":2}"#
     );
     assert!(kv("metadata cli").starts_with("begin 0, end 3"));
-    assert_eq!(kv("delete cli"), "deleted\n");
+    assert_eq!(kv("delete cli --force"), "deleted\n");
     let list = kv("list");
     assert!(list.contains("in/put") && !list.contains("cli"), "{list}");
 }

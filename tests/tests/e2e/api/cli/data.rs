@@ -42,6 +42,8 @@ fn many_keys(user: &User) {
     user.fails("kv delete --prefix \"$UNSET\" --force", 2, "--all");
     user.fails("kv txn \"delete '$UNSET' --prefix\"", 2, "--all");
     user.fails("kv delete user/ --to \"$UNSET\"", 2, "--force");
+    user.fails("kv txn \"delete user/ --to '$UNSET'\"", 2, "--force");
+    assert!(user.ok("kv txn \"delete '~' --to '' --force --limit 1\"").contains("deleted=0"));
     user.fails("kv delete user/ --all", 2, "cannot be used with");
     user.fails("kv delete --all --previous", 2, "cannot be used with");
     assert!(user.ok("kv delete --all --keep-locks --dry-run").contains("user/a\n"));

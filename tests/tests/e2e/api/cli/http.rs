@@ -160,6 +160,7 @@ async fn bad_requests_are_refused_and_write_nothing() {
         ("/v1/put", &[], r#"{"key":"a","value":"","key_b64":"Yg=="}"#, 400, "differ"),
         ("/v1/delete", &[], r#"{"prefix":"","force":true}"#, 400, "`all`"),
         ("/v1/delete", &[], r#"{"start":"a"}"#, 400, "force"),
+        ("/v1/txn", &[], r#"{"then":[{"op":"delete","start":"a"}]}"#, 400, "force"),
         ("/v1/delete", &[], r#"{"all":true,"prefix":"a"}"#, 400, "does not belong"),
         ("/v1/txn", &[], r#"{"then":[{"op":"delete","prefix":""}]}"#, 400, "`all`"),
         ("/v1/scan", &[], r#"{"start":"b","end":"a"}"#, 400, "not behind"),
