@@ -18,6 +18,8 @@ use crate::{Condition, Error, KeyValue, KvError, KvResult, Op, Txn, TxnResult};
 /// From this revision on, which only a restore or a recovery reaches, a new sequence begins at the
 /// revision.
 const RAISED_REVISION_MIN: u64 = 1_000_000_000_000;
+/// Below this feature level, every new sequence begins at 0.
+const FLOOR_LEVEL: u32 = 7;
 
 /// What a record must be like for a conditional get, put or delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -218,8 +220,9 @@ impl Client {
     pub async fn latest_sequence(&self, name: impl Into<Bytes>) -> KvResult<i64> {
         observed!(self, "latest_sequence", {
             let read = self.txn(Op::get(named(&name.into(), SEQUENCE)?)).await?;
+            let has_floor = self.inner().router.context.has_level(FLOOR_LEVEL);
             match read.record(0) {
-                None if read.revision >= RAISED_REVISION_MIN => {
+                None if has_floor && read.revision >= RAISED_REVISION_MIN => {
                     Ok(read.revision.try_into().unwrap_or(i64::MAX))
                 }
                 record => counter(record),
