@@ -151,7 +151,10 @@ impl MixedCluster {
     }
 
     /// The last step of the upgrade guide: all servers run `version`, at its feature level.
+    /// After the way back, the old version still has the hold, and doctor must say so.
     pub(super) fn wait_until_doctor_finds_only(&self, version: &str) {
+        let hold = "all servers that answer hold the upgrade at feature level 6";
+        let expected = Vec::from_iter((version == OLD_VERSION).then_some(hold));
         let has_version =
             |server: &Value| server["version"].as_str().is_some_and(|it| it.starts_with(version));
         let found = until(WAIT_MAX, || {
@@ -159,9 +162,10 @@ impl MixedCluster {
             let report: Value = serde_json::from_str(&said.out).map_err(|_| format!("{said:?}"))?;
             let [servers, findings] =
                 ["servers", "findings"].map(|name| report[name].as_array().unwrap());
+            let versions = findings.iter().filter(|it| it["check"].as_str().unwrap() == "versions");
             let is_complete = servers.len() >= self.stores.len()
                 && servers.iter().all(has_version)
-                && findings.iter().all(|finding| finding["check"].as_str().unwrap() != "versions");
+                && Vec::from_iter(versions.map(|it| it["problem"].as_str().unwrap())) == expected;
             require(is_complete, said.out)
         });
         found.unwrap();

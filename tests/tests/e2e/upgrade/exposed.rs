@@ -73,7 +73,7 @@ fn a_stranger_is_refused(cluster: &MixedCluster) {
     let through_gate = format!("mq log append steps forged --servers {}", cluster.mq_server);
     for words in ["put stranger 1", "get counter", &through_gate] {
         let said = kv_with_ca(cluster, words);
-        assert!(said.code != 0 && said.err.contains("denied"), "{words}: {said:?}");
+        assert!(said.code != 0 && said.err.contains("has no identity"), "{words}: {said:?}");
     }
     let said = kv(&cluster.placement, &["--timeout=2s", "put", "stranger", "1"]);
     assert!(said.code != 0 && said.err.contains("TLS"), "{said:?}");
