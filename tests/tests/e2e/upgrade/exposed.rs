@@ -156,7 +156,8 @@ async fn set_tls_mode(cluster: &MixedCluster, mode: &str) {
         let has_mode = async || {
             let answer = secure::get(address, "/status?only=tls", &root, WAIT_MAX).await;
             let (_, page) = answer.map_err(|error| error.to_string())?;
-            require(serde_json::from_str::<Value>(&page).unwrap_or_default()["mode"] == mode, page)
+            let status: Value = serde_json::from_str(&page).unwrap_or_default();
+            require(status["tls"]["mode"] == mode, page)
         };
         until_async(WAIT_MAX, has_mode).await.unwrap();
     }
