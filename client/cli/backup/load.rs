@@ -41,9 +41,9 @@ checksums of a dump (`kv dump --file`), and whether the stores have the keys of 
 If a key has a value that the input does not have, the load is refused unless you give --force.
 A pipe waits in a temporary file for these checks. With --force, it is checked while it is loaded.
 
-No sequence moves backwards. After a dump is loaded, revisions, and so fencing tokens, continue above
-those of its cluster. Locks and other records with a session or a time to live are skipped. Users and
-queue users are skipped unless you give --with-users.
+No sequence moves backwards. After a dump is loaded, revisions, and so fencing tokens, continue
+above those of its cluster. Locks and other records with a session or a time to live are skipped.
+Users and queue users are skipped unless you give --with-users.
 
 Examples:
   kv load dump.jsonl
