@@ -14,8 +14,8 @@ use std::sync::LazyLock;
 use tonic::Status;
 
 /// The most that the items of a client's message may take. The largest valid request, 256
-/// transactions of 1,024 operations, takes 44 MiB.
-const ITEM_BYTES_MAX: usize = 48 << 20;
+/// transactions of 1,024 operations, takes 52 MiB.
+const ITEM_BYTES_MAX: usize = 56 << 20;
 /// The same between servers, where a heartbeat lists all regions of a store.
 const SERVER_ITEM_BYTES_MAX: usize = 256 << 20;
 /// The sizes of fields in a decoded message.
