@@ -121,14 +121,18 @@ fn gate_flags() -> String {
     format!("{text}\nThese flags are as for a store: {}.\n", shared.join(", "))
 }
 
-/// The public fields of a struct, each with its doc comment as one line.
+/// The public fields of a struct that a file can set, each with its doc comment as one line.
 fn fields(source: &str, name: &str) -> Vec<(String, String)> {
     let head = format!("pub struct {name} {{");
     let (_, body) = source.split_once(&head).unwrap_or_else(|| panic!("there is no {head}"));
     let (mut fields, mut doc) = (Vec::new(), String::new());
-    for line in body.lines().map(str::trim).take_while(|line| *line != "}") {
+    let mut lines = body.lines().map(str::trim).take_while(|line| *line != "}");
+    while let Some(line) = lines.next() {
         if let Some(text) = line.strip_prefix("///") {
             doc += text;
+        } else if line == "#[serde(skip)]" {
+            lines.next();
+            doc.clear();
         } else if let Some((field, _)) = line.strip_prefix("pub ").and_then(|l| l.split_once(':')) {
             let links = std::mem::take(&mut doc).replace("[`crate::", "`").replace("`]", "`");
             fields.push((field.to_owned(), links.trim().to_owned()));
