@@ -28,8 +28,8 @@ use crate::text::{LINE_BYTES_MAX, Lines};
 
 pub const HELP: &str = "\
 Each region is read at one revision, and the regions are read one after another. Without --file, the
-output has only one line per record, so a load cannot tell whether it is complete. The secrets of MQ users
-stay encrypted: to use them after a restore, you also need the servers' key file.
+output has only one line per record, so a load cannot tell whether it is complete. The secrets of MQ
+users stay encrypted: to use them after a restore, you also need the servers' key file.
 
 Examples:
   kv dump --file dump.jsonl

@@ -53,10 +53,10 @@ use crate::output::Output;
 
 pub const HELP: &str = "\
 It prints how many failures the cluster survives. It checks reachability, quorums, placement's
-alerts, versions, clocks, disks, certificates, roles, broad grants, passwords in the clear, the age of
-the last backup, the comparison of replicas, and RocketMQ's brokers. Each finding says what to do, and
-names its runbook in the manual.
-The command changes nothing, and waits at most five times --timeout.
+alerts, versions, clocks, disks, certificates, roles, broad grants, passwords in the clear, the age
+of the last backup, the comparison of replicas, and RocketMQ's brokers. Each finding says what to
+do, and names its runbook in the manual. The command changes nothing, and waits at most five times
+--timeout.
 
 Exit codes: 0 no findings, or only notes; 1 warnings; 3 critical findings, or denied; 2 wrong usage;
 5 no server answers.

@@ -39,9 +39,10 @@ Examples:
 pub const EXPORT_HELP: &str = "\
 Creates DIR and writes the imported files into it, replacing files with the same names. The files
 hold the same data as the originals without the passwords, which an import leaves out. Integer map
-keys are quoted, and maps may be in another order. The counter and timestamp of `dataVersion` are set
-to the current time in milliseconds, so that a broker treats these files as newer than its own. The
-exit code is 1 if there is nothing to export, and 3 if it would replace a file that has passwords.
+keys are quoted, and maps may be in another order. The counter and timestamp of `dataVersion` are
+set to the current time in milliseconds, so that a broker treats these files as newer than its own.
+The exit code is 1 if there is nothing to export, and 3 if it would replace a file that has
+passwords.
 
 Example:
   kv export rocketmq /tmp/config --cluster prod --broker broker-a";
