@@ -220,7 +220,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Asks without a [`Client`], which connects only when there are regions.
+    /// Asks the members directly, because the cluster may have no store yet.
     async fn placement_voters(&self) -> Result<usize, String> {
         let mut failures = Vec::new();
         for address in &self.addresses {
