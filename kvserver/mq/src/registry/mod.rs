@@ -5,7 +5,7 @@
 //!    when a route has changed.
 //! 2. A write (`service`) waits until the view is current, lets `set` decide what the brokers of one
 //!    name become, and has `store` commit that if nobody else was first. A broker registers at all
-//!    gates at once: one of them writes, and the others then find nothing to change.
+//!    gates at once: the one with the `precedence` writes, and the others find nothing to change.
 //!    `order` keeps a broker's old request from undoing a newer one.
 //! 3. `sweep` removes the brokers whose sessions have expired, and the pages that no set names.
 //!
@@ -27,6 +27,7 @@ mod methods;
 mod mirror;
 #[doc(hidden)]
 pub mod order;
+mod precedence;
 mod replica;
 mod routes;
 mod service;

@@ -2,6 +2,7 @@
 
 use super::mirror::{AGE_MAX, Mirror};
 use super::order::Order;
+use super::precedence::Precedence;
 use super::replica::ReplicaView;
 use super::set::{MASTER_ID, Registration, Set, check_broker};
 use super::store::{Base, CHANGES, PREFIX, alive_key, config_key};
@@ -41,6 +42,7 @@ pub struct Registry {
     pub(super) replica: ReplicaView,
     /// One list of all topics is made at a time.
     pub(super) listing: Mutex<()>,
+    precedence: Precedence,
     committed: broadcast::Sender<Change>,
 }
 
@@ -51,6 +53,12 @@ pub struct Change {
     pub after: Arc<Set>,
 }
 
+impl Change {
+    pub(super) fn is_empty(&self) -> bool {
+        self.before.record() == self.after.record()
+    }
+}
+
 impl Registry {
     pub fn start(context: &Context, methods: &mut Methods) -> Arc<Registry> {
         let registry = Arc::new(Registry {
@@ -58,6 +66,7 @@ impl Registry {
             mirror: Mirror::new(context.kv.clone()),
             replica: ReplicaView::default(),
             listing: Mutex::new(()),
+            precedence: Precedence::default(),
             committed: broadcast::Sender::new(CHANGES_QUEUED_MAX),
         });
         registry.add_methods(methods);
@@ -105,8 +114,9 @@ impl Registry {
         // First, since a broker without a session may be removed at any time.
         self.keep_alive(&broker).await?;
         let begun = Instant::now();
+        let write = self.update_ordered(&broker.name, edit_of(registration));
         let (Change { after, .. }, outcome) =
-            self.update_ordered(&broker.name, edit_of(registration)).await?;
+            self.precedence.in_turn(&self.mirror, &broker, write).await?;
         if begun.elapsed() > Duration::from_millis(broker.ttl_ms / 10) {
             self.keep_alive(&broker).await?;
         }
@@ -219,7 +229,7 @@ impl Registry {
         write: Option<Op>,
     ) -> MqResult<Option<Change>> {
         let change = Change { before: Arc::clone(&base.set), after: Arc::new(next) };
-        let changes_set = change.before.record() != change.after.record();
+        let changes_set = !change.is_empty();
         if changes_set {
             self.check_space(base, &change.after)?;
         } else if write.is_none() {

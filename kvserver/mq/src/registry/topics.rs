@@ -12,7 +12,8 @@ pub const READ: i32 = 4;
 pub const WRITE: i32 = 2;
 /// Sizes are of memory, where a topic takes so much beside its texts.
 const TOPIC_BYTES: usize = 96;
-const PAGE_BYTES: usize = 128 << 10;
+/// A new topic rewrites one page, and the list of all pages.
+const PAGE_BYTES: usize = 64 << 10;
 const NAME_BYTES_MAX: usize = 32 << 10;
 const MAPPING_BYTES_MAX: usize = 256 << 10;
 

@@ -1,15 +1,13 @@
 //! A broker's requests take effect in order, and its death and restart are recognised.
 
-use super::harness::{Gate, cluster, eventually};
+use super::harness::{Gate, cluster, counter, eventually};
 use super::mock_broker::{Broker, ask, body, has_no_route, ok, route, route_query};
 use super::mock_process::BrokerProcess;
-use flotilla_harness::http;
 use flotilla_harness::process::free_ports;
 use flotilla_mq::remoting::{Command, code};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,9 +39,7 @@ async fn members(gate: &Gate, name: &str) -> Value {
 }
 
 fn refusals(gate: &Gate) -> u64 {
-    let page = block_in_place(|| http::get(&gate.address, "/metrics")).unwrap().1;
-    let count = page.lines().find_map(|it| it.strip_prefix("flotilla_mq_remoting_refusals_total "));
-    count.unwrap().parse().unwrap()
+    counter(&gate.address, "flotilla_mq_remoting_refusals_total")
 }
 
 async fn a_gate_stalls(healthy: &Gate, stalled: &Gate) {

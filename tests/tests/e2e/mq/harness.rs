@@ -3,9 +3,10 @@
 use flotilla_client::mq::{MqClient, pb};
 use flotilla_harness::cluster::{Cluster, Options};
 use flotilla_harness::process::{Process, free_ports};
-use flotilla_harness::wait;
+use flotilla_harness::{http, wait};
 use std::path::Path;
 use std::time::Duration;
+use tokio::task::block_in_place;
 
 /// For what happens within seconds on a quiet machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -76,6 +77,13 @@ impl Gate {
         }
         Gate { process, address, rocketmq, mq }
     }
+}
+
+/// A counter without labels, of the server at `address`.
+pub fn counter(address: &str, name: &str) -> u64 {
+    let (_, page) = block_in_place(|| http::get(address, "/metrics")).unwrap();
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.expect(name).parse().unwrap()
 }
 
 /// Asks until there is an answer.

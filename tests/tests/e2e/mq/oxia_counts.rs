@@ -1,9 +1,8 @@
 //! What the Oxia gate saves by its caches and batches, and that no client sees an outdated record.
 
-use super::harness::eventually;
+use super::harness::{self, eventually};
 use super::oxia_stub::{Shard, Stub, failure, get, put};
 use flotilla_harness::cluster::{Cluster, Options};
-use flotilla_harness::http;
 use flotilla_harness::oxia::Gate;
 use flotilla_mq::oxia::pb;
 use futures::future::join_all;
@@ -22,9 +21,7 @@ async fn gates_save_requests_and_serve_nothing_outdated() {
 }
 
 fn counter(gate: &Gate, name: &str) -> u64 {
-    let (_, page) = block_in_place(|| http::get(&gate.address, "/metrics")).unwrap();
-    let prefix = format!("flotilla_mq_oxia_{name}_total ");
-    page.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok()).unwrap()
+    harness::counter(&gate.address, &format!("flotilla_mq_oxia_{name}_total"))
 }
 
 async fn puts_of_a_known_key_need_no_read(gate: &Gate, shard: &Shard) {

@@ -1,14 +1,15 @@
 //! Registrations outlast gates and stores, and end with their sessions.
 
-use super::harness::{Gate, PATIENCE, cluster, eventually, peer_options};
+use super::harness::{Gate, PATIENCE, cluster, counter, eventually, peer_options};
 use super::mock_broker::{Broker, ask, has_no_route, ok, route, route_query, stored};
+use super::mock_process::BrokerProcess;
 use flotilla_client::mq::{ErrorKind, pb};
 use flotilla_harness::cluster::Cluster;
 use flotilla_harness::http;
 use flotilla_harness::process::free_ports;
 use flotilla_mq::remoting::{self, Command, code};
 use flotilla_mq::{Services, Settings};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use tokio::task::block_in_place;
 
 fn query(topic: &str, age_ms_max: u64) -> pb::GetRouteRequest {
@@ -126,6 +127,50 @@ async fn a_heartbeat_needs_no_write() {
     // The services also write by themselves.
     let written = entries().await - before;
     assert!(written < 50, "{written} entries on three stores");
+}
+
+/// As a broker does: it sends to all gates, and then waits for all.
+async fn register_at(gates: &[Gate], process: &mut BrokerProcess, registration: Command) {
+    let mut opaques = Vec::new();
+    for gate in gates {
+        opaques.push(process.send(&gate.rocketmq, registration.clone()).await);
+    }
+    for (gate, opaque) in gates.iter().zip(opaques) {
+        process.receive(&gate.rocketmq, opaque).await.ok().unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_of_three_gates_writes_a_new_topic() {
+    let (cluster, _) = cluster().await;
+    let gates = join_all([(); 3].map(|()| Gate::start(&cluster, &[]))).await;
+    let (broker, mut process) = (Broker::new("a", 0), BrokerProcess::default());
+    let topics = (0..10_000).map(|number| format!("topic-{number:05}"));
+    register_at(&gates, &mut process, broker.registration(topics)).await;
+    let logged = || -> u64 {
+        let stores = cluster.store_indexes().map(|store| cluster.store_address(store));
+        stores.map(|store| counter(&store, "flotilla_raft_log_written_bytes_total")).sum()
+    };
+    let mut costs = Vec::new();
+    for round in 2..23 {
+        let (topic, before) = (format!("topic-{:05}-new", round * 450), logged());
+        register_at(&gates, &mut process, broker.at("counter", round).registration([&topic])).await;
+        costs.push(logged() - before);
+        for gate in &gates {
+            route(gate, &topic).await;
+        }
+    }
+    // A page has about 13 kB, and each of three stores logs it.
+    costs.sort_unstable();
+    assert!(costs[costs.len() / 2] < 55_000, "{costs:?}");
+
+    // A gate that waits for another one makes the write itself, if no other gate has the request.
+    for (round, gate) in (23..).zip(&gates) {
+        let topic = format!("alone-{round}");
+        let registration = broker.at("counter", round).registration([&topic]);
+        register_at(std::slice::from_ref(gate), &mut process, registration).await;
+        route(gate, &topic).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

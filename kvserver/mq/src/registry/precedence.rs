@@ -1,0 +1,50 @@
+//! Lets one gate write the registration that a broker has sent to all gates.
+//!
+//! If all gates wrote it, all but one would fail their conditions, but only after the log has their pages.
+//! So a gate that finds the work done by another one lets that gate go first the next time. After a wait in
+//! vain it does the work, and then goes first itself. This decides only the cost, and never the result.
+
+use super::mirror::Mirror;
+use super::service::Change;
+use super::view::View;
+use flotilla_client::mq::pb::RegisteredBroker;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Enough for a write on a slow disk. A registration is delayed so long if the first gate has failed.
+const WAIT_MAX: Duration = Duration::from_millis(200);
+
+#[derive(Default)]
+pub(super) struct Precedence {
+    is_behind: AtomicBool,
+}
+
+impl Precedence {
+    /// Runs `write`, which registers `broker`, when it is this gate's turn.
+    pub(super) async fn in_turn<T, E>(
+        &self,
+        mirror: &Mirror,
+        broker: &RegisteredBroker,
+        write: impl Future<Output = Result<(Change, T), E>>,
+    ) -> Result<(Change, T), E> {
+        let known = registered(&mirror.view(), broker).cloned();
+        // A new role is the end of a failover, for which clients wait.
+        let can_wait = known.as_ref().is_none_or(|known| known != broker && known.id == broker.id);
+        if !broker.remoting || !can_wait {
+            return write.await;
+        }
+        if self.is_behind.load(Ordering::Relaxed) {
+            let mut view = mirror.subscribe();
+            let written = view.wait_for(|view| registered(view, broker) != known.as_ref());
+            _ = timeout(WAIT_MAX, written).await;
+        }
+        write
+            .await
+            .inspect(|(change, _)| self.is_behind.store(change.is_empty(), Ordering::Relaxed))
+    }
+}
+
+fn registered<'a>(view: &'a View, broker: &RegisteredBroker) -> Option<&'a RegisteredBroker> {
+    view.sets.get(&broker.name)?.broker(&broker.address)
+}
