@@ -3,6 +3,7 @@
 
 mod commands;
 mod links;
+mod rust_blocks;
 mod shell;
 mod transcript;
 mod translation;
