@@ -103,7 +103,10 @@ pub use address::member_address;
 pub use address::{Address, Addresses};
 #[doc(hidden)]
 pub use api::counter;
-pub use api::{Client, ClientBuilder, Got, Written, admin, recover, scheduling};
+#[cfg(feature = "hosted")]
+#[doc(hidden)]
+pub use api::recover;
+pub use api::{Client, ClientBuilder, Got, Written, admin, scheduling};
 pub use api::{Deleted, Keep};
 pub use api::{Done, Ended, Page, Pipeline, Record, Scanner};
 pub use api::{Expected, Renewal, Session, SessionHandle, SessionInfo, SessionState};

@@ -77,6 +77,7 @@ pub(crate) enum AdminTarget {
     /// This store.
     Store(u64),
     /// This store, or the leader that it names: for a group that the routes may not have.
+    #[cfg_attr(not(feature = "hosted"), expect(dead_code, reason = "only a recovery needs it"))]
     LeaderVia(u64),
 }
 

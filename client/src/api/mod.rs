@@ -1,5 +1,5 @@
 //! What callers use. A client is made by `builder`; its calls are in `client`, many at a time in
-//! `pipeline`, ranges in `scan`, and an operator's requests in [`admin`], [`recover`] and
+//! `pipeline`, ranges in `scan`, and an operator's requests in [`admin`], `recover` and
 //! [`scheduling`]. `txn` has transactions and the calls made of one, `many` those made of
 //! several, and `session` the leases that records can hang on.
 
@@ -16,6 +16,7 @@ mod members;
 mod order_goal;
 mod pipeline;
 mod placement;
+#[cfg(feature = "hosted")]
 pub mod recover;
 mod scan;
 pub mod scheduling;

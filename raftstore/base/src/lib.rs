@@ -22,6 +22,7 @@ pub mod remedy;
 pub mod scope;
 #[cfg(feature = "settings")]
 pub mod settings;
+pub mod survivors;
 pub mod varint;
 #[cfg(feature = "version")]
 pub mod version;

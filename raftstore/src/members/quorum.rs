@@ -1,12 +1,7 @@
 //! Counts the voters of a Raft group.
 
 use super::ReplicaRole;
-
-/// Whether `count` of `all` voters are a majority.
-#[must_use]
-pub fn is_majority(count: usize, all: usize) -> bool {
-    count * 2 > all
-}
+use flotilla_base::survivors::is_majority;
 
 /// Whether the `members` for which `counts` is true are a majority of the voters, in both halves of a
 /// joint configuration.

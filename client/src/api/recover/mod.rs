@@ -25,8 +25,10 @@ mod claims;
 mod execute;
 mod overlaps;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_base::survivors::{is_majority, newest};
 use tokio::time::Instant;
 
 pub use crate::KeyRange;
@@ -305,8 +307,7 @@ fn plan_group(
     let votes = |replica: &pb::ReplicaState| {
         replica.members.iter().any(|m| m.replica == replica.replica && m.role == "voter")
     };
-    let best = usable
-        .max_by_key(|(store, replica)| (end(replica), votes(replica), std::cmp::Reverse(*store)));
+    let best = newest(usable, |(store, replica)| (end(replica), (votes(replica), Reverse(*store))));
     let (_, latest) = left.iter().max_by_key(|(_, replica)| replica.members_version)?;
     // A split is not made up for on a store that has missed it, if the parent has no quorum either.
     let orphaned = latest.split_off && latest.members.iter().any(|m| lost.contains(&m.store));
@@ -335,7 +336,7 @@ fn plan_group(
         (left.len() + out.len(), left.len())
     };
     let halves = [in_half(&["voter", "incoming"]), in_half(&["voter", "outgoing", "demoting"])];
-    if best.is_some() && halves.iter().all(|(voters, left)| left * 2 > *voters) {
+    if best.is_some() && halves.iter().all(|(voters, left)| is_majority(*left, *voters)) {
         return None;
     }
     let unable = left.iter().filter(|(_, replica)| !replica.damage.is_empty());
