@@ -25,19 +25,17 @@ use crate::config::Storage;
 use crate::starts::StartsFile;
 use flotilla_base::data_dir::{DataDir, DataDirError, DataDirKind};
 use flotilla_base::durable::DirLock;
+pub use flotilla_raftstore::host::identity::format_of;
+use flotilla_raftstore::host::identity::{self, IdentityFile, LockedDir, is_wiped, level_of, peek};
 use flotilla_raftstore::log::LogEngine;
 use flotilla_raftstore::{ClusterId, FEATURE_LEVEL, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The newest format that this program reads. The layout is the same in all: each feature level that the directory is
-/// prepared for adds one, so that programs which would misread its content refuse it.
-pub const FORMAT: u32 = FORMAT_FIRST + FEATURE_LEVEL;
-/// What a directory has until its cluster prepares for feature level 1: programs of level 0 read it.
-const FORMAT_FIRST: u32 = 1;
+/// The newest format that this program reads.
+pub const FORMAT: u32 = format_of(FEATURE_LEVEL);
 
 const IDENTITY: &str = "identity";
 const PEERS: &str = "peers";
@@ -72,9 +70,8 @@ pub struct Identity {
     pub member: Option<Member>,
 }
 
-/// The format of a directory that is prepared for feature `level`.
-pub fn format_of(level: u32) -> u32 {
-    FORMAT_FIRST + level.min(FEATURE_LEVEL)
+impl identity::Identity for Identity {
+    const KIND: &'static DataDirKind = &KIND;
 }
 
 /// What every directory held before there was a choice.
@@ -108,8 +105,7 @@ impl Member {
 /// An opened directory; the lock is held until it is dropped.
 #[derive(Debug)]
 pub struct StoreDir {
-    files: DataDir,
-    identity: Identity,
+    identity: IdentityFile<Identity>,
     starts: StartsFile,
     lock: Arc<DirLock>,
 }
@@ -122,26 +118,19 @@ impl StoreDir {
         storage: Option<Storage>,
         log_engine: Option<LogEngine>,
     ) -> Result<StoreDir, DataDirError> {
-        let files = DataDir::new(path, &KIND);
-        let lock = files.lock()?;
-        let identity = match files.read_marker()? {
-            Some(identity) => identity,
-            None => {
-                let identity = Identity {
-                    format: FORMAT_FIRST,
-                    storage: storage.unwrap_or(Storage::Rocksdb),
-                    log_engine: log_engine.unwrap_or_default(),
-                    nonce: format!("{:032x}", rand::random::<u128>()),
-                    member: None,
-                };
-                files.write_toml(IDENTITY, &identity)?;
-                identity
-            }
-        };
-        check_complete(&files, &identity)?;
-        let starts = StartsFile::open(&files)?;
+        let locked = LockedDir::<Identity>::lock(path)?;
+        let identity = locked.found().cloned().unwrap_or_else(|| Identity {
+            format: format_of(0),
+            storage: storage.unwrap_or(Storage::Rocksdb),
+            log_engine: log_engine.unwrap_or_default(),
+            nonce: format!("{:032x}", rand::random::<u128>()),
+            member: None,
+        });
+        let (file, lock) = locked.open(identity.clone())?;
+        check_complete(file.files(), &identity)?;
+        let starts = StartsFile::open(file.files())?;
         check_engines(path, (identity.storage, identity.log_engine), storage, log_engine)?;
-        Ok(StoreDir { files, identity, starts, lock: Arc::new(lock) })
+        Ok(StoreDir { identity: file, starts, lock: Arc::new(lock) })
     }
 
     /// A clone keeps the directory locked.
@@ -152,7 +141,7 @@ impl StoreDir {
     /// Opens the directory of a store that was there before.
     pub fn open_existing(path: &Path) -> Result<StoreDir, DataDirError> {
         // A newer or damaged one says so.
-        DataDir::new(path, &KIND).read_marker::<Identity>()?;
+        peek::<Identity>(path)?;
         match StoreDir::is_registered(path) {
             true => StoreDir::open(path, None, None),
             false => Err(DataDirError(format!(
@@ -165,20 +154,20 @@ impl StoreDir {
     /// Whether the directory's store has its id, asked from outside and without the lock.
     #[must_use]
     pub fn is_registered(path: &Path) -> bool {
-        let identity = DataDir::new(path, &KIND).read_marker::<Identity>();
+        let identity = peek::<Identity>(path);
         identity.ok().flatten().and_then(|i| i.member).is_some_and(|member| member.is_sound())
     }
 
     /// Who the store is.
     #[must_use]
-    pub fn identity(&self) -> &Identity {
-        &self.identity
+    pub fn identity(&self) -> Identity {
+        self.identity.get()
     }
 
     /// Why the directory must not start again, if so: its store runs elsewhere, on a newer copy.
     #[must_use]
     pub fn retired(&self) -> Option<String> {
-        let (path, reason) = (self.files.path().display(), self.starts.retired()?);
+        let (path, reason) = (self.files().path().display(), self.starts.retired()?);
         Some(format!(
             "data directory {path} must not start again: {reason}; keep it, and start with a new \
              --dir to join as a new store"
@@ -199,12 +188,7 @@ impl StoreDir {
     /// Makes programs below feature `level` refuse this directory, durably. Returns the level for
     /// which it is prepared.
     pub fn prepare(&mut self, level: u32) -> Result<u32, DataDirError> {
-        let format = format_of(level);
-        if self.identity.format < format {
-            let identity = Identity { format, ..self.identity.clone() };
-            self.files.write_toml(IDENTITY, &identity)?;
-            self.identity = identity;
-        }
+        self.identity.change(|identity| identity.format = identity.format.max(format_of(level)))?;
         Ok(self.prepared())
     }
 
@@ -217,59 +201,56 @@ impl StoreDir {
     /// The feature level for which the directory is prepared: programs below it refuse it.
     #[must_use]
     pub fn prepared(&self) -> u32 {
-        self.identity.format - FORMAT_FIRST
+        level_of(self.identity().format)
     }
 
     /// Writes down who the store is, durably, before it acts under that name.
     pub fn set_member(&mut self, member: Member) -> Result<(), DataDirError> {
-        let identity = Identity { member: Some(member), ..self.identity.clone() };
-        self.files.write_toml(IDENTITY, &identity)?;
-        self.identity = identity;
-        Ok(())
+        self.identity.change(|identity| identity.member = Some(member))
     }
 
     /// Where the Raft log lives.
     #[must_use]
     pub fn log_dir(&self) -> PathBuf {
-        self.files.path().join(LOG)
+        self.files().path().join(LOG)
     }
 
     /// Where snapshots are, made here or being received.
     #[must_use]
     pub fn snapshots_dir(&self) -> PathBuf {
-        self.files.path().join("snapshots")
+        self.files().path().join("snapshots")
     }
 
     /// Where an orderly stop leaves the history of changes.
     #[must_use]
     pub fn watch_history(&self) -> PathBuf {
-        self.files.path().join("watch-history")
+        self.files().path().join("watch-history")
     }
 
     /// Where the data lives.
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
-        self.files.path().join(DATA)
+        self.files().path().join(DATA)
     }
 
     /// The other stores' addresses as last seen: a hint, so that stores find each other while
     /// placement is down. A damaged file counts as empty.
     #[must_use]
     pub fn peers(&self) -> BTreeMap<StoreId, String> {
-        read_peers(&self.files)
+        read_peers(self.files())
     }
 
     /// Replaces them.
     pub fn write_peers(&self, stores: &BTreeMap<StoreId, String>) -> Result<(), DataDirError> {
         let stores = stores.iter();
         let stores = stores.map(|(id, address)| Peer { store: *id, address: address.clone() });
-        self.files.write_toml(PEERS, &Peers { stores: stores.collect() })
+        self.files().write_toml(PEERS, &Peers { stores: stores.collect() })
     }
 
     /// Its files, for those that are no part of the store's state.
     #[must_use]
     pub fn files(&self) -> &DataDir {
-        &self.files
+        self.identity.files()
     }
 }
 
@@ -326,13 +307,8 @@ fn check_complete(files: &DataDir, identity: &Identity) -> Result<(), DataDirErr
     // The memory engine writes nothing before its first checkpoint.
     let filled = |part| part == LOG || identity.storage == Storage::Rocksdb;
     for missing in [LOG, DATA] {
-        let empty = match fs::read_dir(files.path().join(missing)) {
-            Ok(mut entries) => filled(missing) && entries.next().is_none(),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
-            // Opening it will report what is wrong.
-            Err(_) => false,
-        };
-        if empty {
+        let path = files.path().join(missing);
+        if is_wiped(&path) && (filled(missing) || !path.exists()) {
             return Err(DataDirError(format!(
                 "data directory {} belongs to store {store}, but its subdirectory '{missing}' is \
                  missing: without it the store could break what it has promised, so it must not \

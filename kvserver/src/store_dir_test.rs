@@ -1,6 +1,7 @@
 //! Every directory that must be refused is refused by name and left as it was.
 
 use super::*;
+use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 fn refused(path: &Path, storage: Option<Storage>) -> String {

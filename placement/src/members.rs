@@ -1,8 +1,8 @@
-//! The changes of members that the leader makes by itself: a pure function, so that any leader goes
-//! on where the last one stopped.
+//! The changes of members that the leader makes by itself: who gets a vote, and who replaces whom.
 
 use crate::pb::Greeting;
-use flotilla_raftstore::{Change, OperationId, ReplicaId, ReplicaRole};
+use flotilla_raftstore::host::joining::{Goal, Seat, next_steps};
+use flotilla_raftstore::{Change, OperationId, ReplicaId, ReplicaRole, StoreId};
 
 /// A member as another one sees it.
 #[derive(Clone, Debug)]
@@ -22,36 +22,37 @@ pub struct MemberView {
 /// The next request, or nothing. `pending`: the change in progress.
 #[must_use]
 pub fn next_changes(members: &[MemberView], pending: Option<OperationId>) -> Vec<Change> {
-    if let Some(operation) = pending {
-        // It would hold up all other changes, its own replacement too.
-        let stuck = members.iter().any(|m| m.role == ReplicaRole::Joining && m.greeting.is_none());
-        return stuck.then_some(Change::Cancel(operation)).into_iter().collect();
+    let seat = |member: &MemberView| Seat {
+        // Its replica has the id of its store.
+        store: StoreId(member.replica.0),
+        replica: member.replica,
+        role: Some(member.role),
+        goal: goal(member, members),
+    };
+    // All in one request, so that one voter becomes three without being two.
+    next_steps(&Vec::from_iter(members.iter().map(seat)), pending).concat()
+}
+
+fn goal(member: &MemberView, all: &[MemberView]) -> Goal {
+    let is_learner = member.role == ReplicaRole::Learner;
+    let others_there =
+        || all.iter().filter(|m| m.address == member.address && m.member != member.member);
+    let Some(greeting) = &member.greeting else {
+        let is_cut_off =
+            member.address.is_empty() || others_there().any(|m| m.member > member.member);
+        return if is_learner && is_cut_off { Goal::Leave } else { Goal::Skip };
+    };
+    if !is_learner || !greeting.synced || others_there().any(|m| m.greeting.is_some()) {
+        return Goal::Stay;
+    }
+    if let Some(old) = others_there().find(|m| m.role.votes()) {
+        return Goal::Replace(old.replica);
     }
     // Two voters are less available than one, so a sole voter waits for two that are expected.
     let could_vote =
         |m: &&MemberView| m.role.votes() || m.greeting.as_ref().is_some_and(wants_vote);
-    let voters = members.iter().filter(could_vote).count();
-    let mut changes = Vec::new();
-    for learner in members.iter().filter(|m| m.role == ReplicaRole::Learner) {
-        let others_there = || {
-            members.iter().filter(|m| m.address == learner.address && m.member != learner.member)
-        };
-        let Some(greeting) = &learner.greeting else {
-            if learner.address.is_empty() || others_there().any(|m| m.member > learner.member) {
-                changes.push(Change::Remove(learner.replica));
-            }
-            continue;
-        };
-        if !greeting.synced || others_there().any(|m| m.greeting.is_some()) {
-            continue;
-        }
-        let replaced = others_there().find(|m| m.role.votes());
-        if replaced.is_some() || (wants_vote(greeting) && voters >= greeting.seeds.len().min(3)) {
-            changes.push(Change::Promote(learner.replica));
-            changes.extend(replaced.map(|old| Change::Remove(old.replica)));
-        }
-    }
-    changes
+    let are_enough = all.iter().filter(could_vote).count() >= greeting.seeds.len().min(3);
+    if wants_vote(greeting) && are_enough { Goal::Vote } else { Goal::Stay }
 }
 
 fn wants_vote(learner: &Greeting) -> bool {

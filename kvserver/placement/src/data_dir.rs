@@ -14,22 +14,18 @@
 //! `member` is the first file written: a directory without it but with other things in it is
 //! somebody else's and stays untouched.
 
-use flotilla_base::data_dir::{DataDir, DataDirError, DataDirKind};
+use flotilla_base::data_dir::{DataDirError, DataDirKind};
 use flotilla_base::durable::DirLock;
 use flotilla_placement::state::cluster_text;
 use flotilla_placement::state_machine::{REBUILD, UNFINISHED};
+use flotilla_raftstore::host::identity::{self, IdentityFile, format_of, level_of};
 use flotilla_raftstore::witness::Witness;
 use flotilla_raftstore::{ClusterId, FEATURE_LEVEL, durable};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-/// The newest format that this program reads. The layout is the same in all: each feature level that the directory is
-/// prepared for adds one, so that programs which would misread its content refuse it.
-pub const FORMAT: u32 = FORMAT_FIRST + FEATURE_LEVEL;
-/// What a new directory has: programs of feature level 0 read it.
-const FORMAT_FIRST: u32 = 1;
 /// The feature level from which there may be several members.
 const MEMBERS_LEVEL: u32 = 2;
 const MEMBER: &str = "member";
@@ -37,7 +33,7 @@ const MEMBER: &str = "member";
 const KIND: DataDirKind = DataDirKind {
     owner: "placement member",
     marker: MEMBER,
-    format: FORMAT,
+    format: format_of(FEATURE_LEVEL),
     unfinished: UNFINISHED,
     setting: "--dir",
     repair: REBUILD,
@@ -71,7 +67,7 @@ impl Identity {
     /// Of the first member of a cluster.
     pub(crate) fn of_founder(cluster: ClusterId, recovering: bool) -> Identity {
         Identity {
-            format: FORMAT_FIRST,
+            format: format_of(0),
             cluster,
             member: 1,
             recovering,
@@ -82,81 +78,48 @@ impl Identity {
 
     /// Of a member that a leader has let in.
     pub(crate) fn of_joined(cluster: ClusterId, lineage: u64, member: u64) -> Identity {
-        let (format, lineage) = (FORMAT_FIRST + MEMBERS_LEVEL, Some(lineage));
+        let (format, lineage) = (format_of(MEMBERS_LEVEL), Some(lineage));
         Identity { format, member, lineage, ..Identity::of_founder(cluster, false) }
     }
 
     /// The feature level for which the directory is prepared.
     pub(crate) fn prepared(&self) -> u32 {
-        self.format.saturating_sub(FORMAT_FIRST)
+        level_of(self.format)
     }
 }
 
-/// The identity in the directory at `path`, without its lock; `None` if it is empty or missing.
-pub(crate) fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirError> {
-    DataDir::new(path, &KIND).read_marker()
+impl identity::Identity for Identity {
+    const KIND: &'static DataDirKind = &KIND;
 }
 
-/// A directory that is locked, and may be empty.
-#[derive(Debug)]
-pub(crate) struct LockedDir {
-    files: DataDir,
-    identity: Option<Identity>,
-    lock: DirLock,
-}
-
-impl LockedDir {
-    pub(crate) fn new(path: &Path) -> Result<LockedDir, DataDirError> {
-        let files = DataDir::new(path, &KIND);
-        // One that is damaged or newer is refused before a lock file is made in it.
-        if path.is_dir() {
-            files.read_marker::<Identity>()?;
-        }
-        let lock = files.lock()?;
-        Ok(LockedDir { identity: files.read_marker()?, files, lock })
-    }
-
-    pub(crate) fn identity(&self) -> Option<Identity> {
-        self.identity
-    }
-
-    pub(crate) fn files(&self) -> &DataDir {
-        &self.files
-    }
-
-    /// An empty directory gets the identity `fresh`.
-    pub(crate) fn open(self, fresh: Identity) -> Result<MemberDir, DataDirError> {
-        if self.identity.is_none() {
-            self.files.write_toml(MEMBER, &fresh)?;
-        }
-        let identity = self.identity.unwrap_or(fresh);
-        // TOML's numbers are signed.
-        let lineage = identity.lineage.unwrap_or_else(|| rand::random_range(1..1 << 63));
-        Ok(MemberDir { files: self.files, identity, lineage, _lock: self.lock })
-    }
-}
+pub(crate) type LockedDir = identity::LockedDir<Identity>;
 
 /// Records that an administrator vouches for the stopped member in `path`. Returns the number of the
 /// member, or `None` if the directory has no member.
 pub fn trust(path: &Path) -> Result<Option<u64>, DataDirError> {
-    if !path.join(MEMBER).exists() {
-        return Ok(None);
-    }
-    let locked = LockedDir::new(path)?;
-    Witness::vouch(&locked.files, false)?;
-    Ok(locked.identity.map(|identity| identity.member))
+    let Some(locked) = LockedDir::lock_existing(path)? else { return Ok(None) };
+    Witness::vouch(locked.files(), false)?;
+    Ok(locked.found().map(|identity| identity.member))
 }
 
 /// An opened directory; its lock is given back when it is dropped, or by the system after a kill.
 #[derive(Debug)]
 pub struct MemberDir {
-    files: DataDir,
-    identity: Identity,
+    file: Arc<IdentityFile<Identity>>,
     lineage: u64,
     _lock: DirLock,
 }
 
 impl MemberDir {
+    /// An empty directory gets the identity `fresh`.
+    pub(crate) fn open(locked: LockedDir, fresh: Identity) -> Result<MemberDir, DataDirError> {
+        let identity = locked.found().copied().unwrap_or(fresh);
+        let (file, _lock) = locked.open(identity)?;
+        // TOML's numbers are signed.
+        let lineage = identity.lineage.unwrap_or_else(|| rand::random_range(1..1 << 63));
+        Ok(MemberDir { file: Arc::new(file), lineage, _lock })
+    }
+
     /// See [`Identity::lineage`]. Older programs refuse the field, so it is written only when the directory is prepared
     /// for several members.
     pub(crate) fn lineage(&self) -> u64 {
@@ -166,37 +129,29 @@ impl MemberDir {
     /// Who the member is.
     #[must_use]
     pub fn identity(&self) -> Identity {
-        self.identity
+        self.file.get()
     }
 
     /// The directory itself.
     #[must_use]
     pub fn path(&self) -> &Path {
-        self.files.path()
+        self.file.files().path()
     }
 
     /// A handle that raises the directory's format.
     #[must_use]
     pub fn format_file(&self) -> FormatFile {
-        FormatFile {
-            files: self.files.clone(),
-            identity: Mutex::new(self.identity),
-            lineage: self.lineage,
-        }
+        FormatFile { file: Arc::clone(&self.file), lineage: self.lineage }
     }
 
     /// Where the files of this member are kept if they are outdated. If it exists, the member must
     /// not start under its number.
     pub(crate) fn outdated_dir(&self) -> PathBuf {
-        self.path().join(format!("outdated-{}", self.identity.member))
+        self.path().join(format!("outdated-{}", self.identity().member))
     }
 
     /// Moves the log and the map aside, and makes the directory that of the new `member`.
-    pub(crate) fn replace_member(
-        &mut self,
-        member: u64,
-        map_file: &str,
-    ) -> Result<(), DataDirError> {
+    pub(crate) fn replace_member(&self, member: u64, map_file: &str) -> Result<(), DataDirError> {
         let aside = self.outdated_dir();
         let move_aside = || {
             flotilla_base::private::create_dir(&aside)?;
@@ -213,9 +168,8 @@ impl MemberDir {
             durable::sync(&aside)?;
             durable::sync(self.path())
         };
-        move_aside().map_err(self.files.failed("moving", "its outdated files"))?;
-        self.identity.member = member;
-        self.files.write_toml(MEMBER, &self.identity)
+        move_aside().map_err(self.file.files().failed("moving", "its outdated files"))?;
+        self.file.change(|identity| identity.member = member)
     }
 
     /// Where the Raft log lives.
@@ -234,27 +188,26 @@ impl MemberDir {
 /// Updates the identity file of a running member's directory.
 #[derive(Debug)]
 pub struct FormatFile {
-    files: DataDir,
-    identity: Mutex<Identity>,
+    file: Arc<IdentityFile<Identity>>,
     lineage: u64,
 }
 
 impl FormatFile {
     /// The state was rebuilt from the stores.
     pub fn recovered(&self) -> Result<(), DataDirError> {
-        self.change(|identity| identity.recovering = false)
+        self.file.change(|identity| identity.recovering = false)
     }
 
     /// The member was removed: the directory never starts again.
     pub fn removed(&self) -> Result<(), DataDirError> {
-        self.change(|identity| identity.removed = true)
+        self.file.change(|identity| identity.removed = true)
     }
 
     /// Makes programs below feature `level` refuse the directory, durably, before anything is written
     /// that they do not know.
     pub fn prepare(&self, level: u32) -> Result<(), DataDirError> {
-        self.change(|identity| {
-            identity.format = identity.format.max(FORMAT_FIRST + level.min(FEATURE_LEVEL));
+        self.file.change(|identity| {
+            identity.format = identity.format.max(format_of(level));
             if level >= MEMBERS_LEVEL {
                 identity.lineage = Some(self.lineage);
             }
@@ -264,18 +217,7 @@ impl FormatFile {
     /// The feature level for which the directory is prepared.
     #[must_use]
     pub fn prepared(&self) -> u32 {
-        self.identity.lock().prepared()
-    }
-
-    fn change(&self, change: impl FnOnce(&mut Identity)) -> Result<(), DataDirError> {
-        let mut identity = self.identity.lock();
-        let mut next = *identity;
-        change(&mut next);
-        if next != *identity {
-            self.files.write_toml(MEMBER, &next)?;
-            *identity = next;
-        }
-        Ok(())
+        self.file.get().prepared()
     }
 }
 
@@ -290,7 +232,7 @@ mod tests {
     }
 
     fn open_as(path: &Path, fresh: ClusterId) -> Result<MemberDir, DataDirError> {
-        LockedDir::new(path)?.open(Identity::of_founder(fresh, false))
+        MemberDir::open(LockedDir::lock(path)?, Identity::of_founder(fresh, false))
     }
 
     fn refused(path: &Path) -> String {

@@ -170,14 +170,14 @@ impl Node {
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let health = Health::new(&[PLACEMENT_SERVICE, KV_SERVICE]);
-        let locked = LockedDir::new(&settings.dir)?;
+        let locked = LockedDir::lock(&settings.dir)?;
         let list = if settings.in_stores { List::Peers } else { List::Members };
         let bootstrap = settings.bootstrap(node.exposure());
         let newcomer = Newcomer::new(node, newcomer_greeting(settings), bootstrap, list);
         let newcomer = Arc::new(newcomer);
         let witness = crate::witness::load(node, locked.files())?;
         let mut early = Routes::from(health.pages(node)).add_service(witness.service());
-        if locked.identity().is_none() {
+        if locked.found().is_none() {
             early = early.add_service(MembersServer::from_arc(Arc::clone(&newcomer)));
             let founding = FoundingService::Empty(Arc::clone(&newcomer), health.clone());
             early = early.add_service(FoundingServer::new(founding));
@@ -189,9 +189,9 @@ impl Node {
         router.allow_hosts(AllowedHosts::new(own, &settings.allowed_hosts));
         let connections = Connections::new(None, node);
         let (stop, server) = router.serve(connections.accept(listener), None);
-        let (mut data_dir, recovered) =
+        let (data_dir, recovered) =
             open::open_data_dir(node, settings, locked, &newcomer, &health).await?;
-        admit::admit(node, settings, &mut data_dir, &witness, &health).await?;
+        admit::admit(node, settings, &data_dir, &witness, &health).await?;
         let identity = data_dir.identity();
         let machine = MapStateMachine::open(data_dir.path(), GROUP)?;
         check_cluster(&data_dir, machine.read(|map| map.cluster))?;

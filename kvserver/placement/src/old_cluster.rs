@@ -10,12 +10,13 @@
 
 use crate::client::channel;
 use crate::config::Settings;
-use crate::data_dir;
+use crate::data_dir::Identity;
 use crate::hold::LEVEL_MIN;
 use flotilla_client::pb::RoutesRequest;
 use flotilla_client::pb::kv_client::KvClient;
 use flotilla_placement::state_machine;
 use flotilla_raftstore::ClusterId;
+use flotilla_raftstore::host::identity::peek;
 use flotilla_server::context::NodeContext;
 use futures::StreamExt;
 use std::collections::BTreeSet;
@@ -54,7 +55,7 @@ impl Probe {
     /// start reports the error.
     #[must_use]
     pub fn of_member(settings: &Settings) -> Probe {
-        let Ok(identity) = data_dir::read_identity(&settings.dir) else { return Probe::default() };
+        let Ok(identity) = peek::<Identity>(&settings.dir) else { return Probe::default() };
         if identity.is_some_and(|identity| identity.prepared() > LEVEL_MIN) {
             return Probe::default();
         }

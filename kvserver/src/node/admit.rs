@@ -19,7 +19,7 @@ pub(super) async fn admit(
     server: &StoreServer,
 ) -> Result<Option<String>, NodeError> {
     let (witness, folder) = (&server.witness, &mut opened.folder);
-    let Some(member) = folder.identity().member.clone() else { return Ok(None) };
+    let Some(member) = folder.identity().member else { return Ok(None) };
     let groups = voter_sets(&opened.machine);
     witness.set_groups(groups.clone());
     witness.set_addresses(folder.peers().into_iter().map(|(store, at)| (store.0, at)));

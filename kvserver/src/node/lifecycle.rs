@@ -102,7 +102,7 @@ async fn run_store(
     let client = PlacementClient::connect(placement.clone(), node.credentials())
         .map_err(AgentError::Address)?;
     let witness = witness::load(&node, folder.files())?;
-    let server = StoreServer::open(&node, &settings, listener, folder.identity(), witness)?;
+    let server = StoreServer::open(&node, &settings, listener, &folder.identity(), witness)?;
     owner.on_open(&server.health);
 
     let (own, resources) = (settings.clone(), Arc::clone(node.resources()));

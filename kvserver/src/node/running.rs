@@ -123,7 +123,7 @@ impl RunningStore {
         let address = settings.advertise.to_string();
         let features = transport.features();
         let directory = Arc::new(Directory::new(cluster, member.store, address, features));
-        let identity = folder.identity().clone();
+        let identity = folder.identity();
         let watch =
             WatchService::new(&node, store.clone(), Arc::clone(&machine), Arc::clone(&directory));
         let check = CheckService::new(

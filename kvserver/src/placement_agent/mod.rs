@@ -385,7 +385,7 @@ impl PlacementAgent {
                 .map(|it| it.0)
                 .collect(),
             unwritten: self.contested && self.is_unwritten(),
-            nonce: folder.identity().nonce.clone(),
+            nonce: folder.identity().nonce,
             outdated: folder.starts().outdated().is_some(),
             quarantined: self.context.machine.quarantined().iter().map(|group| group.0).collect(),
             diverged: self.context.machine.checks().differing(),

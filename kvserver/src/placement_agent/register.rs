@@ -117,7 +117,6 @@ pub async fn confirm_start(
     let fallback = folder
         .identity()
         .member
-        .clone()
         .filter(|_| context.outdated.is_none())
         .filter(|_| folder.starts().is_in_place().is_ok_and(|is| is));
     let mut backoff = Backoff::default();

@@ -3,8 +3,9 @@
 //! An outdated directory has forgotten votes, so it never runs under its id again.
 
 use super::error::Error;
-use super::identity::{Identity, REPLACE, data_dir};
+use super::identity::{Identity, REPLACE, Record};
 use super::settings::Settings;
+use crate::host::identity::LockedDir;
 use crate::witness::progress::LEVEL;
 use crate::witness::{Witness, voters};
 use crate::{Store, planted};
@@ -111,6 +112,10 @@ pub(super) async fn exchange_progress(
 /// # Errors
 /// [`Error::Start`] if a member runs in `dir`, or none has run there.
 pub fn trust(dir: impl AsRef<Path>) -> Result<(), Error> {
-    let _lock = Identity::lock_existing(dir.as_ref()).map_err(Error::Start)?;
-    Witness::vouch(&data_dir(dir.as_ref()), false).map_err(|error| Error::Start(error.0))
+    let failed = |error: DataDirError| Error::Start(error.0);
+    let Some(locked) = LockedDir::<Record>::lock_existing(dir.as_ref()).map_err(failed)? else {
+        let (dir, remedy) = (dir.as_ref().display(), "name the member's directory");
+        return Err(Error::Start(format!("dir {dir}: no member has run in it: {remedy}")));
+    };
+    Witness::vouch(locked.files(), false).map_err(failed)
 }

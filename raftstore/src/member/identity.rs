@@ -11,6 +11,7 @@
 use super::encoding::{decode, encode};
 use super::pb;
 use super::settings::{Settings, check_address};
+use crate::host::identity::{self, IdentityFile, LockedDir, is_wiped};
 use crate::{Bytes, ClusterId, durable, planted, simulation};
 use flotilla_base::data_dir::{DataDir, DataDirError, DataDirKind};
 use flotilla_base::durable::DirLock;
@@ -19,7 +20,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
-use std::path::Path;
 
 const FORMAT: u8 = 1;
 const FILE: &str = "MEMBER";
@@ -50,10 +50,6 @@ const KIND: DataDirKind = DataDirKind {
 };
 /// The largest random step between the numbers of two starts.
 const START_STEP_MAX: u64 = 1 << 20;
-
-pub(super) fn data_dir(dir: &Path) -> DataDir {
-    DataDir::new(dir, &KIND)
-}
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Record {
@@ -119,10 +115,9 @@ pub(super) fn cluster_bytes(cluster: ClusterId) -> Bytes {
 
 /// A locked data directory.
 pub(super) struct Identity {
-    files: DataDir,
+    /// It can be ahead of the file.
     record: Mutex<Record>,
-    /// What the file holds.
-    saved: Mutex<Option<Record>>,
+    file: IdentityFile<Record>,
     _lock: DirLock,
 }
 
@@ -131,11 +126,9 @@ impl Identity {
     pub fn open(settings: &Settings) -> Result<Identity, String> {
         let (dir, id) = (&settings.dir, settings.id);
         let wrong = |why: String| format!("dir {}: {why}", dir.display());
-        let files = data_dir(dir);
-        let lock = files.lock().map_err(|error| error.0)?;
-        let found = read(&files).map_err(|error| error.0)?;
-        let log_exists = fs::read_dir(dir.join(LOG_DIR)).is_ok_and(|mut all| all.next().is_some());
-        let mut record = match found {
+        let locked = LockedDir::<Record>::lock(dir).map_err(|error| error.0)?;
+        let log_exists = !is_wiped(&dir.join(LOG_DIR));
+        let mut record = match locked.found().cloned() {
             Some(record) if record.member == id => record,
             Some(record) if record.cluster().is_some() => {
                 let owner = record.member;
@@ -158,20 +151,12 @@ impl Identity {
         let now_us = simulation::unix_time().as_micros() as u64;
         record.starts = now_us.max(record.starts + 1 + simulation::random() % START_STEP_MAX);
         record.set_address(id, &settings.address);
-        let (record, saved) = (Mutex::new(record), Mutex::default());
-        let identity = Identity { files, record, saved, _lock: lock };
-        identity.save()?;
-        Ok(identity)
+        let (file, _lock) = locked.open(record.clone()).map_err(|error| error.0)?;
+        Ok(Identity { record: Mutex::new(record), file, _lock })
     }
 
-    /// Locks the directory of a member that has run, and changes nothing.
-    pub fn lock_existing(dir: &Path) -> Result<DirLock, String> {
-        let files = data_dir(dir);
-        if read(&files).map_err(|error| error.0)?.is_none() {
-            let dir = dir.display();
-            return Err(format!("dir {dir}: no member has run in it: name the member's directory"));
-        }
-        files.lock().map_err(|error| error.0)
+    pub fn files(&self) -> &DataDir {
+        self.file.files()
     }
 
     pub fn record(&self) -> MutexGuard<'_, Record> {
@@ -185,27 +170,30 @@ impl Identity {
 
     /// Makes the record durable, if it has changed. Blocks on the disk.
     pub fn save(&self) -> Result<(), String> {
-        let mut saved = self.saved.lock();
-        let record = self.record().clone();
-        if saved.as_ref() != Some(&record) {
-            let mut bytes = [vec![FORMAT], encode(&record)?].concat();
-            bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-            self.files.write(FILE, bytes).map_err(|error| error.0)?;
-            *saved = Some(record);
-        }
-        Ok(())
+        self.file.change(|saved| saved.clone_from(&self.record())).map_err(|error| error.0)
     }
 }
 
-fn read(files: &DataDir) -> Result<Option<Record>, DataDirError> {
-    let bytes = match fs::read(files.path().join(FILE)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(files.failed("reading", FILE))?,
-    };
-    let whole = |(content, crc): &(&[u8], &[u8; 4])| crc32c::crc32c(content).to_le_bytes() == **crc;
-    let Some(([format, record @ ..], _)) = bytes.split_last_chunk().filter(whole) else {
-        return Err(files.damaged(FILE, "its checksum is wrong"));
-    };
-    files.check_format((*format).into())?;
-    decode(record).map(Some).map_err(|why| files.damaged(FILE, &why))
+impl identity::Identity for Record {
+    const KIND: &'static DataDirKind = &KIND;
+
+    fn read(files: &DataDir) -> Result<Option<Record>, DataDirError> {
+        let bytes = match fs::read(files.path().join(FILE)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            read => read.map_err(files.failed("reading", FILE))?,
+        };
+        let whole =
+            |(content, crc): &(&[u8], &[u8; 4])| crc32c::crc32c(content).to_le_bytes() == **crc;
+        let Some(([format, record @ ..], _)) = bytes.split_last_chunk().filter(whole) else {
+            return Err(files.damaged(FILE, "its checksum is wrong"));
+        };
+        files.check_format((*format).into())?;
+        decode(record).map(Some).map_err(|why| files.damaged(FILE, &why))
+    }
+
+    fn write(&self, files: &DataDir) -> Result<(), DataDirError> {
+        let mut bytes = [vec![FORMAT], encode(self).map_err(DataDirError)?].concat();
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        files.write(FILE, bytes)
+    }
 }

@@ -13,7 +13,7 @@
 //! 4. `requests` repeats each write until it has an answer, and `sessions` applies only the first
 //!    copy. `forward` sends it over `network` to the `service` of the group's leader.
 //! 5. One more Raft group, the `directory`, lists the members and the groups. `upkeep` makes every
-//!    group follow that list, and exchanges addresses and the digests of `compare`.
+//!    group follow that list. `greetings` exchanges addresses and the digests of `compare`.
 //! 6. `membership` removes members, and `recover` continues without a majority.
 //!    `import` moves a state to another cluster.
 
@@ -29,6 +29,7 @@ mod exports;
 mod fingerprint;
 mod first_start;
 mod forward;
+mod greetings;
 mod handle;
 mod identity;
 mod import;

@@ -3,7 +3,7 @@
 use super::directory::{DIRECTORY, FIRST_GROUP};
 use super::error::{Error, StopSignal, catch};
 use super::events::{Callback, Events};
-use super::identity::{Identity, LOG_DIR, SNAPSHOTS_DIR, STATE_DIR, cluster_bytes, data_dir};
+use super::identity::{Identity, LOG_DIR, SNAPSHOTS_DIR, STATE_DIR, cluster_bytes};
 use super::machine::Kind;
 use super::metrics::Metrics;
 use super::network::Network;
@@ -157,7 +157,7 @@ impl Launch {
         })?;
         let (create, node) = (settings.create.clone(), Arc::default());
         let dial = network.clone();
-        let witness = Witness::load(&data_dir(&settings.dir), move |to| dial.channel(to).ok());
+        let witness = Witness::load(identity.files(), move |to| dial.channel(to).ok());
         let witness = witness.map_err(text)?;
         let service = MemberService { identity: Arc::clone(identity), create, node };
         let server =

@@ -4,19 +4,18 @@
 //! group has the directory's members. Copies of the directory may lag, so a replica is removed only
 //! if its member is listed as removed.
 
-use super::compare::{self, Differences};
 use super::directory::{Directory, public_id};
 use super::error::Error;
-use super::first_start::greet;
-use super::identity::Record;
 use super::requests::{Node, ask};
 use super::settings::Settings;
 use super::trim::trim_expired;
+use super::{compare, greetings};
+use crate::host::joining::{Goal, Seat, next_steps};
 use crate::simulation;
 use crate::transport::grpc::GrpcTransport;
 use crate::{
     Change, ChangeRequest, DiskGauge, GroupDesc, GroupId, GroupRecord, OperationId, Pending,
-    Priority, ReplicaDesc, ReplicaId, ReplicaRole, Store, StoreId,
+    Priority, ReplicaDesc, ReplicaId, Store, StoreId,
 };
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,14 +42,6 @@ pub(super) async fn run(
             sleep(ROUND_PAUSE).await;
         }
     };
-    let greetings = async {
-        let mut differences = Differences::default();
-        let seeds = Vec::from_iter(settings.create.iter().chain(&settings.join));
-        loop {
-            greet_all(node, &seeds, &mut differences).await;
-            sleep(SLOW_ROUND_PAUSE).await;
-        }
-    };
     let markers = async {
         loop {
             sleep(Duration::from_millis(settings.compare_interval_ms)).await;
@@ -72,7 +63,7 @@ pub(super) async fn run(
     };
     simulation::select! {
         reason = rounds => reason,
-        never = greetings => never,
+        never = greetings::run(node, settings) => never,
         never = markers => never,
         never = trims => never,
         never = files => never,
@@ -157,20 +148,14 @@ fn next_changes(
     members: &BTreeSet<StoreId>,
     removed: &BTreeSet<StoreId>,
 ) -> Vec<Vec<Change>> {
-    let mut leaving = desc.replicas.iter().filter(|r| removed.contains(&r.store));
-    if let Some(pending) = &desc.membership.pending {
-        // A removed member may never catch up, and the group would wait for it for ever.
-        let stuck = leaving.find(|r| r.role == ReplicaRole::Joining);
-        let cancel =
-            |r: &ReplicaDesc| vec![Change::Cancel(pending.operation), Change::Remove(r.replica)];
-        return stuck.map(cancel).into_iter().collect();
-    }
-    let replica = ReplicaId(desc.replica_max().0 + 1);
-    let arriving = members.iter().filter_map(|store| match desc.on_store(*store) {
-        None => Some(Change::AddVoter { replica, store: *store }),
-        Some(own) => (own.role == ReplicaRole::Learner).then_some(Change::Promote(own.replica)),
-    });
-    leaving.map(|r| Change::Remove(r.replica)).chain(arriving).map(|change| vec![change]).collect()
+    let seat = |store: &StoreId, goal| {
+        let own = desc.on_store(*store);
+        let replica = own.map_or(ReplicaId(desc.replica_max().0 + 1), |own| own.replica);
+        Seat { store: *store, replica, role: own.map(|own| own.role), goal }
+    };
+    let leaving = removed.iter().map(|store| seat(store, Goal::Leave));
+    let seats = Vec::from_iter(leaving.chain(members.iter().map(|store| seat(store, Goal::Vote))));
+    next_steps(&seats, desc.membership.pending.as_ref().map(|pending| pending.operation))
 }
 
 /// The request that gives only the group's preferred leader a priority, if that changes something.
@@ -181,34 +166,4 @@ fn new_priorities(desc: &GroupDesc, preferred: &BTreeMap<u32, u32>) -> Option<Ve
         (desc.priority(replica) != priority).then_some(Change::SetPriority { replica, priority })
     });
     Some(changes.collect::<Vec<_>>()).filter(|changes| !changes.is_empty())
-}
-
-/// Addresses are not in the log: a member that lags must answer a leader that joined later.
-///
-/// A silent member may have moved. So the `seeds` are greeted too, and the addresses that others know for it.
-/// If it is there, it learns this member's address, and tells its own with its next greeting.
-async fn greet_all(node: &Node, seeds: &[&String], differences: &mut Differences) {
-    let Record { founders, peers: mut others, .. } = node.identity.record().clone();
-    others.retain(|id, peer| *id != node.id && (!peer.removed || node.has_replica(*id)));
-    let is_known = |address: &str| others.values().any(|peer| peer.address == address);
-    node.network.retain(is_known);
-    let greet = |address| greet(&node.network, address, node.greeting());
-    let greetings = others.values().map(|peer| async {
-        let other = greet(&peer.address).await.ok().filter(|other| other.founders == founders)?;
-        node.identity.record().merge(other.peers.clone());
-        Some(other)
-    });
-    let heard = Vec::from_iter(join_all(greetings).await.into_iter().flatten());
-    differences.hear(node, &heard);
-    differences.publish(node, |member| others.contains_key(&member));
-
-    let is_silent = |id: &u32| others.contains_key(id) && heard.iter().all(|it| it.member != *id);
-    if others.keys().any(is_silent) {
-        let reported = heard.iter().flat_map(|other| &other.peers);
-        let reported = reported.filter(|peer| is_silent(&peer.member)).map(|peer| &peer.address);
-        let mut guesses = BTreeSet::from_iter(reported.chain(seeds.iter().copied()));
-        guesses
-            .retain(|address| !is_known(address) && **address != node.identity.address_of(node.id));
-        join_all(guesses.into_iter().map(|address| greet(address))).await;
-    }
 }

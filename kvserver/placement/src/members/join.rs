@@ -8,7 +8,7 @@
 //! permission (`founding.rs`).
 
 use super::GREETING_INTERVAL;
-use super::peers::{DOWN_AFTER, greet, is_original};
+use super::peers::{greet, is_original};
 use crate::client::{channel, reason};
 use crate::config::Bootstrap;
 use crate::data_dir::Identity;
@@ -16,6 +16,7 @@ use flotilla_placement::pb::members_client::MembersClient;
 use flotilla_placement::pb::members_server::Members;
 use flotilla_placement::pb::{Greeting, JoinResponse};
 use flotilla_raftstore::host::first_start::{self, Obstacle, Step};
+use flotilla_raftstore::host::greetings::DOWN_AFTER;
 use flotilla_server::context::NodeContext;
 use flotilla_server::health::{Health, Phase};
 use futures::future::join_all;

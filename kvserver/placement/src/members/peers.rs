@@ -7,6 +7,7 @@ use crate::foreign::ForeignClusters;
 use flotilla_client::{Channel, Credentials};
 use flotilla_placement::pb::Greeting;
 use flotilla_placement::pb::members_client::MembersClient;
+use flotilla_raftstore::host::greetings::{Heard, Whereabouts};
 use flotilla_raftstore::transport::grpc::GrpcTransport;
 use flotilla_raftstore::{Clock, FEATURE_LEVEL, SystemClock};
 use flotilla_server::context::NodeContext;
@@ -15,14 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::Code;
 
 const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
-/// A member that is silent for so long is down.
-pub(super) const DOWN_AFTER: Duration = Duration::from_secs(2);
-/// Beyond so many the oldest member is forgotten.
-const HEARD_MAX: usize = 64;
 
 /// The other members as this one sees them.
 pub(crate) struct Peers {
@@ -36,7 +33,7 @@ pub(crate) struct Peers {
     /// The address of an earlier process that runs on a copy of this directory.
     pub(crate) original: OnceLock<String>,
     pub(crate) foreign: Mutex<ForeignClusters>,
-    heard: Mutex<BTreeMap<u64, (Instant, Greeting)>>,
+    pub(crate) heard: Heard<Greeting>,
     credentials: Credentials,
     channels: Mutex<BTreeMap<String, Channel>>,
 }
@@ -58,24 +55,8 @@ impl Peers {
             return false;
         }
         self.transport.set_address(store_of(greeting.member), &greeting.address);
-        let mut heard = self.heard.lock();
-        heard.insert(greeting.member, (Instant::now(), greeting.clone()));
-        if heard.len() > HEARD_MAX {
-            heard.pop_first();
-        }
+        self.heard.note(whereabouts(greeting), greeting.clone());
         true
-    }
-
-    /// The last greetings of those that are up, by member.
-    pub(crate) fn up(&self) -> BTreeMap<u64, Greeting> {
-        let heard = self.heard.lock();
-        let up = heard.iter().filter(|(_, (at, _))| at.elapsed() < DOWN_AFTER);
-        up.map(|(member, (_, greeting))| (*member, greeting.clone())).collect()
-    }
-
-    /// Where `member` was heard last.
-    pub(crate) fn address(&self, member: u64) -> Option<String> {
-        self.heard.lock().get(&member).map(|(_, greeting)| greeting.address.clone())
     }
 
     /// The connection to `address`, which is opened at its first use.
@@ -90,6 +71,15 @@ impl Peers {
     /// Closes the connections to all but `addresses`.
     pub(crate) fn retain_channels(&self, addresses: &BTreeSet<String>) {
         self.channels.lock().retain(|address, _| addresses.contains(address));
+    }
+}
+
+pub(crate) fn whereabouts(greeting: &Greeting) -> Whereabouts {
+    let Greeting { member, address, members, .. } = greeting;
+    Whereabouts {
+        member: *member,
+        address: address.clone(),
+        members: members.clone().into_iter().collect(),
     }
 }
 

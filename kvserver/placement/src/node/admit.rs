@@ -26,7 +26,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn admit(
     node: &NodeContext,
     settings: &Settings,
-    data_dir: &mut MemberDir,
+    data_dir: &MemberDir,
     witness: &Witness,
     health: &Health,
 ) -> Result<(), NodeError> {
@@ -115,7 +115,7 @@ pub(super) fn note_members(shared: &MemberState) {
     shared.witness.set_groups([voters.map(|voter| member_of(voter.store)).collect()].into());
     let members = replicas.iter().map(|replica| member_of(replica.store));
     shared.witness.set_addresses(members.map(|member| {
-        (member, shared.peers.address(member).unwrap_or_else(|| shared.address_of(member)))
+        (member, shared.peers.heard.address(member).unwrap_or_else(|| shared.address_of(member)))
     }));
 }
 

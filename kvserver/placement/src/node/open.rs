@@ -21,7 +21,7 @@ pub(super) async fn open_data_dir(
     newcomer: &Newcomer,
     health: &Health,
 ) -> Result<(MemberDir, Option<RecoveredState>), NodeError> {
-    let known = match locked.identity() {
+    let known = match locked.found().copied() {
         Some(identity) => Some(identity),
         None => newcomer.find_cluster(health).await,
     };
@@ -59,7 +59,7 @@ pub(super) async fn open_data_dir(
         )));
     }
     let files = locked.files().clone();
-    let data_dir = locked.open(identity)?;
+    let data_dir = MemberDir::open(locked, identity)?;
     // Only a founder begins without a lineage.
     let founds = identity.lineage.is_none() && !identity.recovering && !data_dir.log_dir().exists();
     // The store of a peer has already saved its mark.

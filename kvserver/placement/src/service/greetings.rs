@@ -1,17 +1,15 @@
-//! A running member's side of the greetings: what it says, whom it greets, what it does about the
-//! answers.
+//! A running member's side of the greetings: what it says, and what it does about the answers.
 
 use super::MemberState;
-use crate::members::peers::greet;
+use crate::members::peers::{greet, whereabouts};
 use crate::members::{GREETING_INTERVAL, member_of};
 use flotilla_placement::members::MemberView;
 use flotilla_placement::pb::Greeting;
+use flotilla_raftstore::host::greetings::{self, Greeter, Heard, Whereabouts};
 use flotilla_raftstore::{GroupDesc, ReplicaDesc, StoreId};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use tokio::time::MissedTickBehavior;
 
 impl MemberState {
     /// What this member says of itself.
@@ -39,7 +37,7 @@ impl MemberState {
     }
 
     pub(super) fn members_in(&self, desc: &GroupDesc) -> Vec<MemberView> {
-        let mut up = self.peers.up();
+        let mut up = self.peers.heard.up();
         up.insert(self.member, self.greeting());
         let view = |&ReplicaDesc { replica, store, role }: &ReplicaDesc| {
             let member = member_of(store);
@@ -54,48 +52,51 @@ impl MemberState {
 
     /// Greets the others until a leader says that this member was removed, or its original is heard.
     pub(crate) async fn greet_until_excluded(&self) {
-        let mut ticks = tokio::time::interval(GREETING_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // Limited by their timeout. A silent member delays no greeting of another.
-        let mut answers = FuturesUnordered::new();
-        while self.peers.original.get().is_none() {
-            let other: Greeting = tokio::select! {
-                _ = ticks.tick() => {
-                    self.follow_term();
-                    self.peers.transport.features().raise(self.level());
-                    let own = self.greeting();
-                    let addresses = self.addresses_to_greet(&own);
-                    self.peers.retain_channels(&addresses);
-                    let channels = addresses.iter().filter_map(|at| self.peers.channel(at));
-                    answers.extend(channels.map(|channel| greet(channel, own.clone())));
-                    continue;
-                }
-                Some(answer) = answers.next() => match answer {
-                    Ok(other) if self.peers.record(&other) => other,
-                    _ => continue,
-                },
-            };
-            if self.member <= other.member_max && !other.members.contains_key(&self.member) {
-                return;
+        let is_excluded = |answers: Vec<Greeting>| {
+            let is_removed = answers.iter().any(|other| self.is_removed_by(other));
+            (is_removed || self.peers.original.get().is_some()).then_some(())
+        };
+        greetings::run(self, &self.peers.own.seeds, GREETING_INTERVAL, is_excluded).await;
+    }
+
+    fn is_removed_by(&self, other: &Greeting) -> bool {
+        self.member <= other.member_max && !other.members.contains_key(&self.member)
+    }
+}
+
+impl Greeter for MemberState {
+    type Answer = Greeting;
+    type Kept = Greeting;
+
+    fn heard(&self) -> &Heard<Greeting> {
+        &self.peers.heard
+    }
+
+    fn begin_round(&self) -> Whereabouts {
+        self.follow_term();
+        self.peers.transport.features().raise(self.level());
+        whereabouts(&self.greeting())
+    }
+
+    fn keep_connections(&self, addresses: &BTreeSet<String>) {
+        self.peers.retain_channels(addresses);
+    }
+
+    fn greet(&self, address: String) -> BoxFuture<'_, Option<Greeting>> {
+        Box::pin(async move {
+            let other = greet(self.peers.channel(&address)?, self.greeting()).await.ok()?;
+            if !self.peers.record(&other) {
+                return None;
             }
-            if let Err(error) = self.format.prepare(other.prepare) {
+            if !self.is_removed_by(&other)
+                && let Err(error) = self.format.prepare(other.prepare)
+            {
                 tracing::warn!(
                     %error,
                     "the data directory was not prepared for the next feature level"
                 );
             }
-        }
-    }
-
-    /// Also those that others know: all members that this one knows may have been replaced but one.
-    fn addresses_to_greet(&self, own: &Greeting) -> BTreeSet<String> {
-        let mut addresses: BTreeSet<String> = own.seeds.iter().cloned().collect();
-        for greeting in self.peers.up().values().chain([own]) {
-            let others = greeting.members.iter().filter(|(member, _)| **member != self.member);
-            addresses.extend(others.map(|(_, address)| address.clone()));
-            addresses.insert(greeting.address.clone());
-        }
-        addresses.remove(&own.address);
-        addresses
+            Some(other)
+        })
     }
 }

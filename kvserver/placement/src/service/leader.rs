@@ -78,7 +78,8 @@ async fn forward(
     mut request: Request,
 ) -> Result<Response, Status> {
     let lost = format!("placement's leader, member {leader}, does not answer");
-    let channel = shared.peers.address(leader).and_then(|address| shared.peers.channel(&address));
+    let channel =
+        shared.peers.heard.address(leader).and_then(|address| shared.peers.channel(&address));
     let channel = channel.ok_or_else(|| settled_status(&lost))?;
     request.headers_mut().insert(FORWARDED, HeaderValue::from_static("1"));
     let deposed = async {

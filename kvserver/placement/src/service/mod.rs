@@ -84,7 +84,7 @@ impl MemberState {
     pub(crate) fn survival(&self) -> Option<Survival> {
         self.replicated.check_ready().ok()?;
         self.follow_term();
-        let (group, up) = (self.replicated.view()?, self.peers.up());
+        let (group, up) = (self.replicated.view()?, self.peers.heard.up());
         let works = |member| member == self.member || up.get(&member).is_some_and(|it| it.synced);
         self.driver().survival(&group.record.desc.replicas, |store| works(member_of(store)))
     }

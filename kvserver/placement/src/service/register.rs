@@ -45,7 +45,7 @@ impl MemberState {
         // have one, and other peers may bring a hold.
         let is_alone = |map: &ClusterMap| map.stores.is_empty() && map.members.len() <= 1;
         if request.store == 0 && !self.in_stores && self.replicated.read(is_alone) {
-            let members = self.peers.up().into_values().map(|member| member.hold);
+            let members = self.peers.heard.up().into_values().map(|member| member.hold);
             let holds = members.chain([self.peers.own.hold, request.hold]);
             let level = holds.fold(request.level.min(FEATURE_LEVEL), hold::limit);
             self.raise_level(level).await?;

@@ -38,7 +38,7 @@ impl Survivor for SurvivorService {
         };
         let stores = view.record.desc.replicas.iter().map(|replica| replica.store);
         let lost = Vec::from_iter(stores.filter(|store| !survivors.contains(&member_of(*store))));
-        let up = own.peers.up();
+        let up = own.peers.heard.up();
         if let Some(heard) = lost.iter().find_map(|store| up.get(&member_of(*store))) {
             let text = format!("member {} still runs at {}", heard.member, heard.address);
             return Err(Status::failed_precondition(text));

@@ -9,7 +9,7 @@ pub use force::force;
 pub(crate) use force::service;
 
 use crate::client::reason;
-use crate::data_dir::LockedDir;
+use crate::data_dir::{LockedDir, MemberDir};
 use crate::members::{GROUP, member_of};
 use axum::http::Request;
 use flotilla_client::Channel;
@@ -129,12 +129,11 @@ impl MemberReport {
 
     /// Reads the data directory of a stopped member. `None`: it has never joined.
     pub fn read(dir: &Path) -> Result<Option<Self>, Box<dyn Error>> {
-        if !dir.exists() {
+        let Some(locked) = dir.exists().then(|| LockedDir::lock(dir)).transpose()? else {
             return Ok(None);
-        }
-        let locked = LockedDir::new(dir)?;
-        let Some(identity) = locked.identity() else { return Ok(None) };
-        let data_dir = locked.open(identity)?;
+        };
+        let Some(&identity) = locked.found() else { return Ok(None) };
+        let data_dir = MemberDir::open(locked, identity)?;
         let mut report =
             MemberReport { lineage: data_dir.lineage(), can_be_forced: true, ..Self::default() };
         if identity.removed {
