@@ -130,10 +130,6 @@ impl Admin<'_> {
         futures::future::try_join_all(ask).await
     }
 
-    pub(crate) async fn routes(&self) -> Result<pb::RoutesResponse> {
-        self.client.routes().await
-    }
-
     /// Wraps a message for one call and names the cluster in its metadata.
     pub(crate) fn request<T>(&self, message: T) -> tonic::Request<T> {
         self.client.request(message)

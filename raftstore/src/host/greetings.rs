@@ -13,6 +13,7 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -84,12 +85,14 @@ pub trait Greeter {
     type Answer;
     /// What the host keeps of each member in [`Heard`].
     type Kept: Clone;
+    /// Why the greetings end.
+    type End;
 
     /// The host notes there whom it hears.
     fn heard(&self) -> &Heard<Self::Kept>;
 
     /// Called before each round.
-    fn begin_round(&self) -> Whereabouts;
+    fn begin_round(&self) -> ControlFlow<Self::End, Whereabouts>;
 
     /// Closes the connections to all other addresses.
     fn keep_connections(&self, addresses: &BTreeSet<String>);
@@ -98,28 +101,33 @@ pub trait Greeter {
     fn greet(&self, address: String) -> BoxFuture<'_, Option<Self::Answer>>;
 }
 
-/// Begins a round of greetings in each `interval`, until `end_round` returns a value. It gets the answers of
-/// each round. Rounds overlap, so a silent address delays no greeting of another.
-pub async fn run<H: Greeter, T>(
+/// Begins a round of greetings in each `interval`. Rounds overlap, so a silent address delays no greeting of
+/// another. `end_round` gets the answers from the addresses that the host knows, and waits for no other.
+pub async fn run<H: Greeter>(
     host: &H,
     seeds: &[String],
     interval: Duration,
-    mut end_round: impl FnMut(Vec<H::Answer>) -> Option<T>,
-) -> T {
-    let (mut ticks, mut rounds) = (tokio::time::interval(interval), FuturesUnordered::new());
+    mut end_round: impl FnMut(Vec<H::Answer>),
+) -> H::End {
+    let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut rounds, mut guesses) = (FuturesUnordered::new(), FuturesUnordered::new());
     loop {
         simulation::select! {
             _ = ticks.tick() => {
-                let addresses = host.heard().addresses_to_greet(&host.begin_round(), seeds);
+                let own = match host.begin_round() {
+                    ControlFlow::Continue(own) => own,
+                    ControlFlow::Break(end) => return end,
+                };
+                let addresses = host.heard().addresses_to_greet(&own, seeds);
                 host.keep_connections(&addresses);
-                rounds.push(join_all(addresses.into_iter().map(|address| host.greet(address))));
+                let (known, guessed): (Vec<_>, Vec<_>) =
+                    addresses.into_iter().partition(|it| own.members.values().any(|at| at == it));
+                rounds.push(join_all(known.into_iter().map(|address| host.greet(address))));
+                guesses.extend(guessed.into_iter().map(|address| host.greet(address)));
             }
-            Some(answers) = rounds.next() => {
-                if let Some(end) = end_round(answers.into_iter().flatten().collect()) {
-                    return end;
-                }
-            }
+            Some(answers) = rounds.next() => end_round(answers.into_iter().flatten().collect()),
+            Some(_) = guesses.next() => {}
         }
     }
 }

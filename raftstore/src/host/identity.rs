@@ -45,7 +45,7 @@ pub const fn level_of(format: u32) -> u32 {
 
 /// The identity in the directory at `path`, without its lock.
 pub fn peek<I: Identity>(path: &Path) -> Result<Option<I>, DataDirError> {
-    if path.is_dir() { I::read(&DataDir::new(path, I::KIND)) } else { Ok(None) }
+    I::read(&DataDir::new(path, I::KIND))
 }
 
 /// Whether the subdirectory at `path` is missing or empty. If that happens to the log of an identity that may
@@ -69,7 +69,9 @@ pub struct LockedDir<I> {
 impl<I: Identity> LockedDir<I> {
     /// Creates the directory if it is missing. One that is refused stays as it was.
     pub fn lock(path: &Path) -> Result<Self, DataDirError> {
-        peek::<I>(path)?;
+        if path.is_dir() {
+            peek::<I>(path)?;
+        }
         let files = DataDir::new(path, I::KIND);
         let lock = files.lock()?;
         Ok(LockedDir { found: I::read(&files)?, files, lock })

@@ -8,6 +8,8 @@ use super::settings::Settings;
 use crate::host::greetings::{self, Greeter, Heard, Whereabouts};
 use futures::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -17,15 +19,13 @@ struct Greetings<'a> {
     heard: Heard<()>,
 }
 
-/// It never ends.
-pub(super) async fn run<Never>(node: &Node, settings: &Settings) -> Never {
+pub(super) async fn run(node: &Node, settings: &Settings) -> Infallible {
     let (host, mut differences) =
         (Greetings { node, heard: Heard::default() }, Differences::default());
     let compare = |answers: Vec<pb::Introduction>| {
         differences.hear(node, &answers);
         let members = members(node);
         differences.publish(node, |member| members.contains_key(&member.into()));
-        None
     };
     greetings::run(&host, &[&settings.create[..], &settings.join].concat(), INTERVAL, compare).await
 }
@@ -47,15 +47,16 @@ fn whereabouts(other: &pb::Introduction) -> Whereabouts {
 impl Greeter for Greetings<'_> {
     type Answer = pb::Introduction;
     type Kept = ();
+    type End = Infallible;
 
     fn heard(&self) -> &Heard<()> {
         &self.heard
     }
 
-    fn begin_round(&self) -> Whereabouts {
+    fn begin_round(&self) -> ControlFlow<Infallible, Whereabouts> {
         let Node { id, identity, .. } = self.node;
         let (address, members) = (identity.address_of(*id), members(self.node));
-        Whereabouts { member: (*id).into(), address, members }
+        ControlFlow::Continue(Whereabouts { member: (*id).into(), address, members })
     }
 
     fn keep_connections(&self, addresses: &BTreeSet<String>) {
@@ -65,8 +66,10 @@ impl Greeter for Greetings<'_> {
     fn greet(&self, address: String) -> BoxFuture<'_, Option<pb::Introduction>> {
         Box::pin(async move {
             let other = greet(&self.node.network, &address, self.node.greeting()).await.ok()?;
+            // After a forced recovery, a removed member can run at a seed, and list the survivors as removed.
+            let is_member = members(self.node).values().any(|known| *known == address);
             let mut record = self.node.identity.record();
-            if other.founders != record.founders || other.member == record.member {
+            if !is_member || other.founders != record.founders || other.member == record.member {
                 return None;
             }
             record.merge(other.peers.clone());

@@ -63,7 +63,7 @@ pub(super) async fn run(
     };
     simulation::select! {
         reason = rounds => reason,
-        never = greetings::run(node, settings) => never,
+        never = greetings::run(node, settings) => match never {},
         never = markers => never,
         never = trims => never,
         never = files => never,
@@ -148,13 +148,20 @@ fn next_changes(
     members: &BTreeSet<StoreId>,
     removed: &BTreeSet<StoreId>,
 ) -> Vec<Vec<Change>> {
-    let seat = |store: &StoreId, goal| {
-        let own = desc.on_store(*store);
-        let replica = own.map_or(ReplicaId(desc.replica_max().0 + 1), |own| own.replica);
-        Seat { store: *store, replica, role: own.map(|own| own.role), goal }
+    let seat = |&ReplicaDesc { replica, store, role }: &ReplicaDesc, goal| Seat {
+        store,
+        replica,
+        role: Some(role),
+        goal,
     };
-    let leaving = removed.iter().map(|store| seat(store, Goal::Leave));
-    let seats = Vec::from_iter(leaving.chain(members.iter().map(|store| seat(store, Goal::Vote))));
+    let unused = ReplicaId(desc.replica_max().0 + 1);
+    // A member has two replicas while one of them is rebuilt.
+    let leaving = desc.replicas.iter().filter(|it| removed.contains(&it.store));
+    let staying = members.iter().map(|&store| match desc.on_store(store) {
+        Some(own) => seat(&own, Goal::Vote),
+        None => Seat { store, replica: unused, role: None, goal: Goal::Vote },
+    });
+    let seats = Vec::from_iter(leaving.map(|it| seat(it, Goal::Leave)).chain(staying));
     next_steps(&seats, desc.membership.pending.as_ref().map(|pending| pending.operation))
 }
 
@@ -166,4 +173,23 @@ fn new_priorities(desc: &GroupDesc, preferred: &BTreeMap<u32, u32>) -> Option<Ve
         (desc.priority(replica) != priority).then_some(Change::SetPriority { replica, priority })
     });
     Some(changes.collect::<Vec<_>>()).filter(|changes| !changes.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ReplicaRole;
+    use crate::members::PendingChange;
+
+    #[test]
+    fn a_member_that_dies_during_the_rebuild_of_its_replica_is_removed() {
+        let mut desc = GroupDesc::of_voters(GroupId(1), [1, 2, 3].map(StoreId));
+        let (replica, operation) = (ReplicaId(4), OperationId(7));
+        desc.replicas.push(ReplicaDesc { replica, store: StoreId(3), role: ReplicaRole::Joining });
+        let (demote, remove) = (Vec::new(), vec![ReplicaId(3)]);
+        let pending = PendingChange { operation, force: false, demote, remove };
+        desc.membership.pending = Some(Box::new(pending));
+        let changes = next_changes(&desc, &[1, 2].map(StoreId).into(), &[StoreId(3)].into());
+        assert_eq!(changes, [[Change::Cancel(operation), Change::Remove(replica)]]);
+    }
 }

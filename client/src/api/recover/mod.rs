@@ -126,7 +126,7 @@ pub struct Plan {
 impl Admin<'_> {
     /// The plan for all groups, from placement's regions and the stores that are not `lost`.
     async fn survey(&self, lost: &[u64]) -> Result<Plan> {
-        let routes = self.routes().await?;
+        let routes = self.client.routes().await?;
         // Stores that were declared lost before never come back, either.
         let before = routes.stores.iter().filter(|s| s.state == "lost").map(|s| s.store);
         let mut all_lost: Vec<u64> = lost.iter().copied().chain(before).collect();

@@ -9,6 +9,7 @@ use flotilla_raftstore::host::greetings::{self, Greeter, Heard, Whereabouts};
 use flotilla_raftstore::{GroupDesc, ReplicaDesc, StoreId};
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
 impl MemberState {
@@ -52,11 +53,7 @@ impl MemberState {
 
     /// Greets the others until a leader says that this member was removed, or its original is heard.
     pub(crate) async fn greet_until_excluded(&self) {
-        let is_excluded = |answers: Vec<Greeting>| {
-            let is_removed = answers.iter().any(|other| self.is_removed_by(other));
-            (is_removed || self.peers.original.get().is_some()).then_some(())
-        };
-        greetings::run(self, &self.peers.own.seeds, GREETING_INTERVAL, is_excluded).await;
+        greetings::run(self, &self.peers.own.seeds, GREETING_INTERVAL, drop).await;
     }
 
     fn is_removed_by(&self, other: &Greeting) -> bool {
@@ -67,15 +64,20 @@ impl MemberState {
 impl Greeter for MemberState {
     type Answer = Greeting;
     type Kept = Greeting;
+    type End = ();
 
     fn heard(&self) -> &Heard<Greeting> {
         &self.peers.heard
     }
 
-    fn begin_round(&self) -> Whereabouts {
+    fn begin_round(&self) -> ControlFlow<(), Whereabouts> {
+        let is_removed = self.peers.heard.up().values().any(|other| self.is_removed_by(other));
+        if is_removed || self.peers.original.get().is_some() {
+            return ControlFlow::Break(());
+        }
         self.follow_term();
         self.peers.transport.features().raise(self.level());
-        whereabouts(&self.greeting())
+        ControlFlow::Continue(whereabouts(&self.greeting()))
     }
 
     fn keep_connections(&self, addresses: &BTreeSet<String>) {
