@@ -5,7 +5,6 @@
 //! vain it does the work, and then goes first itself. This decides only the cost, and never the result.
 
 use super::mirror::Mirror;
-use super::service::Change;
 use super::view::View;
 use flotilla_client::mq::pb::RegisteredBroker;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,13 +20,14 @@ pub(super) struct Precedence {
 }
 
 impl Precedence {
-    /// Runs `write`, which registers `broker`, when it is this gate's turn.
+    /// Runs `write`, which registers `broker`, when it is this gate's turn. `found_it_done` judges its result.
     pub(super) async fn in_turn<T, E>(
         &self,
         mirror: &Mirror,
         broker: &RegisteredBroker,
-        write: impl Future<Output = Result<(Change, T), E>>,
-    ) -> Result<(Change, T), E> {
+        write: impl Future<Output = Result<T, E>>,
+        found_it_done: impl FnOnce(&T) -> bool,
+    ) -> Result<T, E> {
         let known = registered(&mirror.view(), broker).cloned();
         // A new role is the end of a failover, for which clients wait.
         let can_wait = known.as_ref().is_none_or(|known| known != broker && known.id == broker.id);
@@ -39,9 +39,7 @@ impl Precedence {
             let written = view.wait_for(|view| registered(view, broker) != known.as_ref());
             _ = timeout(WAIT_MAX, written).await;
         }
-        write
-            .await
-            .inspect(|(change, _)| self.is_behind.store(change.is_empty(), Ordering::Relaxed))
+        write.await.inspect(|done| self.is_behind.store(found_it_done(done), Ordering::Relaxed))
     }
 }
 

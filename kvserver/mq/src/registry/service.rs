@@ -54,7 +54,7 @@ pub struct Change {
 }
 
 impl Change {
-    pub(super) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.before.record() == self.after.record()
     }
 }
@@ -115,8 +115,10 @@ impl Registry {
         self.keep_alive(&broker).await?;
         let begun = Instant::now();
         let write = self.update_ordered(&broker.name, edit_of(registration));
-        let (Change { after, .. }, outcome) =
-            self.precedence.in_turn(&self.mirror, &broker, write).await?;
+        let (Change { after, .. }, outcome) = self
+            .precedence
+            .in_turn(&self.mirror, &broker, write, |(change, _)| change.is_empty())
+            .await?;
         if begun.elapsed() > Duration::from_millis(broker.ttl_ms / 10) {
             self.keep_alive(&broker).await?;
         }
