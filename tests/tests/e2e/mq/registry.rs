@@ -3,6 +3,7 @@
 use super::harness::{Gate, PATIENCE, cluster, counter, eventually, peer_options};
 use super::mock_broker::{Broker, ask, has_no_route, ok, route, route_query, stored};
 use super::mock_process::BrokerProcess;
+use crate::peers::wait_caught_up;
 use flotilla_client::mq::{ErrorKind, pb};
 use flotilla_harness::cluster::Cluster;
 use flotilla_harness::http;
@@ -69,6 +70,8 @@ async fn a_store_that_starts_without_a_majority_serves_the_routes_of_its_replica
     let broker = Broker::new("a", 0);
     eventually("a registration", async || answer(broker.registration(["t", "u"])).await).await;
     let known = answer(route_query("t")).await.unwrap().body;
+    // The gate may have its answer from the leader, before its own replica has the route.
+    block_in_place(|| wait_caught_up(&peers, 0));
     peers.store(0).terminate();
     peers.kill_store(1);
     peers.kill_store(2);
