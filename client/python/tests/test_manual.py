@@ -1,6 +1,5 @@
 """Runs the Python and Java code of the manual on `kvserver playground`."""
 
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -8,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from cluster import PATIENCE, program
+from pages import blocks
 from suite.workers import LANGUAGES
 
 from flotilla.testing import TestCluster
@@ -22,24 +22,19 @@ def address() -> Iterator[str]:
         yield cluster.address
 
 
-def blocks(page: str, language: str) -> list[str]:
-    text = (ROOT / page).read_text()
-    return re.findall(rf"^```{language}[^\n]*\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
-
-
 def output(*command: str | Path) -> str:
     return subprocess.check_output(command, text=True, timeout=PATIENCE)
 
 
 def test_the_python_programs_print_what_the_manual_says(address: str) -> None:
-    greeting, _ = blocks("docs/manual/your-program.md", "python")
-    [offsets] = blocks("docs/manual/offsets.md", "python")
+    greeting, _ = blocks(ROOT / "docs/manual/your-program.md")
+    [offsets] = blocks(ROOT / "docs/manual/offsets.md")
     for source, printed in [(greeting, "b'hello'\n"), (offsets, "150\n")]:
         assert output(sys.executable, "-c", source.replace(DOCUMENTED_ADDRESS, address)) == printed
 
 
 def test_the_test_of_the_manual_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    _, source = blocks("docs/manual/your-program.md", "python")
+    _, source = blocks(ROOT / "docs/manual/your-program.md")
     (tmp_path / "test_orders.py").write_text(source)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FLOTILLA_KVSERVER", program("kvserver"))
@@ -49,11 +44,11 @@ def test_the_test_of_the_manual_passes(tmp_path: Path, monkeypatch: pytest.Monke
 if "java" in LANGUAGES:
 
     def test_the_java_programs_print_hello(address: str, tmp_path: Path) -> None:
-        [statements] = blocks("docs/manual/your-program.md", "java")
+        [statements] = blocks(ROOT / "docs/manual/your-program.md", "java")
         around = "import flotilla.client.*;\nvoid main() throws Exception {{\n{}}}\n"
         of_manual = around.format(statements.replace(DOCUMENTED_ADDRESS, address))
         java = ["java", "-XX:-UsePerfData", "-XX:TieredStopAtLevel=1"]
         java += ["-cp", program("../java/flotilla-client.jar")]
-        for source in [of_manual, blocks("client/java/README.md", "java")[0]]:
+        for source in [of_manual, blocks(ROOT / "client/java/README.md", "java")[0]]:
             (tmp_path / "Hello.java").write_text(source)
             assert output(*java, tmp_path / "Hello.java", address) == "hello\n"

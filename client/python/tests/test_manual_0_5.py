@@ -3,7 +3,6 @@
 The README of `tests/fixtures/0.5` says when an example may change.
 """
 
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from cluster import PATIENCE, program
+from pages import blocks
 
 from flotilla.testing import TestCluster
 
@@ -24,8 +24,7 @@ def address() -> Iterator[str]:
 
 
 def examples(page: str) -> list[str]:
-    text = (MANUAL / f"{page}.txt").read_text()
-    return re.findall(r"^```python[^\n]*\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+    return blocks(MANUAL / f"{page}.txt")
 
 
 def python(*arguments: str) -> str:
