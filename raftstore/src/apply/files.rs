@@ -11,7 +11,7 @@
 use super::{AppliedState, ByGroup, GroupApply, Lane, LeaderStop, StateMachine, Unfinished};
 use crate::durable;
 use crate::error::{Error, Fatal};
-use crate::free::free;
+use crate::free::{FREE_BYTES, WatchedFile};
 use crate::members::GroupDesc;
 use crate::types::{GroupId, LogPosition, ReplicaId};
 use bytes::{Buf, BufMut};
@@ -19,7 +19,6 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use std::fs;
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -45,8 +44,9 @@ pub struct StateFiles<M> {
 
 #[derive(Default)]
 struct Group {
-    /// Locked while the file is written or deleted, and before `progress`.
-    file: Mutex<()>,
+    /// Locked while the file is written or deleted, and before `progress`. Has the file if it is large,
+    /// and this process has written it.
+    file: Mutex<Option<WatchedFile>>,
     /// Locked during an apply, so that it never lags behind the state.
     progress: Mutex<Progress>,
 }
@@ -165,7 +165,7 @@ impl<M: StateMachine> StateFiles<M> {
 
     /// Writes the group's state to its file, if it has changed.
     fn save(&self, id: GroupId, group: &Group) -> Result<(), Fatal> {
-        let _file = group.file.lock();
+        let mut file = group.file.lock();
         let applied = match &*group.progress.lock() {
             progress if progress.failed || progress.applied() <= progress.saved => return Ok(()),
             progress => progress.applied(),
@@ -180,7 +180,7 @@ impl<M: StateMachine> StateFiles<M> {
             let reason = format!("it is of entry {index}, applied is entry {applied}");
             Fatal::new(format!("save the state of group {id}"), reason)
         })?;
-        self.write(id, position, commit, bytes)?;
+        self.write(id, &mut file, position, commit, bytes)?;
         let mut progress = group.progress.lock();
         progress.saved = index;
         progress.term_ends.retain(|end| end.index >= index);
@@ -191,6 +191,7 @@ impl<M: StateMachine> StateFiles<M> {
     fn write(
         &self,
         group: GroupId,
+        file: &mut Option<WatchedFile>,
         applied: LogPosition,
         commit: LogPosition,
         mut bytes: Vec<u8>,
@@ -201,30 +202,29 @@ impl<M: StateMachine> StateFiles<M> {
             head.put_u64_le(number);
         }
         bytes.put_u32_le(crc32c::crc32c(&bytes));
-        replace_in_steps(&self.dir, &self.path(group), &bytes)
-            .map_err(|e| Fatal::new(format!("save the state of group {group}"), e))
+        let new = replace_in_steps(&self.dir, &self.path(group), &bytes)
+            .map_err(|e| Fatal::new(format!("save the state of group {group}"), e))?;
+        if let Some(old) = std::mem::replace(file, new) {
+            old.free_if_unused();
+        }
+        Ok(())
     }
 }
 
 /// As [`durable::replace`]. To sync or free a large file at once would delay the syncs of the log, and so
-/// every group.
-fn replace_in_steps(dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
+/// every group. Returns the new file if it is large and can be watched.
+fn replace_in_steps(dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<Option<WatchedFile>> {
     let unfinished = path.with_extension("new");
     let mut file = flotilla_base::private::create_file(&unfinished)?;
     for step in bytes.chunks(SYNC_BYTES) {
         file.write_all(step)?;
         durable::synced(file.sync_all())?;
     }
-    let old = fs::File::options().write(true).open(path);
+    let is_large = bytes.len() as u64 > FREE_BYTES;
+    let watched = is_large.then(|| WatchedFile::new(file, &unfinished).ok()).flatten();
     fs::rename(&unfinished, path)?;
     durable::sync(dir)?;
-    // A backup may have a hard link to the old file.
-    if let Ok(old) = old
-        && old.metadata()?.nlink() == 0
-    {
-        free(&old);
-    }
-    Ok(())
+    Ok(watched)
 }
 
 fn group_of(path: &Path) -> Option<GroupId> {
@@ -298,9 +298,9 @@ impl<M: StateMachine> StateMachine for StateFiles<M> {
         from.read_to_end(&mut bytes)
             .map_err(|e| Fatal::new(format!("load the state of group {group}"), e))?;
         let known = self.group(group);
-        let _file = known.file.lock();
+        let mut file = known.file.lock();
         self.machine.snapshot_load(group, position, &mut &bytes[HEAD_BYTES..])?;
-        self.write(group, position, position, bytes)?;
+        self.write(group, &mut file, position, position, bytes)?;
         *known.progress.lock() = Progress::saved_at(position, position);
         Ok(())
     }

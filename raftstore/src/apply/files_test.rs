@@ -162,15 +162,31 @@ fn a_state_is_saved_with_the_term_of_its_own_entry() {
 }
 
 #[test]
-fn a_large_file_is_replaced_whole_and_a_link_keeps_the_old_one() {
+fn a_backup_gets_the_whole_of_a_large_file_that_is_replaced_meanwhile() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, link) = (dir.path().join("group-1"), dir.path().join("backup"));
-    let content = |byte| vec![byte; crate::free::FREE_BYTES as usize + SYNC_BYTES + 1];
-    replace_in_steps(dir.path(), &path, &content(1)).unwrap();
+    let (path, link) = (dir.path().join("group-7"), dir.path().join("backup"));
+    let text = |index: u64| index.to_string().repeat(FREE_BYTES as usize + SYNC_BYTES);
+    let save = |files: &StateFiles<Texts>, index| {
+        let position = LogPosition { index, term: 3 };
+        files.snapshot_load(GROUP, position, &mut text(index).as_bytes()).unwrap();
+    };
+    let is_whole = |mut file: fs::File, index| {
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes).unwrap();
+        decode(GROUP, &bytes).is_ok_and(|(.., state)| state == text(index).as_bytes())
+    };
+    let files = open(dir.path());
+    save(&files, 1);
     fs::hard_link(&path, &link).unwrap();
-    for byte in [2, 3] {
-        replace_in_steps(dir.path(), &path, &content(byte)).unwrap();
-        assert!(fs::read(&path).unwrap() == content(byte));
-    }
-    assert!(fs::read(&link).unwrap() == content(1));
+    save(&files, 2);
+    let reader = fs::File::open(&path).unwrap();
+    save(&files, 3);
+    let reader_before_a_restart = fs::File::open(&path).unwrap();
+    drop(files);
+    save(&open(dir.path()), 4);
+
+    assert!(is_whole(fs::File::open(&link).unwrap(), 1));
+    assert!(is_whole(reader, 2));
+    assert!(is_whole(reader_before_a_restart, 3));
+    assert!(is_whole(fs::File::open(&path).unwrap(), 4));
 }
