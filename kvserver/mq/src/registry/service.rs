@@ -117,7 +117,7 @@ impl Registry {
         let write = self.update_ordered(&broker.name, edit_of(registration));
         let (Change { after, .. }, outcome) = self
             .precedence
-            .in_turn(&self.mirror, &broker, write, |(change, _)| change.is_empty())
+            .in_turn(self.mirror.subscribe(), &broker, write, |(change, _)| change.is_empty())
             .await?;
         if begun.elapsed() > Duration::from_millis(broker.ttl_ms / 10) {
             self.keep_alive(&broker).await?;
