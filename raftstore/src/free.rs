@@ -2,10 +2,10 @@
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use std::fs::File;
-use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 /// The bytes that are freed at once.
@@ -13,10 +13,12 @@ pub(crate) const FREE_BYTES: u64 = 8 << 20;
 /// The pause before each step: a gigabyte is freed within some seconds.
 const FREE_REST: Duration = Duration::from_millis(30);
 
-/// Frees the space of a file step by step. After an error, closing the file frees the rest.
+/// Frees the space of a file step by step, unless it still has a name, such as a backup's hard link. After an
+/// error, closing the file frees the rest.
 #[allow(clippy::disallowed_methods)] // No caller waits for its threads.
 pub(crate) fn free(file: &File) {
-    let mut bytes = file.metadata().map_or(0, |metadata| metadata.len());
+    let unnamed = file.metadata().ok().filter(|metadata| metadata.nlink() == 0);
+    let mut bytes = unnamed.map_or(0, |metadata| metadata.len());
     while bytes > FREE_BYTES {
         // Also before the first step, so that a reader that opened the file before its deletion can
         // finish its block.
@@ -28,27 +30,51 @@ pub(crate) fn free(file: &File) {
     }
 }
 
-/// A file that other programs may read, as a backup does. [`free`] would cut such a reader's copy short.
-pub(crate) struct WatchedFile {
-    file: File,
-    /// Gets an event when anybody opens the file.
-    opens: OwnedFd,
+/// Notices when files are opened. [`free`] would cut the copy of a reader short, such as a backup.
+pub(crate) struct OpenWatcher {
+    /// A user may have only a few, so all files share one, and it is created for the first.
+    inotify: OnceLock<rustix::io::Result<OwnedFd>>,
+    warning: Once,
 }
 
-impl WatchedFile {
-    /// `file` is open for writing, its name is `path`, and no reader has it open.
-    pub(crate) fn new(file: File, path: &Path) -> io::Result<WatchedFile> {
-        let opens = inotify::init(CreateFlags::CLOEXEC)?;
-        inotify::add_watch(&opens, path, WatchFlags::OPEN)?;
-        Ok(WatchedFile { file, opens })
+/// A file that is open for writing, with a watch that ends when anybody else opens it.
+pub(crate) struct WatchedFile {
+    file: File,
+    /// `None` if the system has refused it.
+    watch: Option<i32>,
+}
+
+impl OpenWatcher {
+    pub(crate) fn new() -> OpenWatcher {
+        OpenWatcher { inotify: OnceLock::new(), warning: Once::new() }
     }
 
-    /// Frees the file in steps if it has no name any more, and nobody else has opened it. Otherwise it
-    /// stays whole, and its last user frees it at once.
-    pub(crate) fn free_if_unused(self) {
-        let is_unnamed = self.file.metadata().is_ok_and(|metadata| metadata.nlink() == 0);
-        if is_unnamed && rustix::io::ioctl_fionread(&self.opens) == Ok(0) {
-            free(&self.file);
+    /// `file` has just been created as `path`.
+    pub(crate) fn watch(&self, file: File, path: &Path) -> WatchedFile {
+        let create = || inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK);
+        let inotify = self.inotify.get_or_init(create).as_ref().map_err(|error| *error);
+        let flags = WatchFlags::OPEN | WatchFlags::ONESHOT;
+        let watch = inotify.and_then(|inotify| inotify::add_watch(inotify, path, flags));
+        if let Err(error) = watch {
+            self.warning.call_once(|| {
+                tracing::warn!(%error, "large files are freed at once, which delays writes: raise the limits of fs.inotify");
+            });
+        }
+        WatchedFile { file, watch: watch.ok() }
+    }
+
+    /// Frees a deleted file in steps if nobody else has opened it. Otherwise it stays whole, and its last user
+    /// frees it at once.
+    #[allow(clippy::disallowed_methods)] // As for `free`.
+    pub(crate) fn free_if_unopened(&self, watched: &WatchedFile) {
+        let (Some(Ok(inotify)), Some(watch)) = (self.inotify.get(), watched.watch) else { return };
+        // A reader that has found the file just before its deletion may still be opening it.
+        std::thread::sleep(FREE_REST);
+        let is_unopened = inotify::remove_watch(inotify, watch).is_ok();
+        // The events are not needed, but they take memory.
+        while rustix::io::read(inotify, &mut [0; 4_096]).is_ok() {}
+        if is_unopened {
+            free(&watched.file);
         }
     }
 }
@@ -58,23 +84,37 @@ mod tests {
     use super::*;
 
     /// The length of a large file after `meanwhile` has used it, and another file has taken its name.
-    fn length_left<T>(meanwhile: impl FnOnce(&Path) -> T) -> u64 {
+    fn length_left<T>(watcher: &OpenWatcher, meanwhile: impl FnOnce(&Path) -> T) -> u64 {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        let file = File::create(&path).unwrap();
-        file.set_len(2 * FREE_BYTES).unwrap();
-        let watched = WatchedFile::new(file.try_clone().unwrap(), &path).unwrap();
+        let watched = watcher.watch(File::create(&path).unwrap(), &path);
+        watched.file.set_len(2 * FREE_BYTES).unwrap();
         let _kept = meanwhile(&path);
         tempfile::NamedTempFile::new_in(&dir).unwrap().persist(&path).unwrap();
-        watched.free_if_unused();
-        file.metadata().unwrap().len()
+        watcher.free_if_unopened(&watched);
+        watched.file.metadata().unwrap().len()
     }
 
     #[test]
     fn only_a_file_without_a_reader_or_a_link_is_shortened() {
-        assert_eq!(length_left(|path| path.metadata().unwrap()), FREE_BYTES);
-        assert_eq!(length_left(|path| File::open(path).unwrap()), 2 * FREE_BYTES);
+        let watcher = OpenWatcher::new();
+        assert_eq!(length_left(&watcher, |path| File::open(path).unwrap()), 2 * FREE_BYTES);
         let link = |path: &Path| std::fs::hard_link(path, path.with_extension("link")).unwrap();
-        assert_eq!(length_left(link), 2 * FREE_BYTES);
+        assert_eq!(length_left(&watcher, link), 2 * FREE_BYTES);
+        assert_eq!(length_left(&watcher, |path| path.metadata().unwrap()), FREE_BYTES);
+    }
+
+    #[test]
+    fn the_reader_of_one_file_does_not_count_for_another() {
+        let watcher = OpenWatcher::new();
+        let read_another = |_: &Path| length_left(&watcher, |other| File::open(other).unwrap());
+        assert_eq!(length_left(&watcher, read_another), FREE_BYTES);
+    }
+
+    #[test]
+    fn without_inotify_no_file_is_shortened() {
+        let inotify = OnceLock::from(Err(rustix::io::Errno::MFILE));
+        let watcher = OpenWatcher { inotify, warning: Once::new() };
+        assert_eq!(length_left(&watcher, |_| ()), 2 * FREE_BYTES);
     }
 }

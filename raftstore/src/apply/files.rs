@@ -11,7 +11,7 @@
 use super::{AppliedState, ByGroup, GroupApply, Lane, LeaderStop, StateMachine, Unfinished};
 use crate::durable;
 use crate::error::{Error, Fatal};
-use crate::free::{FREE_BYTES, WatchedFile};
+use crate::free::{FREE_BYTES, OpenWatcher, WatchedFile};
 use crate::members::GroupDesc;
 use crate::types::{GroupId, LogPosition, ReplicaId};
 use bytes::{Buf, BufMut};
@@ -40,6 +40,7 @@ pub struct StateFiles<M> {
     dir: PathBuf,
     machine: M,
     groups: Mutex<FxHashMap<GroupId, Arc<Group>>>,
+    watcher: OpenWatcher,
 }
 
 #[derive(Default)]
@@ -130,7 +131,8 @@ impl<M: StateMachine> StateFiles<M> {
                 }
             }
         }
-        Ok(Arc::new(StateFiles { dir: dir.to_owned(), machine, groups: Mutex::new(groups) }))
+        let (groups, watcher) = (Mutex::new(groups), OpenWatcher::new());
+        Ok(Arc::new(StateFiles { dir: dir.to_owned(), machine, groups, watcher }))
     }
 
     /// The inner state machine.
@@ -202,29 +204,30 @@ impl<M: StateMachine> StateFiles<M> {
             head.put_u64_le(number);
         }
         bytes.put_u32_le(crc32c::crc32c(&bytes));
-        let new = replace_in_steps(&self.dir, &self.path(group), &bytes)
+        let new = self
+            .replace_in_steps(&self.path(group), &bytes)
             .map_err(|e| Fatal::new(format!("save the state of group {group}"), e))?;
         if let Some(old) = std::mem::replace(file, new) {
-            old.free_if_unused();
+            self.watcher.free_if_unopened(&old);
         }
         Ok(())
     }
-}
 
-/// As [`durable::replace`]. To sync or free a large file at once would delay the syncs of the log, and so
-/// every group. Returns the new file if it is large and can be watched.
-fn replace_in_steps(dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<Option<WatchedFile>> {
-    let unfinished = path.with_extension("new");
-    let mut file = flotilla_base::private::create_file(&unfinished)?;
-    for step in bytes.chunks(SYNC_BYTES) {
-        file.write_all(step)?;
-        durable::synced(file.sync_all())?;
+    /// As [`durable::replace`]. To sync or free a large file at once would delay the syncs of the log, and so
+    /// every group. Returns the new file if it is large.
+    fn replace_in_steps(&self, path: &Path, bytes: &[u8]) -> io::Result<Option<WatchedFile>> {
+        let unfinished = path.with_extension("new");
+        let mut file = flotilla_base::private::create_file(&unfinished)?;
+        let large = (bytes.len() as u64 > FREE_BYTES).then(|| file.try_clone()).transpose()?;
+        let watched = large.map(|file| self.watcher.watch(file, &unfinished));
+        for step in bytes.chunks(SYNC_BYTES) {
+            file.write_all(step)?;
+            durable::synced(file.sync_all())?;
+        }
+        fs::rename(&unfinished, path)?;
+        durable::sync(&self.dir)?;
+        Ok(watched)
     }
-    let is_large = bytes.len() as u64 > FREE_BYTES;
-    let watched = is_large.then(|| WatchedFile::new(file, &unfinished).ok()).flatten();
-    fs::rename(&unfinished, path)?;
-    durable::sync(dir)?;
-    Ok(watched)
 }
 
 fn group_of(path: &Path) -> Option<GroupId> {
@@ -319,13 +322,16 @@ impl<M: StateMachine> StateMachine for StateFiles<M> {
 
     fn destroy(&self, group: GroupId) -> Result<(), Fatal> {
         let known = self.groups.lock().remove(&group).unwrap_or_default();
-        let _file = known.file.lock();
+        let mut file = known.file.lock();
         *known.progress.lock() = Progress::default();
         let deleted = match fs::remove_file(self.path(group)) {
             Err(e) if e.kind() != ErrorKind::NotFound => Err(e),
             _ => durable::sync(&self.dir),
         };
         deleted.map_err(|e| Fatal::new(format!("delete the state of group {group}"), e))?;
+        if let Some(old) = file.take() {
+            self.watcher.free_if_unopened(&old);
+        }
         self.machine.destroy(group)
     }
 
