@@ -161,7 +161,7 @@ clean: ## remove the build directory, with the build of RocksDB
 
 # ---- Test
 
-.PHONY: check test test-system test-long faults hunt
+.PHONY: check lint test test-system ci test-long faults hunt
 
 PACKAGE = $(patsubst flotilla-flotilla,flotilla,flotilla-$(patsubst flotilla-%,%,$(notdir $(P:%/=%))))
 CHECK_FLAGS = --locked --package $(PACKAGE) $(if $(filter flotilla-raftstore,$(PACKAGE)),--features member)
@@ -173,8 +173,7 @@ check: prepare ## after an edit: clippy and the unit tests of one crate, as in `
 	cargo clippy $(CHECK_FLAGS) --all-targets -- -D warnings
 	$(CARGO_TEST) $(CHECK_FLAGS) $(if $(filter flotilla flotilla-cli flotilla-generated,$(PACKAGE)),,--lib) --bins -- --test-threads $(TEST_SLOTS) $(T)
 
-test: export FLOTILLA_SKIPS := fail
-test: prepare ## formatting and `cargo test`: unit tests, simulations, the main end-to-end tests; with CI set, also clippy
+lint: prepare
 	cargo fmt --all --check
 	@scripts/seams
 ifneq ($(CI),)
@@ -182,6 +181,9 @@ ifneq ($(CI),)
 	@# The unit tests that `cargo test` leaves out.
 	cargo clippy $(TEST_FLAGS) --profile test --lib --bins -- -D warnings
 endif
+
+test: export FLOTILLA_SKIPS := fail
+test: lint ## formatting and `cargo test`: unit tests, simulations, the main end-to-end tests; with CI set, also clippy
 	$(CARGO_TEST) --locked -- --test-threads $(TEST_SLOTS) $(T)
 	@echo 'make test: all passed'
 
@@ -191,10 +193,12 @@ define RUN
 @scripts/steps.py '$(REPORTS)' $(1)
 endef
 
-SYSTEM_PHASES := 'lint-scripts licences' \
-  'test-code released | programs | test-peers' \
-  'system-tests | python java-tests | idle: sweep-short crates doc' \
-  'counts'
+SYSTEM_BUILDS := 'lint-scripts licences' 'test-code released | programs | test-peers'
+SYSTEM_PHASES := $(SYSTEM_BUILDS) 'system-tests | python java-tests | idle: sweep-short crates doc' counts
+# The tests mostly wait, so both suites keep one test more running than there are cores: first a client's
+# test, and then a system test. The one optimised program is built in the CPU time that is left.
+CI_PHASES := lint $(SYSTEM_BUILDS) \
+  'test system-tests | python java-tests | idle: counts-program crates doc sweep-short' counts
 LONG_PHASES := 'programs test-peers-long | test-code released' \
   'unit-long | placement-kills powercuts log-set | idle: mutants jar host cargo-commands' \
   'sweep sweep-scenarios sweep-clients model-check | python-long' \
@@ -204,6 +208,12 @@ test-system: export FLOTILLA_SKIPS := $(if $(STEPS),$(FLOTILLA_SKIPS),fail)
 test-system: prepare ## the other end-to-end tests, Python, Java, the browser and the latest release; needs root
 	$(call RUN,$(or $(STEPS),$(SYSTEM_PHASES)))
 	@echo 'make test-system: all passed'
+
+# `make test` and `make test-system` in less time than one after the other. `.ci/run` calls it.
+ci: export FLOTILLA_SKIPS := fail
+ci: export SYSTEM_SLOTS := $(shell echo $$(($(TEST_SLOTS) + 1)))
+ci: prepare
+	$(call RUN,$(CI_PHASES))
 
 test-long: ## what is too long for every push: planted bugs, long sweeps, power cuts
 	$(call PREPARE,$(if $(STEPS),$(ROCKSDB),source))

@@ -23,7 +23,8 @@ def step(*commands: str, needs: str = "") -> Recipe:
 
 
 def nextest(suite: str) -> str:
-    return f'scripts/test-env scripts/nextest "$REPORTS" {suite} --test-threads $TEST_SLOTS $T'
+    slots = "${SYSTEM_SLOTS:-$TEST_SLOTS}"
+    return f'scripts/test-env scripts/nextest "$REPORTS" {suite} --test-threads {slots} $T'
 
 
 def pytest(flags: str) -> str:
