@@ -208,7 +208,7 @@ fn reclaim(machine: &KvStateMachine, woken: &Receiver<Measurement>) -> Result<()
 
 fn reclaim_overwritten(machine: &KvStateMachine, spare: u64) {
     match machine.reclaim_overwritten(spare) {
-        Ok(true) => tracing::info!("reclaimed the space of overwritten records"),
+        Ok(true) => tracing::info!("reclaimed the space of overwritten or deleted records"),
         Ok(false) => {}
         Err(error) => tracing::warn!(%error, "the space of overwritten records was not reclaimed"),
     }

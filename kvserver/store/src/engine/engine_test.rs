@@ -275,6 +275,13 @@ fn a_second_open_is_told_that_the_folder_is_in_use() {
     assert!(matches!(error, OpenError::InUse { .. }), "{error}");
 }
 
+/// The size of RocksDB's SST files in `dir`.
+pub(crate) fn table_bytes(dir: &Path) -> u64 {
+    let tables = std::fs::read_dir(dir).unwrap().flatten();
+    let tables = tables.filter(|entry| entry.path().extension().is_some_and(|e| e == "sst"));
+    tables.map(|entry| entry.metadata().unwrap().len()).sum()
+}
+
 /// Copies a database's files in a consistent state: starts again when a compaction in the
 /// background changed them meanwhile.
 pub(super) fn copy(from: &Path, to: &Path) {

@@ -369,14 +369,21 @@ pub trait Engine: Send + Sync {
         Ok(true)
     }
 
-    /// Stops the engine's own compactions, or starts them again. Default: does nothing.
+    /// Whether [`Self::compact_range`] is known to write at most `spare` bytes for the upper levels. If
+    /// their files are larger, it takes several calls to measure that. Blocks on the disk. Default: yes.
+    fn upper_levels_fit(&self, _spare: u64) -> Result<bool, Fatal> {
+        Ok(true)
+    }
+
+    /// Stops the engine's own compactions, or starts them again. During a pause, other compactions
+    /// take smaller steps. Default: does nothing.
     fn pause_compactions(&self, _paused: bool) -> Result<(), Fatal> {
         Ok(())
     }
 
-    /// While compactions are paused, does one step towards a compaction of overwritten records whose
-    /// output fits into `spare` bytes. Returns whether this step has completed one. Blocks on the disk.
-    /// Default: does nothing, for an engine whose overwritten records take no space.
+    /// While compactions are paused, does one step towards a compaction of the upper levels that drops
+    /// overwritten or deleted records, and whose output fits into `spare` bytes. Returns whether this step
+    /// has completed one. Blocks on the disk. Default: does nothing, for an engine in which they take no space.
     fn compact_overwritten(&self, _spare: u64) -> Result<bool, Fatal> {
         Ok(false)
     }
@@ -607,4 +614,4 @@ impl PageBuilder {
 
 #[cfg(test)]
 #[path = "engine_test.rs"]
-mod tests;
+pub(crate) mod tests;

@@ -11,7 +11,8 @@
 //! 4. A compaction needs disk space before it frees any: for the records that stay, but no more
 //!    than for two of the engine's own compactions, in which it is done. It also rewrites what other
 //!    ranges have in the upper levels, because each checkpoint spans all keys. Without that space the
-//!    range waits.
+//!    range waits. The numbers of records do not show in which level the deleted ones are, so the
+//!    engine must confirm that the upper levels fit ([`crate::engine::Engine::upper_levels_fit`]).
 //! 5. The counted deletes are forgotten when the compaction has succeeded, or when their range has no
 //!    tombstones for them. Another compaction has removed those, and they would hide no record.
 
@@ -30,10 +31,8 @@ const MUCH_RECORDS: u64 = 10_000;
 const MUCH_BYTES: f64 = (1 << 20) as f64;
 /// A range with little garbage waits so many times longer.
 const LITTLE_GARBAGE_DELAY: f64 = 600.0;
-/// The parts of the free space that a compaction may use for its own range, and for the upper levels.
-/// Other writes need some space meanwhile.
+/// The part of the free space that a compaction may use for its own range.
 const OWN_SPACE_MAX: f64 = 0.5;
-const UPPER_SPACE_MAX: f64 = 0.875;
 /// Without new deletes, the ranges are checked this often. A check lists all regions and files.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -183,7 +182,7 @@ impl GarbageTracker {
         let all_hidden = garbage.clone().map(|(.., hidden)| hidden).sum();
         let upper_bytes = stats.iter().map(|stats| stats.upper_bytes).sum();
         let upper = live_bytes(upper_bytes, stats.iter().map(values).sum(), all_hidden);
-        if upper > UPPER_SPACE_MAX * free as f64 {
+        if upper > upper_bytes_max(free) as f64 {
             return None;
         }
         for (range, stats, deletes, deleted, is_removed, hidden) in garbage {
@@ -226,6 +225,11 @@ impl GarbageTracker {
             }
         }
     }
+}
+
+/// How much of `free` bytes a compaction may use for the upper levels. Other writes need some space meanwhile.
+pub(super) fn upper_bytes_max(free: u64) -> u64 {
+    free - free.div_ceil(8)
 }
 
 /// The records in the files that are no tombstones.

@@ -1,13 +1,13 @@
 //! The disk space of deleted records: known from the files alone, reclaimed by compactions, and
 //! left when the process ends.
 
+use crate::engine::tests::table_bytes;
 use crate::engine::{Change, Column, Engine, GroupChanges, KeyRange, open_rocks};
 use crate::kv::{Epoch, KvStateMachine, RegionMeta, Urgency};
 use bytes::Bytes;
 use flotilla_raftstore::{GroupId, StateMachine};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -70,12 +70,6 @@ fn with_deletes(dir: &Path) {
     engine.sync().unwrap();
 }
 
-fn bytes_in(dir: &Path) -> u64 {
-    let tables = fs::read_dir(dir).unwrap().flatten();
-    let tables = tables.filter(|entry| entry.path().extension().is_some_and(|e| e == "sst"));
-    tables.map(|entry| entry.metadata().unwrap().len()).sum()
-}
-
 fn ranges() -> Vec<KeyRange> {
     [region(1), region(2)].map(|region| region.range()).into()
 }
@@ -87,7 +81,7 @@ fn a_start_knows_what_was_deleted_before_it_and_gives_the_room_back() {
     with_deletes(dir.path());
     let (engine, machine) = open(dir.path());
     let all = u64::from(RECORDS) * VALUE_BYTES as u64;
-    assert!(bytes_in(dir.path()) > 2 * all, "nothing is given back by itself");
+    assert!(table_bytes(dir.path()) > 2 * all, "nothing is given back by itself");
     let found = engine.range_stats(&ranges()).unwrap();
     assert!(found[1].deleted >= u64::from(RECORDS) / 2, "{found:?}");
     assert!(found[1].records >= found[1].deleted, "{found:?}");
@@ -95,7 +89,7 @@ fn a_start_knows_what_was_deleted_before_it_and_gives_the_room_back() {
 
     // As long as a compaction is worthwhile: then no deleted record is left.
     while machine.reclaim(Urgency::DiskFull, u64::MAX, far).unwrap() {}
-    let left = bytes_in(dir.path());
+    let left = table_bytes(dir.path());
     assert!(left < all + all / 4, "{left} bytes of {all}");
     let found = engine.range_stats(&ranges()).unwrap();
     assert!(found.iter().all(|range| range.deleted == 0), "{found:?}");
@@ -129,12 +123,12 @@ fn the_space_of_a_region_that_has_moved_away_returns_on_a_disk_with_free_space()
         write(&*engine, group, |number| Some(value(group, number)));
     }
     assert_eq!(engine.compact_range(b"", b""), Ok(true));
-    let (before, soon) = (bytes_in(dir.path()), Instant::now() + Duration::from_secs(2));
+    let (before, soon) = (table_bytes(dir.path()), Instant::now() + Duration::from_secs(2));
     assert_eq!(machine.reclaim(Urgency::Routine, u64::MAX, soon), Ok(false));
 
     machine.destroy(GroupId(2)).unwrap();
     assert_eq!(machine.reclaim(Urgency::Routine, u64::MAX, soon), Ok(true));
-    let left = bytes_in(dir.path());
+    let left = table_bytes(dir.path());
     assert!(left < before * 6 / 10, "{left} bytes of {before}");
     let later = soon + Duration::from_secs(100_000);
     assert_eq!(machine.reclaim(Urgency::Routine, u64::MAX, later), Ok(false), "only once");

@@ -176,6 +176,11 @@ pub trait Base: Send + Sync {
     /// See [`crate::engine::Engine::close`].
     fn close(&self) {}
 
+    /// See [`crate::engine::Engine::upper_levels_fit`].
+    fn upper_levels_fit(&self, _spare: u64) -> Result<bool, Fatal> {
+        Ok(true)
+    }
+
     /// As [`Engine::pause_compactions`](crate::engine::Engine::pause_compactions).
     fn pause_compactions(&self, _paused: bool) -> Result<(), Fatal> {
         Ok(())

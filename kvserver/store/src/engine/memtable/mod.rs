@@ -398,6 +398,10 @@ impl Engine for MemtableEngine {
         Ok(())
     }
 
+    fn upper_levels_fit(&self, spare: u64) -> Result<bool, Fatal> {
+        self.memtable.base.upper_levels_fit(spare)
+    }
+
     fn pause_compactions(&self, paused: bool) -> Result<(), Fatal> {
         self.memtable.base.pause_compactions(paused)
     }

@@ -352,6 +352,10 @@ impl Base for RocksBase {
         self.engine.compact(start.max(LOWEST_KEY), end)
     }
 
+    fn upper_levels_fit(&self, spare: u64) -> Result<bool, Fatal> {
+        self.engine.upper_levels_fit(spare)
+    }
+
     fn range_stats(&self, ranges: &[KeyRange]) -> Result<Vec<RangeStats>, Fatal> {
         self.engine.stats_of(ranges)
     }

@@ -2,7 +2,7 @@
 //! whether a compaction is worthwhile.
 
 use super::RocksEngine;
-use super::options::compaction_bytes_max;
+use super::options::{compaction_bytes_max, pause_options};
 use crate::engine::{Column, KeyRange, RangeStats};
 use flotilla_raftstore::Fatal;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
@@ -39,12 +39,9 @@ impl RocksEngine {
         if self.paused.swap(paused, Ordering::Relaxed) == paused {
             return Ok(());
         }
-        // `overwrites.rs` counts the versions of a key. By default, a scan seeks past them after 8.
-        let option = [
-            ("disable_auto_compactions", if paused { "true" } else { "false" }),
-            ("max_sequential_skip_in_iterations", if paused { "1024" } else { "8" }),
-        ];
-        let set = self.db.set_options_cf(self.family(Column::Data), &option);
+        let options = pause_options(paused, self.base_level_bytes);
+        let options = options.each_ref().map(|(name, value)| (*name, value.as_str()));
+        let set = self.db.set_options_cf(self.family(Column::Data), &options);
         set.map_err(|e| Fatal::new("pause or resume the compactions of the KV database", e))
     }
 
@@ -59,11 +56,16 @@ impl RocksEngine {
     /// equal part.
     pub(super) fn stats_of(&self, ranges: &[KeyRange]) -> Result<Vec<RangeStats>, Fatal> {
         // In the order in which tombstones move, so that none is missed.
-        let unflushed = self.data_property("rocksdb.num-deletes-active-mem-table")?
-            + self.data_property("rocksdb.num-deletes-imm-mem-tables")?;
+        let unflushed = self.unflushed_tombstones()?;
         let step_bytes_max = compaction_bytes_max(self.base_level_bytes);
         let files = self.files_of(ranges)?;
         Ok(files.iter().map(|files| files.range_stats(unflushed, step_bytes_max)).collect())
+    }
+
+    /// The tombstones in RocksDB's own memtables.
+    pub(super) fn unflushed_tombstones(&self) -> Result<u64, Fatal> {
+        Ok(self.data_property("rocksdb.num-deletes-active-mem-table")?
+            + self.data_property("rocksdb.num-deletes-imm-mem-tables")?)
     }
 
     /// Bytes that `ranges`, ascending, take on disk.

@@ -12,7 +12,7 @@
 //! - `read.rs`: gets, scans and views.
 //! - `damage.rs`: records damage, and rewrites the data without it.
 //! - `compaction.rs`: manual compactions, and what the files say of deleted records.
-//! - `overwrites.rs`: reclaims overwritten records while automatic compactions are paused.
+//! - `survey.rs`: measures whether a compaction of the upper levels fits on a nearly full disk.
 //! - `ingest.rs`: SST files with the records of one region.
 //! - `estimate.rs`: how many records a range has, and where.
 //! - `packed.rs`: the copy of `system` in memory.
@@ -24,9 +24,9 @@ mod estimate;
 mod ingest;
 mod open;
 mod options;
-mod overwrites;
 mod packed;
 mod read;
+mod survey;
 mod system_changes;
 
 pub use checkpoint::RocksBase;
@@ -81,7 +81,7 @@ pub struct RocksEngine {
     cancelled: AtomicBool,
     /// RocksDB starts no compaction by itself.
     paused: AtomicBool,
-    survey: Mutex<overwrites::Survey>,
+    surveys: Mutex<survey::Surveys>,
     /// Held while records are ingested: one region at a time.
     ingest: Mutex<ingest::IngestWriter>,
 }

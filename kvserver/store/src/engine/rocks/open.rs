@@ -91,7 +91,7 @@ impl RocksEngine {
             damage_noted,
             cancelled,
             paused,
-            survey: Mutex::default(),
+            surveys: Mutex::default(),
             ingest,
         };
         checkpoint::merge_system_records(&engine, &engine.dir)?;

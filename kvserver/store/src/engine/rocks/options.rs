@@ -80,6 +80,25 @@ pub(super) fn compaction_bytes_max(base_level_bytes: u64) -> u64 {
     (base_level_bytes / 2 * 3).min(COMPACTION_BYTES_MAX)
 }
 
+/// The same while compactions are paused. Only a part of the reserve may be free then.
+pub(super) fn paused_compaction_bytes_max(base_level_bytes: u64) -> u64 {
+    base_level_bytes / 4
+}
+
+/// The options of `data` that change while compactions are paused for lack of space.
+pub(super) fn pause_options(paused: bool, base_level_bytes: u64) -> [(&'static str, String); 3] {
+    // A snapshot's files are compressed, and would grow on their way into an uncompressed base level.
+    let (step_bytes, base_level) = match paused {
+        true => (paused_compaction_bytes_max(base_level_bytes), "kLZ4Compression"),
+        false => (compaction_bytes_max(base_level_bytes), "kNoCompression"),
+    };
+    [
+        ("disable_auto_compactions", paused.to_string()),
+        ("max_compaction_bytes", step_bytes.to_string()),
+        ("compression_per_level", format!("kNoCompression:{base_level}:kLZ4Compression")),
+    ]
+}
+
 /// The smallest reserve into which the compactions fit, if the database was opened with these sizes.
 pub fn reserve_bytes_min(disk_bytes: u64, reserve_bytes: Option<u64>) -> u64 {
     compaction_bytes_max(base_level_bytes(disk_bytes, reserve_bytes))

@@ -69,6 +69,14 @@ impl RocksEngine {
         self.scan(Column::Data, up_to(end), start, take)
     }
 
+    /// The same for all records from `start` on, which would push the blocks that clients read out of
+    /// the cache.
+    pub(super) fn scan_uncached(&self, start: &[u8], take: Visitor<'_>) -> Result<(), Fatal> {
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        self.scan(Column::Data, options, start, take)
+    }
+
     /// Of the records of `[start, end)` in `data`, if there are any.
     pub(super) fn first_and_last_key(
         &self,

@@ -74,6 +74,15 @@ impl KvStateMachine {
         let mut garbage = self.garbage.lock();
         garbage.forget_other_ranges(&ranges);
         garbage.forget_compacted(synced_counts, &ranges, &stats);
-        Ok(garbage.next_compaction(&ranges, &stats, urgency, free, now))
+        let due = garbage.next_compaction(&ranges, &stats, urgency, free, now);
+        drop(garbage);
+        Ok(due.filter(|_| self.upper_levels_fit(free)))
+    }
+
+    fn upper_levels_fit(&self, free: u64) -> bool {
+        self.engine.upper_levels_fit(garbage::upper_bytes_max(free)).unwrap_or_else(|error| {
+            tracing::warn!(%error, "the size of a compaction was not measured");
+            false
+        })
     }
 }
