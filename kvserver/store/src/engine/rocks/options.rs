@@ -80,16 +80,12 @@ pub(super) fn compaction_bytes_max(base_level_bytes: u64) -> u64 {
     (base_level_bytes / 2 * 3).min(COMPACTION_BYTES_MAX)
 }
 
-/// The same while compactions are paused. Only a part of the reserve may be free then.
-pub(super) fn paused_compaction_bytes_max(base_level_bytes: u64) -> u64 {
-    base_level_bytes / 4
-}
-
 /// The options of `data` that change while compactions are paused for lack of space.
 pub(super) fn pause_options(paused: bool, base_level_bytes: u64) -> [(&'static str, String); 3] {
+    // Steps are smaller, because only a part of the reserve may be free.
     // A snapshot's files are compressed, and would grow on their way into an uncompressed base level.
     let (step_bytes, base_level) = match paused {
-        true => (paused_compaction_bytes_max(base_level_bytes), "kLZ4Compression"),
+        true => (base_level_bytes / 4, "kLZ4Compression"),
         false => (compaction_bytes_max(base_level_bytes), "kNoCompression"),
     };
     [

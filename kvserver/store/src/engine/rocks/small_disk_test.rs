@@ -149,6 +149,16 @@ fn overwritten_records_are_compacted_during_a_pause_if_the_newest_versions_fit()
     }
 }
 
+#[test]
+fn overwritten_records_wait_while_a_step_below_the_base_level_may_not_fit() {
+    let dir = tempfile::tempdir().unwrap();
+    let base = compacted(dir.path());
+    // Of these 4 MB, 1 MB stays. A step can take 12 MiB.
+    (0..4).for_each(|_| checkpoint(&base, 0..50));
+    assert!(!reclaims(&base, 4 << 20));
+    assert!(reclaims(&base, 12 << 20));
+}
+
 /// The hot records lie on both sides of larger files, and all files are in level 0 or in the last one.
 #[test]
 fn a_compaction_of_overwritten_records_takes_level_0() {

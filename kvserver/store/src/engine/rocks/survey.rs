@@ -9,7 +9,7 @@
 //!    So the number of filters shows whether the record is in the upper levels.
 //! 3. The result stays valid as an upper limit, because each later file counts with its whole size.
 
-use super::options::paused_compaction_bytes_max;
+use super::options::compaction_bytes_max;
 use super::{LOWEST_KEY, RocksEngine};
 use crate::engine::Column;
 use flotilla_raftstore::Fatal;
@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 
 /// One step of a survey reads about so many bytes.
 const STEP_BYTES: u64 = 1 << 30;
-/// Lookups for as many bytes as the upper levels have. The result is then exact to about 2 % of them.
+/// The number of lookups for as many bytes as the upper levels have.
 const SAMPLES: u64 = 4_096;
 const SAMPLE_BYTES_MIN: u64 = 4 << 10;
 /// What a file needs for a record besides its key and value.
@@ -98,7 +98,8 @@ impl RocksEngine {
         let levels = self.levels()?;
         let Some(key) = levels.deepest_key() else { return Ok(false) };
         let upper_bytes = bytes_of(&levels.upper);
-        let step_max = paused_compaction_bytes_max(self.base_level_bytes);
+        // Files from before the pause can still need a step of the full size.
+        let step_max = compaction_bytes_max(self.base_level_bytes);
         let fits = |output: u64| {
             let dropped = upper_bytes.saturating_sub(output);
             // The step below the base level comes later, and may use some of the space that is free by then.
