@@ -138,7 +138,7 @@ LONG = {
             f"{SIM} --seeds 1..40",
             "placement peers rollbacks whole-restore restored-peer split-election split-crash"
             " split-moved split-held split-unsynced stranded minority-down split-commit priorities"
-            " api-lifetimes api-ttl-crashes api-restores",
+            " api-lifetimes api-ttl-crashes api-restores read-quorum",
         ),
         needs="programs",
     ),

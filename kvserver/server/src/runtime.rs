@@ -1,6 +1,6 @@
 //! The Tokio runtimes of a node. Their threads belong to the scope of the thread that builds them.
 
-use flotilla_base::scope;
+use flotilla_base::{pause, scope};
 use std::io;
 use std::sync::Arc;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -20,6 +20,7 @@ pub fn build(name: &str, workers: usize) -> io::Result<Runtime> {
             }
         });
     }
+    builder.on_thread_park(pause::before_park);
     builder.worker_threads(workers).thread_name(name).enable_all().build()
 }
 

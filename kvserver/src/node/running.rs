@@ -65,7 +65,7 @@ fn start_store(
             tokio::spawn(watched(shard));
             return Ok(());
         }
-        scope::spawn_thread("shard", move || futures::executor::block_on(shard)).map(drop)
+        scope::spawn_thread("shard", move || flotilla_base::pause::block_on(shard)).map(drop)
     })?;
     machine.engine().throttle_while(Box::new(move || waits.shards_lack_a_core()));
     Ok(store)

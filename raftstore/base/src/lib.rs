@@ -15,6 +15,7 @@ pub mod http2;
 mod ids;
 pub mod listen;
 pub mod mutant;
+pub mod pause;
 #[doc(hidden)]
 pub mod ports;
 pub mod private;

@@ -3,6 +3,7 @@
 
 use super::ReplicaParts;
 use super::by_member::ByMember;
+use super::read_quorum::FastestStores;
 use super::storage::ReplicaStorage;
 use crate::config::Config;
 use crate::disk::{Shortage, Shortages};
@@ -44,6 +45,7 @@ pub(crate) struct Core {
     /// until `election_elapsed` of raft-rs falls below this value.
     pub(super) leader_missing_at: Option<usize>,
     pub(super) disks: Arc<SlowStores>,
+    pub(super) fastest: Arc<FastestStores>,
     pub(super) disk_shortages: Shortages,
     /// For metrics; moved into the next round.
     pub(super) events: Vec<Event>,
@@ -76,6 +78,7 @@ impl Core {
             transfer_term: 0,
             leader_missing_at: None,
             disks: Arc::clone(parts.disks),
+            fastest: Arc::clone(parts.fastest),
             disk_shortages: Shortages::default(),
             events: Vec::new(),
             obsolete_snapshots: Vec::new(),

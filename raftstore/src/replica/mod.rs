@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `propose.rs` | which commands become an entry, and what their callers hear |
 //! | `read.rs`, `follower_read.rs`, `lease.rs` | when a read may be served |
+//! | `read_quorum.rs` | which followers are asked to confirm a read |
 //! | `election.rs`, `vote.rs` | when to campaign; who gets this replica's vote |
 //! | `failover.rs` | the early election after a leader has failed |
 //! | `transfer.rs`, `successor.rs` | when leadership is handed over; to whom |
@@ -57,6 +58,7 @@ mod prefetch;
 mod probe;
 mod propose;
 mod read;
+mod read_quorum;
 mod ready;
 mod recover;
 mod role;
@@ -105,6 +107,7 @@ use truncation::Truncation;
 #[cfg(test)]
 pub(crate) use lease::Stamp;
 pub(crate) use membership::members_message;
+pub(crate) use read_quorum::{FastestStores, READ_QUORUM_WAIT};
 pub(crate) use snapshot_install::UnfinishedInstall;
 pub(crate) use status::NotifyInterest;
 pub(crate) use step::StepError;
@@ -142,6 +145,7 @@ pub(crate) struct ReplicaParts<'a> {
     pub(crate) store: StoreId,
     pub(crate) log: &'a Arc<dyn LogStore>,
     pub(crate) disks: &'a Arc<SlowStores>,
+    pub(crate) fastest: &'a Arc<FastestStores>,
     pub(crate) seed: u64,
 }
 

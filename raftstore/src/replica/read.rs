@@ -1,7 +1,7 @@
 //! Reads, and how the replica makes sure that they see every write that was acknowledged before.
 //!
 //! - **ReadIndex** ([`ReadMode::Linearizable`]): all reads of a round share one context, which a
-//!   quorum confirms (Raft thesis, 6.4). There is an exception for a group that waits for its turn
+//!   quorum confirms (Raft thesis, 6.4; `read_quorum.rs`). There is an exception for a group that waits for its turn
 //!   to propose (`small_entries_max`): its reads are *piggybacked* on the next entry. A quorum that
 //!   accepts an entry which was proposed after the read arrived knows no newer leader, and that is
 //!   all that the heartbeats of a context would prove. This saves four messages.
@@ -18,15 +18,17 @@
 use super::core::Core;
 use super::follower_read::FollowerReads;
 use super::lease::Lease;
+use super::read_quorum::Question;
 use crate::clock::Time;
 use crate::completion::{Answer, Reply};
 use crate::effects::{ReadCounts, Round};
 use crate::error::Error;
 use crate::message::ReadMode;
 use crate::transport::Payload;
-use crate::types::{GroupId, LogPosition, Nanos, ReplicaId};
+use crate::types::{GroupId, LogPosition, Nanos, ReplicaId, StoreId};
 use bytes::{BufMut, Bytes, BytesMut};
 use raft::StateRole;
+use raft::eraftpb::Message;
 use std::collections::VecDeque;
 
 /// How many contexts, or requests to the leader, may be in flight. Reads that arrive meanwhile
@@ -60,6 +62,7 @@ impl Readers {
 
 struct ReadIndexBatch {
     context: Bytes,
+    question: Question,
     readers: Readers,
     asked: Nanos,
     /// The same moment by the clock that deadlines use.
@@ -206,14 +209,41 @@ impl Reads {
             return;
         }
         let context = self.next_context(core);
+        let question = Question::ask(core, &context);
+        let readers = std::mem::take(&mut self.queued);
+        crate::planted!(
+            "last_quorum_vouches",
+            if question.withholds() {
+                return self.confirm_now(core, readers, time);
+            }
+        );
         self.confirming.push_back(ReadIndexBatch {
-            context: context.clone(),
-            readers: std::mem::take(&mut self.queued),
+            context,
+            question,
+            readers,
             asked: time.ahead,
             began: time.now,
             expires: deadline(core, time.now),
         });
-        core.raw.read_index(context.to_vec());
+    }
+
+    /// When the reads began that have not asked all followers yet; the oldest first.
+    #[inline]
+    pub(crate) fn partly_asked(&self) -> impl DoubleEndedIterator<Item = Nanos> {
+        self.confirming.iter().filter(|batch| batch.question.withholds()).map(|batch| batch.began)
+    }
+
+    /// Asks the other followers too, for all reads.
+    pub(crate) fn ask_others(&mut self, core: &mut Core) {
+        self.confirming.iter_mut().for_each(|batch| batch.question.ask_others(core));
+    }
+
+    /// Call it for each heartbeat response, which came from `store`.
+    #[inline]
+    pub(super) fn note_answer(&mut self, core: &Core, store: StoreId, response: &Message) {
+        if let Some(batch) = self.confirming.iter_mut().find(|it| it.context == response.context) {
+            batch.question.note_answer(core, store);
+        }
     }
 
     /// Without a valid lease, lease reads are queued for a quorum.
@@ -299,11 +329,19 @@ impl Reads {
     }
 
     /// A quorum has confirmed `context`, so its reads may be served at `index`.
-    pub(super) fn on_read_state(&mut self, context: &[u8], index: u64, round: &mut Round) {
+    pub(super) fn on_read_state(
+        &mut self,
+        core: &Core,
+        context: &[u8],
+        index: u64,
+        round: &mut Round,
+    ) {
         let at = self.confirming.iter().position(|batch| batch.context == context);
         let Some(batch) = at.and_then(|at| self.confirming.remove(at)) else { return };
+        let took = Nanos(round.now.0.saturating_sub(batch.began.0));
+        batch.question.finish(core, took);
         self.counts.confirmed += batch.readers.len() as u64;
-        round.seen.reads_confirmed.push(Nanos(round.now.0.saturating_sub(batch.began.0)));
+        round.seen.reads_confirmed.push(took);
         self.on_confirmed(batch.readers, index, batch.asked, batch.expires);
     }
 

@@ -215,7 +215,7 @@ impl Replica {
             return;
         }
         for ReadState { index, request_ctx } in read_states {
-            self.reads.on_read_state(&request_ctx, index, round);
+            self.reads.on_read_state(&self.core, &request_ctx, index, round);
         }
         self.serve_reads();
         if let Some(before) = self.role.publish(&mut self.core, round) {

@@ -144,6 +144,7 @@ impl Replica {
         match kind {
             MessageType::MsgHeartbeatResponse => {
                 end_snapshot_request(core, &message);
+                self.reads.note_answer(core, store, &message);
                 probe::step_heartbeat_response(core, message, self.outbox.has_acknowledged(from));
             }
             // The remaining errors mean "no such peer" or "proposal dropped": nothing to do.

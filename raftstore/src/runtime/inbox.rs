@@ -7,7 +7,7 @@
 use crate::error::Error;
 use crate::message::ShardMessage;
 use crate::transport::Envelope;
-use crate::types::StoreId;
+use crate::types::{Nanos, StoreId};
 use crate::wake_queue::WakeQueue;
 use parking_lot::Mutex;
 use std::future::poll_fn;
@@ -29,6 +29,8 @@ struct InboxState {
     from_peers: AtomicUsize,
     /// The stores that have refused a connection, each at most once.
     refusals: Mutex<Vec<StoreId>>,
+    /// When the shard needs a round without a message.
+    alarm: Mutex<Option<Nanos>>,
 }
 
 /// The receiving end. It is dropped with the shard, which closes the inbox.
@@ -67,6 +69,17 @@ impl Inbox {
             refusals.push(store);
         }
         drop(refusals);
+        self.wake();
+    }
+
+    /// Wakes the shard if the time of its alarm has come.
+    pub(crate) fn check_alarm(&self, now: Nanos) {
+        if self.state.alarm.lock().is_some_and(|due| due <= now) {
+            self.wake();
+        }
+    }
+
+    fn wake(&self) {
         self.push(ShardMessage::Requests(Vec::new()));
     }
 
@@ -80,6 +93,11 @@ impl InboxReceiver {
     /// The stores that have refused a connection since the last call.
     pub(crate) fn take_refusals(&self) -> Vec<StoreId> {
         std::mem::take(&mut *self.0.state.refusals.lock())
+    }
+
+    /// Sets the time for [`Inbox::check_alarm`].
+    pub(crate) fn set_alarm(&self, due: Option<Nanos>) {
+        *self.0.state.alarm.lock() = due;
     }
 
     /// Waits for at least one message, and returns all of them in order.

@@ -10,8 +10,8 @@
 //!    workers (`applier.rs`), the sync thread (`sync.rs`) and the snapshot threads (`snapshots.rs`)
 //!    answer into the inbox.
 //!
-//! `inline_syncs.rs` decides whether a shard may sync the log itself, and `idle_time.rs` whether it has
-//! idle time. `start.rs` starts all of them, and ends them in their order.
+//! `inline_syncs.rs` decides whether a shard may sync the log itself, `idle_time.rs` whether it has
+//! idle time, and `pace.rs` whether it pauses between rounds. `start.rs` starts all of them, and ends them in their order.
 
 mod applier;
 #[cfg(feature = "mutants")]
@@ -20,6 +20,7 @@ mod idle_time;
 mod inbox;
 mod inline_syncs;
 mod metrics;
+mod pace;
 mod router;
 mod snapshots;
 mod start;

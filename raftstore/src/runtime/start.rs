@@ -8,7 +8,7 @@ use super::snapshots::{ATTEMPT_INTERVAL, SnapshotQueues, SnapshotThread};
 use super::store::Store;
 use super::sync::{Unsynced, run_sync};
 use super::task_queue::task_queue;
-use super::threads::{Queues, Shell, run_destroyer, run_reader, run_shard, run_ticker};
+use super::threads::{Queues, Shell, run_alarms, run_destroyer, run_reader, run_shard, run_ticker};
 use crate::apply::{Callbacks, StateMachine};
 use crate::clock::Clock;
 use crate::config::Config;
@@ -22,6 +22,7 @@ use crate::snapshot::{RateLimiter, SnapshotRegistry, SnapshotStore, SnapshotWork
 use crate::transport::Transport;
 use crate::types::StoreId;
 use crossbeam::channel::{Receiver, Sender, bounded, unbounded};
+use flotilla_base::pause;
 use flotilla_base::scope::{self, spawn_thread};
 use parking_lot::Mutex;
 use std::pin::Pin;
@@ -72,9 +73,7 @@ impl StoreBuilder {
     /// Recovers every group from the log and the state machine and starts the threads, among them
     /// one for each shard. Blocks during the recovery.
     pub fn start(self) -> Result<Store, StartError> {
-        self.start_with(&|shard| {
-            spawn_thread("shard", move || futures::executor::block_on(shard)).map(drop)
-        })
+        self.start_with(&|shard| spawn_thread("shard", move || pause::block_on(shard)).map(drop))
     }
 
     /// As [`Self::start`], but `spawn` decides where the shards run: on threads of their own, or as
@@ -83,6 +82,8 @@ impl StoreBuilder {
     /// A shard that shares its thread with the connections that it serves needs no hand-off between
     /// threads. It does small log writes ([`Config::inline_bytes_max`]) and applies
     /// ([`Config::inline_apply_bytes_max`]) itself, so it blocks that thread for about one sync.
+    ///
+    /// A shard paces its rounds only if its executor makes the pauses of [`flotilla_base::pause`].
     pub fn start_with(
         self,
         spawn: &dyn Fn(ShardTask) -> std::io::Result<()>,
@@ -246,7 +247,9 @@ impl StoreBuilder {
         threads.workers.push(spawn_thread("reader", run)?);
 
         let snapshots = self.spawn_snapshots(registry, shell, &background_stopped, &mut threads)?;
-        let queues = Queues { log, apply, fetch, snapshots };
+        let ((alarms, alarm_queue), own) = (bounded(1), shell.clone());
+        threads.workers.push(spawn_thread("alarm", move || run_alarms(&alarm_queue, &own))?);
+        let queues = Queues { log, apply, fetch, snapshots, alarms };
         for (shard, inbox) in shards.into_iter().zip(inboxes) {
             let run = run_shard(shard, inbox, queues.clone(), shell.clone());
             let ((running, ended), applies_open) = (unbounded::<()>(), Arc::clone(&applies_open));

@@ -57,7 +57,9 @@ impl StoreBuilder {
         };
         let (makes, loads) = (snapshot.clone(), snapshot.clone());
         let snapshot_queues = SnapshotQueues { makes, fetches: snapshot, loads, registry };
-        let queues = Queues { log, apply: apply.clone(), fetch, snapshots: snapshot_queues };
+        let alarms = bounded(1).0;
+        let queues =
+            Queues { log, apply: apply.clone(), fetch, snapshots: snapshot_queues, alarms };
         let run = |(shard, inbox)| -> ShardTask {
             Box::pin(run_shard(shard, inbox, queues.clone(), shell.clone()))
         };
@@ -85,6 +87,7 @@ impl Workers {
     pub(crate) fn run(&self) {
         let Workers { shell, apply, .. } = self;
         apply.run_ready_turns(shell);
+        shell.router.inboxes.iter().for_each(|inbox| inbox.check_alarm(shell.clock.now()));
         if !self.destroys.is_empty() {
             let destroys = drained(&self.destroys);
             run_destroyer(&*apply.machine, &destroys, &never(), &apply.unsynced, shell);

@@ -4,6 +4,7 @@
 use super::applier::{Applier, ApplyQueue};
 use super::idle_time::IdleTime;
 use super::inbox::InboxReceiver;
+use super::pace::{Pace, Served};
 use super::router::Router;
 use super::snapshots::SnapshotQueues;
 use super::sync::Unsynced;
@@ -12,17 +13,18 @@ use crate::apply::StateMachine;
 use crate::clock::Clock;
 use crate::commands;
 use crate::completion::Answer;
-use crate::effects::Round;
+use crate::effects::{ReadCounts, Round};
 use crate::error::Fatal;
 use crate::health::Report;
 use crate::log::writer::LogWriter;
 use crate::log::{LogStore, reader};
 use crate::message::{Applied, FetchTask, LogTask, ShardMessage};
+use crate::replica::READ_QUORUM_WAIT;
 use crate::shard::Shard;
 use crate::transport::Transport;
 use crate::types::Nanos;
 use crossbeam::channel::{Receiver, Sender, TryRecvError};
-use flotilla_base::scope;
+use flotilla_base::{pause, scope};
 use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -54,6 +56,8 @@ pub(crate) struct Queues {
     pub(crate) apply: Applier,
     pub(crate) fetch: Sender<Vec<FetchTask>>,
     pub(crate) snapshots: SnapshotQueues,
+    /// Tells [`run_alarms`] that a shard has set an alarm. It holds one message.
+    pub(crate) alarms: Sender<()>,
 }
 
 /// A shard's loop: takes the waiting messages, runs a round, and carries out its effects. Ends when
@@ -65,9 +69,11 @@ pub(crate) async fn run_shard(
     shell: Shell,
 ) {
     let mut idle_time = IdleTime::new(shell.clock.now());
+    let mut pace = Pace::default();
     while !shard.stopped() {
         let wait_start = shell.clock.now();
         let messages = inbox.take().await;
+        pause::request(None);
         if scope::is_halted() {
             return;
         }
@@ -77,16 +83,34 @@ pub(crate) async fn run_shard(
         metrics.inbox_messages.inc_by(messages.len() as u64);
         let moment = shell.clock.moment();
         shard.set_has_idle_time(idle_time.record_wait(wait_start, moment.now));
-        let done = match shard.round(messages, moment) {
-            Ok(round) => carry_out(round, &queues, &shell).await,
-            Err(fatal) => Err(fatal),
+        let requests = messages.iter().map(count_requests).sum();
+        let round = match shard.round(messages, moment) {
+            Ok(round) => round,
+            Err(fatal) => return (shell.on_fatal)(fatal),
         };
-        if let Err(fatal) = done {
+        inbox.set_alarm(shard.alarm());
+        if shard.alarm().is_some() {
+            // If the queue is full, the thread will look again anyway.
+            let _ = queues.alarms.try_send(());
+        }
+        let has_answers = !round.apply.is_empty() || round.reads != ReadCounts::default();
+        let wait = pace.record_round(moment.now, Served { requests, has_answers });
+        metrics.paced_rounds.inc_by(u64::from(wait.is_some()));
+        if let Err(fatal) = carry_out(round, &queues, &shell).await {
             return (shell.on_fatal)(fatal);
         }
+        let worked = || Duration::from_nanos(shell.clock.now().0.saturating_sub(moment.now.0));
+        pause::request(wait.map(|wait| wait.saturating_sub(worked())));
         // On a shared thread, network tasks run between two rounds, so the next round has more
         // messages to handle.
         yield_now().await;
+    }
+}
+
+fn count_requests(message: &ShardMessage) -> u64 {
+    match message {
+        ShardMessage::Requests(requests) => requests.len() as u64,
+        _ => 0,
     }
 }
 
@@ -220,6 +244,17 @@ pub(crate) fn run_reader(log: &dyn LogStore, queue: &Receiver<Vec<FetchTask>>, s
         for (shard, fetched) in reader::fetch(log, tasks) {
             shell.router.inboxes[shard].push(ShardMessage::Fetched(fetched));
         }
+    }
+}
+
+/// The alarm thread's loop. Most alarms are withdrawn long before their time, so a timer for each would cost
+/// more than this polling. Ends when `alarms` closes.
+#[allow(clippy::disallowed_methods)] // A driver may wait.
+pub(crate) fn run_alarms(alarms: &Receiver<()>, shell: &Shell) {
+    while alarms.recv().is_ok() {
+        std::thread::sleep(Duration::from_nanos(READ_QUORUM_WAIT.0));
+        let now = shell.clock.now();
+        shell.router.inboxes.iter().for_each(|inbox| inbox.check_alarm(now));
     }
 }
 

@@ -49,10 +49,10 @@ use crate::health::peers::SlowStores;
 use crate::log::{GroupLog, LogStore};
 use crate::members::GroupRecord;
 use crate::recovery::RecoveredGroup;
-use crate::replica::{Replica, ReplicaParts};
-use crate::types::{GroupId, StoreId};
+use crate::replica::{FastestStores, Replica, ReplicaParts};
+use crate::types::{GroupId, Nanos, StoreId};
 use rustc_hash::FxHashMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// What a shard is created from.
@@ -88,6 +88,8 @@ pub struct Shard {
     time: Time,
     /// Reads that are answered at the end of this round.
     ready_reads: Vec<Reply>,
+    /// The groups with reads that have asked only some followers, each with the time of its question; the oldest first.
+    partly_asked: VecDeque<(Nanos, GroupId)>,
     /// Groups whose committed entries wait for room in the apply queue.
     parked: BTreeSet<GroupId>,
     /// Bytes of entries that are scheduled for apply and not yet reported as applied.
@@ -97,6 +99,8 @@ pub struct Shard {
     hibernation: Hibernation,
     /// Which stores have slow disks; shared with the replicas.
     disks: Arc<SlowStores>,
+    /// Which stores are asked first to confirm a read; shared with the replicas.
+    fastest: Arc<FastestStores>,
     refusals: Refusals,
     leader_eviction: LeaderEviction,
     disk_space: DiskSpace,
@@ -125,12 +129,14 @@ impl Shard {
             elapsed: Elapsed::default(),
             time: Time::default(),
             ready_reads: Vec::new(),
+            partly_asked: VecDeque::new(),
             parked: BTreeSet::new(),
             apply_bytes: 0,
             held: Arc::default(),
             proposal_scheduler: ProposalScheduler::new(small_entries_max),
             hibernation: Hibernation::new(incarnation),
             disks: Arc::default(),
+            fastest: Arc::default(),
             refusals: Refusals::default(),
             leader_eviction: LeaderEviction::default(),
             disk_space,
@@ -181,6 +187,7 @@ impl Shard {
             store: self.parts.store,
             log: &self.parts.log,
             disks: &self.disks,
+            fastest: &self.fastest,
             seed: self.parts.seed,
         };
         let mut replica = Replica::new(&parts, log, applied, commit)?;

@@ -1,5 +1,5 @@
 //! New read requests. Most can be answered at once by looking at the replica, without processing it
-//! in this round.
+//! in this round. And the one timer that is shorter than a tick: that of `replica/read_quorum.rs`.
 
 use super::Shard;
 use super::slot::{LiveReplica, Slot};
@@ -7,7 +7,8 @@ use crate::clock::{Moment, Time};
 use crate::completion::{Answer, Reply};
 use crate::effects::Round;
 use crate::message::ReadMode;
-use crate::types::GroupId;
+use crate::replica::READ_QUORUM_WAIT;
+use crate::types::{GroupId, Nanos};
 
 impl Shard {
     /// Handles a read for a live replica.
@@ -33,6 +34,31 @@ impl Shard {
             let replies = self.ready_reads.drain(..);
             Reply::send_all(replies.map(|reply| (reply, Ok(Answer::ReadReady))));
         }
+    }
+
+    /// The next group with a read that has waited too long for its chosen followers. Its questions to the
+    /// others leave when it is processed.
+    pub(super) fn next_overdue_read(&mut self) -> Option<GroupId> {
+        while let Some(&(asked, group)) = self.partly_asked.front() {
+            if let Some(Slot::Live(live)) = self.slots.get_mut(&group)
+                && live.replica.reads.partly_asked().any(|began| began == asked)
+            {
+                if self.time.now.0 < asked.0 + READ_QUORUM_WAIT.0 {
+                    return None;
+                }
+                let replica = live.replica();
+                replica.reads.ask_others(&mut replica.core);
+                return Some(group);
+            }
+            self.partly_asked.pop_front();
+        }
+        None
+    }
+
+    /// When this shard needs a round, even if no message has come by then.
+    #[must_use]
+    pub fn alarm(&self) -> Option<Nanos> {
+        self.partly_asked.front().map(|(asked, _)| Nanos(asked.0 + READ_QUORUM_WAIT.0))
     }
 
     /// The term in which the replica of `group` here would serve lease reads at `moment`. `moment`

@@ -52,6 +52,9 @@ impl Shard {
         if ticked {
             self.ticks += 1;
             self.proposal_scheduler.tick();
+            if self.ticks.is_multiple_of(self.parts.config.election_ticks as u64) {
+                self.fastest.forget();
+            }
             self.read_verdict();
             self.tick_heartbeats(&mut round);
             self.leader_eviction.is_overdue = false;
@@ -77,6 +80,10 @@ impl Shard {
             }
             let Some(group) = self.proposal_scheduler.next() else { break };
             self.process(group, true, &mut round);
+        }
+        // 6. Reads that these steps have not confirmed in time.
+        while let Some(group) = self.next_overdue_read() {
+            self.process(group, false, &mut round);
         }
         if ticked {
             self.invite_for_elections(&mut round);
@@ -153,6 +160,9 @@ impl Shard {
 
         // 7. Read indexes for other members, counts and events, which all steps before have added.
         replica.flush_to_round(round);
+        if replica.reads.partly_asked().next_back() == Some(time.now) {
+            self.partly_asked.push_back((time.now, group));
+        }
 
         // 8. A replica that hibernates gets no more ticks, and none that is awake misses one.
         if replica.hibernation.asleep() && self.hibernation.fell_asleep(group) {

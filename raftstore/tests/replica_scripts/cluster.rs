@@ -197,7 +197,15 @@ impl goldenscript::Runner for Cluster {
                 self.ask(&store, |reply| Request::ReadBarrier { group: GROUP, mode, reply })?;
                 self.settle()?;
             }
-            "wait" => self.pass(store.parse()?),
+            "wait" => {
+                self.pass(store.parse()?);
+                for store in self.stores.values_mut() {
+                    if store.shard.alarm().is_some_and(|due| due <= self.now) {
+                        store.inbox.push(ShardMessage::Requests(Vec::new()));
+                    }
+                }
+                self.settle()?;
+            }
             "lease" => {
                 let moment = self.now.into();
                 let holds = self.store(&store)?.shard.leased_term(GROUP, moment).is_some();

@@ -12,7 +12,7 @@
 //! - `settle` delivers messages and writes until nothing is left to do.
 //! - `propose STORE TEXT`, `transfer STORE TO` and `read STORE [HOW]` send a request and print the
 //!   answer; HOW is `lease` or `follower`.
-//! - `wait MS` lets time pass without a tick; `lease STORE` prints whether the store has a lease.
+//! - `wait MS` lets time pass without a tick, and rings alarms; `lease STORE` prints whether the store has a lease.
 //! - `freeze STORE` and `thaw STORE` stop and release its disk: writes wait, and so do held
 //!   messages.
 //! - `cut STORE` and `mend STORE` disconnect it from the network and connect it again;

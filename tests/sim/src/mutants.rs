@@ -240,6 +240,14 @@ pub const MUTANTS: &[Mutant] = &[
         "all reads of a term share one read context",
         400,
     ),
+    mutant_in(
+        "read-quorum",
+        "last_quorum_vouches",
+        "the followers of the last read confirm this one",
+        5,
+    ),
+    mutant_in("read-quorum", "others_never_asked", "a read waits for its chosen followers only", 5),
+    mutant_in("read-quorum", "slow_follower_stays_chosen", "late answers change no choice", 5),
     mutant(
         "wiped_store_created_again",
         "a store that lost its disks gets its old replicas again",

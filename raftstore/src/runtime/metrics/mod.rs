@@ -14,6 +14,8 @@ pub(crate) use gauges::Gauges;
 
 /// Rounds that a shard made.
 const ROUNDS: &str = "flotilla_raft_rounds_total";
+/// Rounds after which a shard paused.
+const PACED_ROUNDS: &str = "flotilla_raft_paced_rounds_total";
 /// Messages taken from inboxes.
 const INBOX_MESSAGES: &str = "flotilla_raft_inbox_messages_total";
 /// Envelopes handed to the transport.
@@ -122,6 +124,7 @@ const fn counter_of(event: Event) -> (&'static str, &'static str) {
 pub(crate) struct Metrics {
     pub(crate) registry: Registry,
     pub(crate) rounds: IntCounter,
+    pub(crate) paced_rounds: IntCounter,
     pub(crate) inbox_messages: IntCounter,
     pub(crate) envelopes_sent: IntCounter,
     pub(crate) envelopes_dropped: IntCounter,
@@ -172,6 +175,7 @@ impl Metrics {
         let tasks = || prometheus::exponential_buckets(1.0, 2.0, 12).expect("valid buckets");
         Metrics {
             rounds: counter(ROUNDS, "Rounds that shards made"),
+            paced_rounds: counter(PACED_ROUNDS, "Rounds after which a shard paused"),
             inbox_messages: counter(INBOX_MESSAGES, "Messages taken from inboxes"),
             envelopes_sent: counter(ENVELOPES_SENT, "Envelopes handed to the transport"),
             envelopes_dropped: counter(ENVELOPES_DROPPED, "Envelopes dropped, inbox full"),

@@ -272,6 +272,8 @@ fn every_metric_moves_and_is_on_the_page() {
     // Only a state machine with `ByGroup` has held groups.
     let mut moves = Moves { first: Vec::new(), ..moves.into_inner() };
     super::parked::park_a_group(|store| moves.look(std::slice::from_ref(store)));
+    moves.first.clear();
+    super::reads::pace_a_store(|store| moves.look(std::slice::from_ref(store)));
     let still: Vec<_> = moves.most.iter().filter(|(_, most)| **most == 0.0).collect();
     assert!(still.is_empty(), "these never moved: {still:?}");
     let names: BTreeSet<String> = moves.most.into_keys().collect();

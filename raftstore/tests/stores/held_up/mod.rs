@@ -6,4 +6,5 @@ mod blocked_entries;
 mod harness;
 mod metrics;
 mod parked;
+mod reads;
 mod slow_disk;

@@ -13,11 +13,17 @@ use flotilla_raftstore::{Envelope, Fatal, GroupId, Nanos, Payload, ReadCounts, S
 use rand::RngExt;
 use std::collections::BTreeMap;
 
+const ALARM_INTERVAL: u64 = 4 * MILLIS;
+
 impl World {
     /// Runs one unit of work of a node's process.
     pub(super) fn work(&mut self, node: usize, work: Work) {
         let outcome = match work {
             Work::Round(shard) => self.round(node, shard),
+            Work::Alarm(shard) => {
+                self.check_alarm(node, shard);
+                Ok(())
+            }
             Work::Tick => self.tick(node),
             Work::LeaseTick(number) => {
                 self.tick_leases(node, number);
@@ -117,6 +123,26 @@ impl World {
         }
     }
 
+    /// Schedules the next look at a shard's alarm, if it has one, as the alarm thread does.
+    fn watch_alarm(&mut self, node: usize, shard: usize) {
+        let Some(process) = &mut self.nodes[node].process else { return };
+        let slot = &mut process.shards[shard];
+        if slot.shard.alarm().is_some() && !std::mem::replace(&mut slot.is_watched, true) {
+            self.work_after(ALARM_INTERVAL, node, Work::Alarm(shard));
+        }
+    }
+
+    fn check_alarm(&mut self, node: usize, shard: usize) {
+        let now = self.moment(node).now;
+        let Some(process) = &mut self.nodes[node].process else { return };
+        let slot = &mut process.shards[shard];
+        slot.is_watched = false;
+        match slot.shard.alarm() {
+            Some(due) if due <= now => self.wake(node, shard),
+            _ => self.watch_alarm(node, shard),
+        }
+    }
+
     fn round(&mut self, node: usize, shard: usize) -> Result<(), Fatal> {
         let (now, moment) = (self.now, self.moment(node));
         let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
@@ -177,6 +203,7 @@ impl World {
         self.snapshot_tasks(node, round.snapshots);
         self.submit_applies(node, round.apply);
         self.wake_log_writer(node);
+        self.watch_alarm(node, shard);
         Ok(())
     }
 
@@ -375,6 +402,7 @@ impl World {
                 self.after(at - self.now, Event::Deliver(from, target, data));
             }
         }
+        self.counts.add("frames sent");
         let delivery = self.net.send(&mut self.rng, self.now, from.0, to.0);
         match delivery {
             Delivery::Cut => {

@@ -109,6 +109,8 @@ pub struct ShardSlot {
     pub scheduled: bool,
     /// Its thread is stalled until then.
     pub stalled_until: u64,
+    /// A look at its alarm is scheduled.
+    pub is_watched: bool,
 }
 
 /// A worker with its queue; at most one batch is being processed.
@@ -307,7 +309,13 @@ impl Node {
             shard.watch(Arc::clone(&machine));
             shard.follow_health(&health);
             shard.follow_held_groups(Arc::clone(&applies.held));
-            shards.push(ShardSlot { shard, inbox: Vec::new(), scheduled: false, stalled_until: 0 });
+            shards.push(ShardSlot {
+                shard,
+                inbox: Vec::new(),
+                scheduled: false,
+                stalled_until: 0,
+                is_watched: false,
+            });
         }
         self.process = Some(Process {
             shards,

@@ -38,6 +38,8 @@ use std::sync::Arc;
 pub enum Work {
     /// A shard handles its inbox.
     Round(usize),
+    /// The alarm thread looks at a shard.
+    Alarm(usize),
     /// The ticker ticks.
     Tick,
     /// The leases of sessions get their tick of this number.

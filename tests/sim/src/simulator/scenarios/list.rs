@@ -2,8 +2,8 @@
 
 use super::{
     Plan, SECONDS, Scenario, api, disks, failover, five_stores, isolation, lost, many_slow_clients,
-    members, merges, older, outages, partitions, placement, priorities, regions, restarts, shapes,
-    splits, stalls, three_stores,
+    members, merges, older, outages, partitions, placement, priorities, read_quorum, regions,
+    restarts, shapes, splits, stalls, three_stores,
 };
 #[cfg(feature = "mutants")]
 use super::{real, sick};
@@ -57,6 +57,13 @@ pub const SCENARIOS: &[Scenario] = &[
         about: "frames come again seconds later, and leaders are cut off: no old answer confirms a read",
         plan: many_slow_clients,
         script: partitions::late_answers,
+        heals: true,
+    },
+    Scenario {
+        name: "read-quorum",
+        about: "reads ask half of the followers, and one that is slow or silent delays one read by milliseconds",
+        plan: read_quorum::plan,
+        script: read_quorum::sick_followers,
         heals: true,
     },
     Scenario {

@@ -21,6 +21,7 @@ mod outages;
 mod partitions;
 mod placement;
 mod priorities;
+mod read_quorum;
 #[cfg(feature = "mutants")]
 mod real;
 mod regions;

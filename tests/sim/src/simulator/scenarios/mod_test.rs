@@ -88,6 +88,11 @@ fn late_answers_confirm_no_read() {
 }
 
 #[test]
+fn a_read_asks_the_smallest_quorum_and_waits_for_a_silent_follower_once() {
+    holds("read-quorum");
+}
+
+#[test]
 fn entries_are_overwritten_before_they_are_written() {
     holds("overwritten");
 }
