@@ -21,6 +21,7 @@ const LEADERS: &str = "flotilla_placement_region_leaders";
 const LEADS: &str = "flotilla_placement_leads";
 const REGISTRATIONS: &str = "flotilla_placement_registrations_total";
 const HEARTBEATS: &str = "flotilla_placement_heartbeats_total";
+const GREETINGS: &str = "flotilla_placement_greetings_total";
 const TRANSFERS: &str = "flotilla_placement_leader_transfers_total";
 const SLOW: &str = "flotilla_placement_slow_stores";
 const UNREACHABLE: &str = "flotilla_placement_unreachable_stores";
@@ -46,6 +47,7 @@ pub(crate) struct Metrics {
     disk: Option<Sender<()>>,
     pub(crate) registrations: IntCounter,
     pub(crate) heartbeats: IntCounter,
+    pub(crate) greetings: IntCounter,
     pub(crate) transfers: IntCounter,
     pub(crate) pass_seconds: Gauge,
     operators: IntGauge,
@@ -76,6 +78,7 @@ impl Metrics {
             server,
             registrations: IntCounter::new(REGISTRATIONS, "New stores.")?,
             heartbeats: IntCounter::new(HEARTBEATS, "Heartbeats of stores.")?,
+            greetings: IntCounter::new(GREETINGS, "Greetings of other members.")?,
             transfers: IntCounter::new(TRANSFERS, "Orders to move a leader, given to stores.")?,
             pass_seconds: Gauge::new(PASS_SECONDS, "Duration of the schedulers' last pass.")?,
             operators: IntGauge::new(OPERATORS, "Running operators.")?,
@@ -108,6 +111,7 @@ impl Metrics {
         let registry = &metrics.registry;
         registry.register(Box::new(metrics.registrations.clone()))?;
         registry.register(Box::new(metrics.heartbeats.clone()))?;
+        registry.register(Box::new(metrics.greetings.clone()))?;
         registry.register(Box::new(metrics.transfers.clone()))?;
         registry.register(Box::new(metrics.stores.clone()))?;
         registry.register(Box::new(metrics.regions.clone()))?;

@@ -52,6 +52,14 @@ impl<G: Clone> Heard<G> {
         }
     }
 
+    /// Notes that `member` is still up, and returns its last greeting.
+    pub fn renew(&self, member: u64) -> Option<G> {
+        let mut heard = self.0.lock();
+        let (at, _, greeting) = heard.get_mut(&member)?;
+        *at = Instant::now();
+        Some(greeting.clone())
+    }
+
     /// The last greetings of the members that are up.
     #[must_use]
     pub fn up(&self) -> BTreeMap<u64, G> {

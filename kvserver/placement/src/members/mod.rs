@@ -6,7 +6,7 @@
 //! 1. A newcomer looks for members (`join.rs`). It founds the cluster, as its only member, if there
 //!    are none; else their leader gives it a number and makes it a learner.
 //! 2. Members greet each other (`peers.rs`). That tells addresses and feature levels without a
-//!    quorum, which a member that has moved may be needed for.
+//!    quorum, which a member that has moved may be needed for. Without news, heartbeats replace the greetings.
 //! 3. The leader promotes learners that have the map, and removes members whose addresses they have
 //!    taken ([`flotilla_placement::members`]).
 

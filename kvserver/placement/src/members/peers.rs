@@ -1,6 +1,6 @@
 //! What a member has heard of the others, and its connections to them. In memory only.
 
-use super::store_of;
+use super::{GREETING_INTERVAL, store_of};
 use crate::client::{channel, reason};
 use crate::config::Settings;
 use crate::foreign::ForeignClusters;
@@ -16,10 +16,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
+/// An answer can overtake a newer greeting. So even an exchange without news is repeated after this time.
+const EXCHANGE_LASTS: Duration = Duration::from_secs(5);
+
+/// The last greeting that was answered at an address.
+struct Exchange {
+    at: Instant,
+    own: Greeting,
+    answer: Greeting,
+}
 
 /// The other members as this one sees them.
 pub(crate) struct Peers {
@@ -36,13 +45,25 @@ pub(crate) struct Peers {
     pub(crate) heard: Heard<Greeting>,
     credentials: Credentials,
     channels: Mutex<BTreeMap<String, Channel>>,
+    exchanges: Mutex<BTreeMap<String, Exchange>>,
 }
 
 impl Peers {
     pub(crate) fn new(node: &NodeContext, own: Greeting, transport: Arc<GrpcTransport>) -> Peers {
-        let (prepare, changing, original, foreign, heard, channels) = Default::default();
+        let (prepare, changing, original, foreign, heard, channels, exchanges) = Default::default();
         let credentials = node.credentials().clone();
-        Peers { own, transport, prepare, changing, original, foreign, heard, credentials, channels }
+        Peers {
+            own,
+            transport,
+            prepare,
+            changing,
+            original,
+            foreign,
+            heard,
+            credentials,
+            channels,
+            exchanges,
+        }
     }
 
     /// Notes a greeting if it is from another member of this lineage; returns whether it is.
@@ -59,6 +80,31 @@ impl Peers {
         true
     }
 
+    /// The greeting of the member of this lineage at `address`. While neither side has news, their heartbeats stand
+    /// for it, and no call is made.
+    pub(crate) async fn exchange(&self, address: String, own: Greeting) -> Option<Greeting> {
+        if let Some(answer) = self.confirmed_answer(&address, &own) {
+            return Some(answer);
+        }
+        self.exchanges.lock().remove(&address);
+        let answer = greet(self.channel(&address)?, own.clone()).await.ok();
+        let answer = answer.filter(|answer| self.record(answer))?;
+        let exchange = Exchange { at: Instant::now(), own, answer: answer.clone() };
+        self.exchanges.lock().insert(address, exchange);
+        Some(answer)
+    }
+
+    /// A member with news, or another process with its number, greets this one, which replaces what was heard.
+    fn confirmed_answer(&self, address: &str, own: &Greeting) -> Option<Greeting> {
+        let exchanges = self.exchanges.lock();
+        let last = exchanges
+            .get(address)
+            .filter(|it| it.own == *own && it.at.elapsed() < EXCHANGE_LASTS)?;
+        let member = last.answer.member;
+        let is_up = self.transport.exchanges_heartbeats(store_of(member), GREETING_INTERVAL);
+        is_up.then(|| self.heard.renew(member))?.filter(|heard| *heard == last.answer)
+    }
+
     /// The connection to `address`, which is opened at its first use.
     pub(crate) fn channel(&self, address: &str) -> Option<Channel> {
         let mut channels = self.channels.lock();
@@ -71,6 +117,7 @@ impl Peers {
     /// Closes the connections to all but `addresses`.
     pub(crate) fn retain_channels(&self, addresses: &BTreeSet<String>) {
         self.channels.lock().retain(|address, _| addresses.contains(address));
+        self.exchanges.lock().retain(|address, _| addresses.contains(address));
     }
 }
 

@@ -1,7 +1,7 @@
 //! A running member's side of the greetings: what it says, and what it does about the answers.
 
 use super::MemberState;
-use crate::members::peers::{greet, whereabouts};
+use crate::members::peers::whereabouts;
 use crate::members::{GREETING_INTERVAL, member_of};
 use flotilla_placement::members::MemberView;
 use flotilla_placement::pb::Greeting;
@@ -86,10 +86,7 @@ impl Greeter for MemberState {
 
     fn greet(&self, address: String) -> BoxFuture<'_, Option<Greeting>> {
         Box::pin(async move {
-            let other = greet(self.peers.channel(&address)?, self.greeting()).await.ok()?;
-            if !self.peers.record(&other) {
-                return None;
-            }
+            let other = self.peers.exchange(address, self.greeting()).await?;
             if !self.is_removed_by(&other)
                 && let Err(error) = self.format.prepare(other.prepare)
             {

@@ -237,6 +237,7 @@ pub(crate) struct MembersService(pub(crate) Arc<MemberState>);
 #[tonic::async_trait]
 impl Members for MembersService {
     async fn greet(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
+        self.0.metrics.greetings.inc();
         self.0.peers.record(request.get_ref());
         Ok(Response::new(self.0.greeting()))
     }

@@ -29,6 +29,8 @@ const LARGE_TIME_MAX: Duration = Duration::from_secs(60);
 pub struct Lanes {
     pub data: Arc<Peer>,
     pub control: Arc<Peer>,
+    /// When the last frame of the store's own control lane arrived here.
+    pub heard_at: Mutex<Option<Instant>>,
     /// Until when large messages may be on their way, unless that is over.
     busy_until: Mutex<Option<Instant>>,
 }
@@ -37,7 +39,7 @@ impl Lanes {
     pub fn new(store: StoreId, config: &GrpcConfig) -> Self {
         let [data, control] =
             [Lane::Data, Lane::Control].map(|lane| Arc::new(Peer::new(store, lane, config)));
-        Lanes { data, control, busy_until: Mutex::default() }
+        Lanes { data, control, heard_at: Mutex::default(), busy_until: Mutex::default() }
     }
 
     /// Removes the envelopes for the control lane from `envelopes`.

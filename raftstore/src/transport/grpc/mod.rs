@@ -376,6 +376,16 @@ impl GrpcTransport {
         stores
     }
 
+    /// Whether heartbeats can reach `store`, and one of its own has arrived within `time`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn exchanges_heartbeats(&self, store: StoreId, time: Duration) -> bool {
+        self.shared.peers.read().get(&store).is_some_and(|lanes| {
+            lanes.control.connected.load(Ordering::Relaxed)
+                && lanes.heard_at.lock().is_some_and(|at| at.elapsed() < time)
+        })
+    }
+
     /// The IP addresses at which the other stores answered last.
     #[must_use]
     pub fn peer_hosts(&self) -> Vec<std::net::IpAddr> {

@@ -18,7 +18,7 @@ use futures::{StreamExt, future, stream};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status, Streaming};
 
 /// Implements the generated service; reached through [`super::GrpcTransport::service`].
@@ -174,6 +174,7 @@ async fn receive(
             && let Some(lanes) = shared.peers.read().get(&link.from)
         {
             lanes.control.lossy_from.store(packet.lossy, Ordering::Relaxed);
+            *lanes.heard_at.lock() = Some(Instant::now());
         }
         shared.deliver(link.from, envelopes);
     }

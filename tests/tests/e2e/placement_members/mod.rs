@@ -3,4 +3,5 @@
 mod changes;
 mod copies;
 mod failover;
+mod greetings;
 mod harness;
