@@ -4,7 +4,7 @@ use super::etcd::Cluster;
 use super::{KEYS, LARGE_VALUE_BYTES, PREFIX};
 use crate::error::Error;
 use crate::keys::{KeyMode, Keys};
-use crate::load::{self, OPEN_LOOP_MAX};
+use crate::load::{self, OPEN_LOOP_MAX, Progress};
 use crate::machine;
 use crate::playground::{Options, Playground};
 use crate::processes::why_incomplete;
@@ -97,7 +97,8 @@ async fn peer(
     rows.push((BATCHES, workload(times, Rpc::Unary, true, TRANSACTIONS, 100)));
     rows.push(large_row(times, Rpc::Unary));
     for (name, workload) in rows {
-        match etcd_row(name, &workload, &cluster, version, observer).await {
+        let running = |row: &str, progress| observer.running(row, progress);
+        match etcd_row(name, &workload, &cluster, version, running).await {
             Ok(mut row) => {
                 if workload.batching {
                     row.sent.in_flight *= BATCH_OPS_MAX;
@@ -110,12 +111,13 @@ async fn peer(
     Ok(())
 }
 
-async fn etcd_row(
+/// Runs one load on etcd. `running` gets the progress, with the row's name.
+pub async fn etcd_row(
     name: &str,
     workload: &Workload,
     cluster: &Cluster,
     version: &str,
-    observer: &mut dyn Observer,
+    mut running: impl FnMut(&str, Progress),
 ) -> Result<Row, Error> {
     let mut targets = Vec::new();
     for _ in 0..workload.clients {
@@ -123,7 +125,7 @@ async fn etcd_row(
     }
     let servers = cluster.servers();
     let label = format!("{version}, {name}");
-    let progress = |progress| observer.running(&label, progress);
+    let progress = |progress| running(&label, progress);
     let keys = Keys::new(workload.keys, &[], workload.key_bytes);
     let measured = load::run(workload, targets, keys, &servers, progress).await?;
     let setup = Setup {

@@ -7,7 +7,7 @@ mod active;
 mod api;
 mod backup;
 mod compare;
-
+mod cost;
 mod demo_pulsar;
 mod demo_rocketmq;
 mod failover;
@@ -46,6 +46,7 @@ enum Cli {
     Api(api::Cli),
     Backup(backup::Cli),
     Compare(compare::Cli),
+    Cost(cost::Cli),
     #[command(version = flotilla_base::version!())]
     Counts(counts::Cli),
     #[command(version = flotilla_base::version!())]
@@ -75,6 +76,7 @@ fn main() -> ExitCode {
         Cli::Api(cli) => block_on(or_interrupted(api::run(&cli))),
         Cli::Backup(cli) => block_on(or_interrupted(backup::run(&cli))),
         Cli::Compare(cli) => block_on(or_interrupted(compare::run(&cli))),
+        Cli::Cost(cli) => block_on(or_interrupted(cost::run(&cli))),
         Cli::Counts(cli) => counts::run(&cli),
         Cli::Demo(cli) => {
             name = flotilla_demo::FAILED.to_owned();

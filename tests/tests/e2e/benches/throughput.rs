@@ -90,6 +90,16 @@ fn an_overload_is_measured() {
 }
 
 #[test]
+fn the_cost_of_a_moderate_load_is_measured() {
+    let words = ["cost", "--alone", "--seconds", "0.5", "--rows", "one put"];
+    let output = command("bench").args(words).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    let table = text(&output.stdout);
+    let rows = Vec::from_iter(table.lines().filter(|line| line.ends_with(" µs |")));
+    assert!(matches!(rows[..], [row] if row.starts_with("| one put at a time |")), "{table}");
+}
+
+#[test]
 fn a_row_of_isolation_is_measured() {
     let line = "isolation --rows neighbours --seconds 1";
     let output = command("bench").args(line.split(' ')).output().unwrap();
