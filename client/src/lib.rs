@@ -115,12 +115,13 @@ pub use api::{auth, backup, watch};
 pub use connection::{
     CALL_PATH, Channel, STREAM_PATH, UnaryBody, tls_required_status, wrong_cluster_status,
 };
-pub use connection::{ConnectionListener, ConnectionState, Rpc, dial};
-pub use connection::{FORWARD_METADATA, refer_to_stores, settled_status, was_not_accepted};
 #[doc(hidden)]
 pub use connection::{
-    INTERNAL_METADATA, RENEWALS_METADATA, USER_METADATA, denied_error, denied_status,
+    CLUSTER_METADATA, INTERNAL_METADATA, RENEWALS_METADATA, USER_METADATA, denied_error,
+    denied_status,
 };
+pub use connection::{ConnectionListener, ConnectionState, Rpc, dial};
+pub use connection::{FORWARD_METADATA, refer_to_stores, settled_status, was_not_accepted};
 pub use consistency::Consistency;
 pub use error::{Error, Refusal, Result};
 #[doc(hidden)]

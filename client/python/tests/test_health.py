@@ -10,9 +10,10 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from flotilla._channels import Channels
 from flotilla._credentials import Credentials
 from flotilla._deadline import Deadline
-from flotilla._health import AbandonedError, Connection, Health, Verdict, Waiter
+from flotilla._health import AbandonedError, Connection, Health, Link, Verdict, Waiter
 from flotilla._probe import find_way
 from flotilla._retry import Repeat, _send
 from flotilla._router import STAMP_LEVEL, Router
@@ -45,7 +46,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 def wait(health: Health, server: str = "store", address: str = "store") -> Waiter:
-    health.add(waiter := Waiter(Connection(address, server, Mock()), is_request=True))
+    health.add(waiter := Waiter(Connection(address, server, Link(Mock())), is_request=True))
     return waiter
 
 
@@ -65,7 +66,7 @@ def answer(
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"].replace(" ", "_"))
 def test_the_table_of_all_clients(clock: Clock, case: Any) -> None:
     health, start = Health(), clock.now
-    ways = {server: Connection("direct", server, Mock()) for server in ("direct", "relay")}
+    ways = {server: Connection("direct", server, Link(Mock())) for server in ("direct", "relay")}
     for step in case["steps"]:
         clock.now = start + step["at"] / 1000
         connection = ways[health.way_to("direct")]
@@ -301,3 +302,35 @@ def test_a_probe_that_raises_does_not_prevent_the_next_one(
     with pytest.raises(MemoryError):
         router._probe("sick:1")
     assert router.health.start_probe("sick:1")
+
+
+def test_the_detours_through_one_relay_share_a_link_until_the_last_one_ends() -> None:
+    channels = Channels(Credentials(), discarded := Mock())
+
+    def link(address: str, server: str) -> Link:
+        with channels.connect(f"{address}:1" if address else "", f"{server}:1") as connection:
+            return connection.link
+
+    shared = link("a", "relay")
+    assert link("b", "relay") is shared
+    assert shared not in (link("relay", "relay"), link("", "relay"), link("c", "other"))
+    channels.discard_detours("a:1")
+    discarded.assert_not_called()
+    channels.discard_detours("b:1")
+    assert discarded.call_args.args[0].link is shared
+    channels.close()
+
+
+def test_a_patient_call_keeps_the_link_that_it_shares(clock: Clock) -> None:
+    health, link = Health(), Link(Mock())
+    for address in "ab":
+        health.end_probe(address, "relay")
+    silent, patient = (Waiter(Connection(address, "relay", link)) for address in "ab")
+    patient.patient_until = math.inf
+    for waiter in (silent, patient):
+        health.add(waiter)
+    assert not any(clock.check_after(1, health).abandoned for _ in range(3))
+    assert link.is_closing, "so no further call can keep it"
+    health.remove(patient)
+    assert clock.check_after(1, health).abandoned == {silent.connection}
+    assert patient.connection.is_abandoned

@@ -215,6 +215,8 @@ impl ClientBuilder {
             contact: Contact::new(!self.internal),
             level: Default::default(),
             recent: Default::default(),
+            lanes: Default::default(),
+            unary_lane: Default::default(),
             user: user.map_err(|_| Error::invalid("the user's name is not ASCII"))?,
             internal: self.internal,
             restores: self.restores,

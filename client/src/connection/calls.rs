@@ -4,20 +4,23 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
-use bytes::Bytes;
+use futures::FutureExt;
 use h2::client::{Builder, SendRequest};
 use h2::{Ping, PingPong};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tonic::codegen::Service;
 use tonic::codegen::http::{self, HeaderMap, HeaderValue, Method, Uri, header};
 use tonic::{Code, Status};
 
 use super::channel::{
-    CONNECT_TIMEOUT, ClientContext, MESSAGE_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT, WINDOW_BYTES,
+    CONNECT_TIMEOUT, ClientContext, MESSAGE_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT,
+    RENEWALS_METADATA, Sender, WINDOW_BYTES,
 };
 use super::dial::Dialer;
 use super::health::Health;
 use super::unary_body::UnaryBody;
+use crate::Credentials;
 use crate::hosted::watched;
 use crate::pb;
 use crate::simulation;
@@ -27,10 +30,12 @@ pub const CALL_PATH: &str = "/flotilla.kv.v1.Kv/Call";
 /// Calls at once until the server has told its own limit; every server allows so many.
 const FIRST_STREAMS_MAX: usize = 100;
 
-/// It ends when this is dropped and its calls have ended.
+/// The calls to one store.
 pub(super) struct Calls {
     /// Cleared when the credentials or the way change. The next call then opens another connection.
-    sender: Arc<ArcSwapOption<SendRequest<Bytes>>>,
+    sender: Arc<ArcSwapOption<Sender>>,
+    /// Ends the task that clears `sender`.
+    _dropped: oneshot::Sender<()>,
     uri: Uri,
     headers: HeaderMap,
     /// It leads to another store, which forwards the calls.
@@ -47,42 +52,28 @@ impl Calls {
         let scheme = if credentials.has_tls() { "https" } else { "http" };
         let uri = Uri::try_from(format!("{scheme}://{server}{CALL_PATH}"))
             .map_err(|error| format!("address {server:?} is not HOST:PORT: {error}"))?;
-        let failed = |error: &dyn std::error::Error| format!("cannot connect to {server}: {error}");
-        let mut connector = Dialer::new(CONNECT_TIMEOUT, &credentials);
-        let link = connector.call(uri.clone()).await.map_err(|e| failed(&e))?;
-        let handshake = Builder::new()
-            .initial_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(2 * WINDOW_BYTES)
-            .initial_max_send_streams(FIRST_STREAMS_MAX)
-            .enable_push(false)
-            .handshake(link.into_inner());
-        let (sender, mut connection) = handshake.await.map_err(|e| failed(&e))?;
-        let pings = connection.ping_pong().expect("nobody else has taken it");
-        let sender = Arc::new(ArcSwapOption::from_pointee(sender));
-        let weak_sender = Arc::downgrade(&sender);
-        let retire = async move {
+        let open = connect(&server, uri.clone(), &credentials);
+        let sender = if server == address {
+            Arc::new(open.await?)
+        } else {
+            let works = |it: &Sender| matches!(it.clone().ready().now_or_never(), Some(Ok(_)));
+            context.unary_lane.get(&server, &credentials, works, open).await?
+        };
+        let sender = Arc::new(ArcSwapOption::new(Some(sender)));
+        let (cleared, (_dropped, dropped)) = (Arc::clone(&sender), oneshot::channel());
+        tokio::spawn(watched(async move {
             simulation::select! {
                 () = changed => {}
                 () = rerouted => {}
+                _ = dropped => {}
             }
-            if let Some(sender) = weak_sender.upgrade() {
-                sender.store(None);
-            }
-            std::future::pending::<()>().await;
-        };
-        // Dropping the connection fails all of its calls.
-        tokio::spawn(watched(async move {
-            simulation::select! {
-                _ = connection => {}
-                () = until_silent(pings) => {}
-                () = retire => {}
-            }
+            cleared.store(None);
         }));
         let mut headers = context.request_to(address, ()).into_parts().0.into_headers();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
         context.credentials.authorize(&mut headers);
-        Ok(Calls { sender, uri, headers, relayed: server != address })
+        Ok(Calls { sender, _dropped, uri, headers, relayed: server != address })
     }
 
     /// Sends a request. `None` if the connection has ended: then nothing was sent.
@@ -93,6 +84,10 @@ impl Calls {
         let (mut head, ()) = http::Request::new(()).into_parts();
         (head.method, head.uri, head.headers) =
             (Method::POST, self.uri.clone(), self.headers.clone());
+        // A relay does not read the request.
+        if self.relayed && request.renew.as_ref().is_some_and(|renew| renew.list.is_none()) {
+            head.headers.insert(RENEWALS_METADATA, 1.into());
+        }
         // A new clone is always ready: calls beyond the server's limit wait inside the connection.
         let mut sender = SendRequest::clone(self.sender.load().as_ref()?);
         let sent = sender.send_request(http::Request::from_parts(head, ()), false);
@@ -101,6 +96,27 @@ impl Calls {
         let _ = body.send_data(UnaryBody::encode(request), true);
         Some(receive(response))
     }
+}
+
+async fn connect(server: &str, uri: Uri, credentials: &Credentials) -> Result<Sender, String> {
+    let failed = |error: &dyn std::error::Error| format!("cannot connect to {server}: {error}");
+    let link = Dialer::new(CONNECT_TIMEOUT, credentials).call(uri).await.map_err(|e| failed(&e))?;
+    let handshake = Builder::new()
+        .initial_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(2 * WINDOW_BYTES)
+        .initial_max_send_streams(FIRST_STREAMS_MAX)
+        .enable_push(false)
+        .handshake(link.into_inner());
+    let (sender, mut connection) = handshake.await.map_err(|e| failed(&e))?;
+    let pings = connection.ping_pong().expect("nobody else has taken it");
+    // Dropping the connection fails all of its calls.
+    tokio::spawn(watched(async move {
+        simulation::select! {
+            _ = connection => {}
+            () = until_silent(pings) => {}
+        }
+    }));
+    Ok(sender)
 }
 
 async fn receive(response: h2::client::ResponseFuture) -> Result<pb::Response, Status> {

@@ -1,10 +1,11 @@
 //! Opens gRPC connections: HTTP/2 settings, message limits, and the cluster's name in every
 //! request.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::FutureExt;
 use rand::RngExt;
 use tokio::time::Instant;
 use tonic::Request;
@@ -12,9 +13,11 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Endpoint;
 
 use super::contact::Contact;
+use super::detector::CHECK_AFTER;
 use super::detours::Detours;
 use super::recent::Recent;
 use super::secure_channel::{Channel, FORWARD_METADATA};
+use super::shared::SharedConnections;
 use super::status::{is_refusal_of, is_wrong_cluster};
 use crate::pb::{self, kv_client::KvClient};
 use crate::security::{Credentials, is_tls_error};
@@ -29,11 +32,18 @@ pub(super) const WINDOW_BYTES: u32 = 8 << 20;
 /// which was cut off is noticed even when nothing is sent to it.
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// A working connection has brought the answer to a ping by then.
+pub(super) const DEAD_AFTER: Duration = PING_INTERVAL.saturating_add(CHECK_AFTER);
+/// In a probe, the direct way starts this long before the first relay, and each relay before the next.
+pub(super) const HEAD_START: Duration = Duration::from_millis(150);
 /// Timeout for opening a connection and its stream.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// From this feature level on, every store forwards.
 pub(super) const FORWARD_LEVEL: u32 = 4;
+
+/// In the metadata of a call: the id of the cluster for which it is meant.
+pub const CLUSTER_METADATA: &str = "flotilla-cluster";
 
 /// In the metadata of a call: the caller is a server. Only metrics depend on it.
 pub const INTERNAL_METADATA: &str = "flotilla-internal";
@@ -49,6 +59,17 @@ pub enum Rpc {
     Stream,
     /// One gRPC call an operation; never batched. Slower; useful behind proxies that cut streams.
     Unary,
+}
+
+/// A connection for unary calls. It ends when this is dropped and its calls have ended.
+pub(crate) type Sender = h2::client::SendRequest<bytes::Bytes>;
+
+/// A kind of stream. Each has a connection of its own, so that it never waits behind another.
+#[derive(Clone, Copy)]
+pub(super) enum Lane {
+    Requests,
+    Renewals,
+    Watches,
 }
 
 /// Settings and state that all tasks of one client share.
@@ -77,6 +98,9 @@ pub(crate) struct ClientContext {
     pub(crate) cluster: OnceLock<String>,
     pub(crate) credentials: Credentials,
     pub(crate) recent: Recent<Channel, ConnectError>,
+    /// The connections to relays: for each [`Lane`], and for unary calls.
+    pub(crate) lanes: [SharedConnections<Channel>; 3],
+    pub(crate) unary_lane: SharedConnections<Sender>,
 }
 
 /// Why a connection was not opened.
@@ -107,7 +131,7 @@ impl ClientContext {
         if let Some(cluster) = self.cluster.get()
             && let Ok(value) = cluster.parse::<MetadataValue<Ascii>>()
         {
-            request.metadata_mut().insert("flotilla-cluster", value);
+            request.metadata_mut().insert(CLUSTER_METADATA, value);
         }
         request
     }
@@ -156,9 +180,15 @@ impl ClientContext {
         }
     }
 
-    /// Opens a connection to the store at `address`, or to one that forwards there.
-    pub(crate) async fn channel(&self, address: &str) -> Result<Channel, String> {
-        self.direct_channel(&self.way_to(address)).await
+    /// A new connection to the store at `address`, or the shared one to its relay.
+    pub(super) async fn channel(&self, address: &str, lane: Lane) -> Result<Arc<Channel>, String> {
+        let way = self.way_to(address);
+        let open = self.direct_channel(&way);
+        if way == address {
+            return open.await.map(Arc::new);
+        }
+        let works = |channel: &Channel| channel.silence() < DEAD_AFTER;
+        self.lanes[lane as usize].get(&way, &self.credentials, works, open).await
     }
 
     /// Opens a connection to `address` itself, within [`CONNECT_TIMEOUT`] after its turn has come.
@@ -214,14 +244,34 @@ impl ClientContext {
         address: &str,
         request: pb::RoutesRequest,
     ) -> Result<Result<pb::RoutesResponse, tonic::Status>, ConnectError> {
-        let request = self.request_for((way != address).then_some(address), request);
-        let opening = self.opening(way);
-        // A detour is probed all the time, and a new connection through a tunnel is expensive.
-        let is_tunnel = way != address && !self.detours.is_store(way);
-        let channel = match self.credentials.has_tls() || is_tunnel {
-            true => self.recent.get(way, opening).await?,
-            false => opening.await?,
+        let ask = |channel| {
+            let request = self.request_for((way != address).then_some(address), request.clone());
+            self.routes_on(channel, way, request)
         };
+        let apart = async {
+            // A detour is probed all the time, and a new connection through a tunnel is expensive.
+            let is_tunnel = way != address && !self.detours.is_store(way);
+            let channel = match self.credentials.has_tls() || is_tunnel {
+                true => self.recent.get(way, self.opening(way)).await?,
+                false => self.opening(way).await?,
+            };
+            Ok(ask(channel).await)
+        };
+        // Watchers need no further connection for their probes.
+        let of_watches = self.lanes[Lane::Watches as usize].in_use(way).filter(|_| way != address);
+        let Some(channel) = of_watches else { return apart.await };
+        simulation::select! {
+            routes = ask(Channel::clone(&channel)) => Ok(routes),
+            routes = until_blocked(&channel).then(|()| apart) => routes,
+        }
+    }
+
+    async fn routes_on(
+        &self,
+        channel: Channel,
+        way: &str,
+        request: Request<pb::RoutesRequest>,
+    ) -> Result<pb::RoutesResponse, tonic::Status> {
         let sent = Instant::now();
         let routes = kv_client(channel).routes(request).await;
         if routes.is_ok() {
@@ -238,7 +288,7 @@ impl ClientContext {
         }
         let routes = routes.map(tonic::Response::into_inner);
         self.note_routes(way, &routes);
-        Ok(routes)
+        routes
     }
 
     /// Learns from the answer of `server` whether the cluster is reachable.
@@ -278,6 +328,19 @@ async fn open(address: String, credentials: Credentials) -> Result<Channel, Conn
     })
 }
 
+/// Ends when a new connection would answer sooner than `channel`, which is dead or carries large messages.
+/// A server that is only slow gets no further connection.
+async fn until_blocked(channel: &Channel) {
+    const LARGE_BYTES: u64 = 8 << 10;
+    loop {
+        let before = channel.bytes_received();
+        tokio::time::sleep(HEAD_START).await;
+        if channel.bytes_received() >= before + LARGE_BYTES || channel.silence() >= DEAD_AFTER {
+            return;
+        }
+    }
+}
+
 fn kv_client(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -287,7 +350,17 @@ fn kv_client(channel: Channel) -> KvClient<Channel> {
 impl Channel {
     /// [`Channel::new`] with the client's HTTP/2 settings. Fails if `address` is not `HOST:PORT`.
     pub fn lazy(address: &str, credentials: &Credentials) -> Result<Channel, String> {
-        Ok(Channel::new(endpoint(address)?, CONNECT_TIMEOUT, credentials))
+        Channel::lazy_with(address, credentials, |endpoint| endpoint)
+    }
+
+    /// The same with other settings.
+    #[doc(hidden)]
+    pub fn lazy_with(
+        address: &str,
+        credentials: &Credentials,
+        change: impl FnOnce(Endpoint) -> Endpoint,
+    ) -> Result<Channel, String> {
+        Ok(Channel::new(change(endpoint(address)?), CONNECT_TIMEOUT, credentials))
     }
 }
 

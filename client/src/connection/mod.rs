@@ -8,8 +8,8 @@
 //!    and `settle` for writes in doubt. `deposed` finds the writes that wait at a former leader.
 //! 3. `health` tells the routing whether the store answers, `status` whether a failed call may have
 //!    done something, and `denial` whether the caller lacks a right. If a `probe` reaches the store only
-//!    through a relay, `detours` sends all connections that way. `detector` makes these decisions for
-//!    one store, and `contact` knows whether any server answers. A `tunnel` gets more time.
+//!    through a relay, `detours` sends all calls that way, on `shared` connections. `detector` makes these
+//!    decisions for one store, and `contact` knows whether any server answers. A `tunnel` gets more time.
 //! 4. `watch` has the stream of changes, on a connection of its own. So has each call of `admin`.
 
 mod admin;
@@ -30,6 +30,7 @@ mod probe;
 mod recent;
 mod secure_channel;
 mod settle;
+mod shared;
 mod status;
 mod stream;
 mod tunnel;
@@ -41,8 +42,8 @@ pub(crate) mod watch;
 pub(crate) use batch::{InflightRequests, RequestFlags};
 pub use calls::CALL_PATH;
 pub(crate) use channel::describe;
+pub use channel::{CLUSTER_METADATA, INTERNAL_METADATA, RENEWALS_METADATA, Rpc};
 pub(crate) use channel::{ClientContext, MESSAGE_BYTES_MAX};
-pub use channel::{INTERNAL_METADATA, RENEWALS_METADATA, Rpc};
 pub(crate) use contact::Contact;
 pub use contact::{ConnectionListener, ConnectionState};
 pub(crate) use denial::denial;

@@ -9,13 +9,11 @@ use futures::FutureExt;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::channel::{ClientContext, ConnectError, describe};
+use super::channel::{ClientContext, ConnectError, HEAD_START, describe};
 use super::hedge::Hedged;
 use super::status::is_unreached;
 use crate::pb;
 
-/// The direct way starts this long before the first relay, and each relay before the next.
-const HEAD_START: Duration = Duration::from_millis(150);
 /// The time for a relay that may be the only way, such as a slow tunnel. It fits into that of a probe.
 const TUNNEL_TIME: Duration = Duration::from_millis(1_800);
 /// It fills a packet, so that a path which drops only large packets fails the probe.

@@ -1,5 +1,6 @@
 //! The connection to one store: one task, one HTTP/2 connection and one bidirectional gRPC stream.
 //! Renewals of sessions have all three once more, so that they never wait behind the writes.
+//! The stores behind one relay share their HTTP/2 connections.
 //!
 //! 1. Callers submit jobs through [`StoreConnection::submit`]; the task takes all queued ones at
 //!    once.
@@ -34,7 +35,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::batch::{InflightRequests, RequestFlags};
-use super::channel::{CONNECT_TIMEOUT, ClientContext, PING_INTERVAL, RENEWALS_METADATA, describe};
+use super::channel::{
+    CONNECT_TIMEOUT, ClientContext, DEAD_AFTER, Lane, RENEWALS_METADATA, describe,
+};
 use super::denial::denial_in;
 use super::deposed::LeaderCheck;
 use super::detector::{CHECK_AFTER, STALL, SUSPECT_AFTER_BREAK};
@@ -57,8 +60,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 const CHUNK_BYTES: usize = 32 << 10;
 /// Chunks queued between the task and HTTP/2. They are few, which makes the next frames fuller.
 const CHUNKS_QUEUED: usize = 4;
-/// A working connection has brought the answer to a ping by then.
-const DEAD_AFTER: Duration = PING_INTERVAL.saturating_add(CHECK_AFTER);
 
 /// The handle to a store's connection. The task ends when the handle is dropped and no caller
 /// waits.
@@ -135,7 +136,7 @@ struct ConnectionTask {
 
 /// An open stream.
 struct OpenStream {
-    channel: Channel,
+    channel: Arc<Channel>,
     /// Chunks of encoded frames.
     frames: mpsc::Sender<Bytes>,
     /// The size of the last chunk, to allocate the next one in that size.
@@ -471,20 +472,20 @@ async fn open_stream(
     only_renews: bool,
 ) -> Result<OpenStream, OpenError> {
     let outdated = context.credentials.changed().boxed().shared();
-    let channel = context.channel(&address).await.map_err(OpenError::Failed)?;
+    let lane = if only_renews { Lane::Renewals } else { Lane::Requests };
+    let channel = context.channel(&address, lane).await.map_err(OpenError::Failed)?;
     let (frames, outgoing) = mpsc::channel(CHUNKS_QUEUED);
     let mut request = context.request_to(&address, ReceiverStream::new(outgoing));
     if only_renews {
         request.metadata_mut().insert(RENEWALS_METADATA, 1.into());
     }
     let answers =
-        frames::open(channel.clone(), request).await.map_err(|status| {
-            match denial_in(&status) {
-                Some(denial) => OpenError::Denied(Arc::new(denial)),
-                None => OpenError::Failed(format!(
-                    "{address} refuses the stream: {}",
-                    describe(&status)
-                )),
+        frames::open(Channel::clone(&channel), request).await.map_err(|status| match denial_in(
+            &status,
+        ) {
+            Some(denial) => OpenError::Denied(Arc::new(denial)),
+            None => {
+                OpenError::Failed(format!("{address} refuses the stream: {}", describe(&status)))
             }
         })?;
     context.note_stream(&address);

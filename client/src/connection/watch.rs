@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status};
 
-use super::channel::{self, ClientContext, MESSAGE_BYTES_MAX};
+use super::channel::{self, ClientContext, Lane, MESSAGE_BYTES_MAX};
 use super::health::Health;
 use super::secure_channel::Channel;
 use crate::hosted::watched;
@@ -317,9 +317,9 @@ async fn run(
             }
             all
         });
-    let channel =
-        store.checking(context.channel(&store.address)).await.map_err(End::Unreachable)?;
-    let mut service = watch_client(channel.clone());
+    let channel = context.channel(&store.address, Lane::Watches);
+    let channel = store.checking(channel).await.map_err(End::Unreachable)?;
+    let mut service = watch_client(Channel::clone(&channel));
     let changes = service.changes(context.request_to(&store.address, requests));
     let mut responses =
         while_alive(store, &channel, within(SILENCE_TIMEOUT, changes)).await?.into_inner();

@@ -185,19 +185,12 @@ fn member(address: String, credentials: &Credentials) -> Result<Member, Placemen
 
 /// A connection to a member that is opened at its first use, and again after a loss.
 pub(crate) fn channel(address: &str, credentials: &Credentials) -> Result<Channel, String> {
-    endpoint(address).map(|endpoint| channel_to(endpoint, credentials))
-}
-
-pub(crate) fn channel_to(endpoint: Endpoint, credentials: &Credentials) -> Channel {
-    Channel::new(endpoint, CONNECT_TIMEOUT, credentials)
-}
-
-pub(crate) fn endpoint(address: &str) -> Result<Endpoint, String> {
     let address = address.parse::<Address>()?;
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| e.to_string())?;
     // Unanswered pings show that a connection was cut silently, for example by a load balancer.
     let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
-    Ok(endpoint.keep_alive_timeout(PING_TIMEOUT).keep_alive_while_idle(true))
+    let endpoint = endpoint.keep_alive_timeout(PING_TIMEOUT).keep_alive_while_idle(true);
+    Ok(Channel::new(endpoint, CONNECT_TIMEOUT, credentials))
 }
 
 /// A member of another cluster cannot refuse a store: it answers `UNAVAILABLE`.

@@ -19,7 +19,6 @@ use crate::service::kv::KvService;
 use crate::service::leader::to_leader;
 use crate::service::members::MembersService;
 use crate::service::reachability;
-use crate::service::stores::with_relay;
 use crate::service::{MemberState, PlacementService};
 use crate::status;
 use flotilla_base::data_dir::DataDirError;
@@ -52,6 +51,7 @@ use flotilla_server::health::{Health, Phase};
 use flotilla_server::hosts::AllowedHosts;
 use flotilla_server::http_pages;
 use flotilla_server::reflection;
+use flotilla_server::relay::Relay;
 use flotilla_server::router::ServerRouter;
 use flotilla_server::user_service::user_service;
 use flotilla_server::users;
@@ -236,6 +236,8 @@ impl Node {
             let status = status::json(&*own.upgrade()?);
             Some(flotilla_raftstore::durable::replace(&file, UNFINISHED, status.as_bytes()))
         });
+        let (cluster, stop_of_calls) = (shared.cluster.to_string(), health.http_calls());
+        router.set_relay(Relay::new(node, &cluster, shared.clone(), Arc::default(), stop_of_calls));
         router.set_routes(with_reflection(routes(settings, &health, &shared)));
         let own = Arc::clone(&shared);
         health.serve_while(move || own.check_serving().map_err(|reason| reason.to_string()));
@@ -462,5 +464,5 @@ fn routes(settings: &Settings, health: &Health, shared: &Arc<MemberState>) -> Ro
         .merge(gateway::routes(node, health, shared.cluster.to_string(), addresses));
     #[cfg(feature = "console")]
     let own = own.merge(flotilla_console::member_routes(node, settings.advertise_addr.to_string()));
-    with_relay(own, shared, health.http_calls()).into()
+    own.into()
 }

@@ -1,20 +1,16 @@
-//! Passes requests on to a placement member without reading them: from a follower to its leader, and
-//! from the port of a store with `--peers` to the member in the same process.
+//! Passes requests on from the port of a store with `--peers` to the placement member in the same process.
 
 use crate::client::channel;
-use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{StatusCode, Version};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use flotilla_client::Channel;
-use flotilla_client::settled_status;
 use flotilla_server::access::Caller;
 use flotilla_server::context::NodeContext;
 use flotilla_server::router::is_grpc;
-use std::future::poll_fn;
 use std::sync::Arc;
 use tonic::Status;
-use tonic::codegen::Service;
+use tonic::body::Body;
 
 pub use axum::Router;
 
@@ -52,26 +48,16 @@ pub fn routes(node: &Arc<NodeContext>, address: &str) -> Result<Router, String> 
     Ok(PATHS.iter().fold(Router::new(), |router, path| router.route(path, relay.clone())))
 }
 
-/// Sends `request` once, in the name of its caller. The error has the text `lost`, and tells whether the request was sent.
+/// [`flotilla_server::relay::pass_on`] for a route.
 pub(crate) async fn pass_on(
     node: &Arc<NodeContext>,
-    mut channel: Channel,
-    mut request: Request,
+    channel: Channel,
+    request: Request,
     lost: &str,
 ) -> Result<Response, Status> {
-    Caller::of(node, request.extensions()).pass_on(request.headers_mut());
-    let version = std::mem::replace(request.version_mut(), Version::HTTP_2);
-    let call = async {
-        poll_fn(|context| channel.poll_ready(context)).await?;
-        channel.call(request.map(tonic::body::Body::new)).await
-    };
-    let mut response = call.await.map_err(|error| {
-        let mut causes = std::iter::successors(std::error::Error::source(&error), |c| c.source());
-        let never_sent = causes.any(|cause| cause.is::<tonic::ConnectError>());
-        if never_sent { settled_status(lost) } else { Status::unavailable(lost) }
-    })?;
-    *response.version_mut() = version;
-    Ok(response.map(Body::new))
+    let (caller, request) = (Caller::of(node, request.extensions()), request.map(Body::new));
+    let response = flotilla_server::relay::pass_on(&caller, channel, request, lost).await?;
+    Ok(response.into_response())
 }
 
 /// `status` as the response to a gRPC call, or to another HTTP request.

@@ -421,9 +421,10 @@ impl ConnectionHandle {
         ActiveCall(Arc::clone(&self.0))
     }
 
-    /// Whether this connection is beyond the limit for clients, and has no node's certificate.
-    pub(super) fn is_over_limit(&self) -> bool {
-        self.0.over_limit && self.peer().certified != Some(Certified::Node)
+    /// Whether this connection is beyond the limit for clients, and is not that of a node. A node's
+    /// connection for a client that it `relays` counts as the client's.
+    pub(super) fn is_over_limit(&self, relays: impl FnOnce() -> bool) -> bool {
+        self.0.over_limit && (self.peer().certified != Some(Certified::Node) || relays())
     }
 
     /// Whether a request for `path` must be refused because it has no TLS. A plaintext connection
@@ -584,7 +585,7 @@ mod tests {
         let calls: Vec<ActiveCall> = idle.iter().map(|(_, handle)| handle.call()).collect();
         // All of them are busy: what comes now is for servers only.
         let late = server.connect().await;
-        assert!(late.1.is_over_limit());
+        assert!(late.1.is_over_limit(|| false));
         drop((call, calls));
     }
 

@@ -36,9 +36,14 @@ impl Drain {
         self.begun.wait().await;
     }
 
+    /// Begins the stop.
+    pub fn begin(&self) {
+        let _ = self.begun.set(());
+    }
+
     /// Begins the stop, and waits for the accepted work.
     pub async fn finish(&self) {
-        let _ = self.begun.set(());
+        self.begin();
         if tokio::time::timeout(TIMEOUT, self.accepted.closed()).await.is_err() {
             tracing::warn!("the server stops before it has answered all requests");
         }

@@ -8,7 +8,7 @@
 //!   answers from the start of the process on: with health pages and refusals until the server takes requests.
 //!   `health` has the phase of a server, and reports it to probes. `gateway` is the JSON API.
 //!   `grpc` checks that a call follows the protocol, `hosts` checks the `Host` of a page, and `reflection` lists the services.
-//!   `tls` has the certificates, their reloading, and the handshakes.
+//!   `relay` passes calls on to other stores. `tls` has the certificates, their reloading, and the handshakes.
 //! - `security` is the first step of a start, and creates the context. `exposure` decides there whether callers need an identity.
 //! - `access` identifies the caller of each request, and checks its grants. `security_report` is for monitoring.
 //! - `budget` bounds the memory that requests, answers and subscriptions take. `quota` limits each user. Each node has its own `resources` for both.
@@ -36,6 +36,7 @@ pub mod planned_stop;
 pub mod process;
 pub mod quota;
 pub mod reflection;
+pub mod relay;
 pub mod reload;
 mod reload_report;
 pub mod requests;

@@ -14,6 +14,7 @@ pub use super::grpc::is_grpc;
 use super::health::Health;
 use super::hosts::AllowedHosts;
 use super::quota;
+use super::relay::{self, Relay};
 use axum::extract::Request as HttpRequest;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response as HttpResponse};
@@ -67,6 +68,7 @@ struct RouterInner {
     suspended: AtomicBool,
     /// Paths that are looked for before the routes.
     shortcuts: [OnceLock<(&'static str, Box<Serve>)>; 2],
+    relay: OnceLock<Arc<Relay>>,
     hosts: OnceLock<AllowedHosts>,
     amend: OnceLock<fn(Response<Body>) -> Response<Body>>,
 }
@@ -89,6 +91,7 @@ impl ServerRouter {
             all: OnceLock::new(),
             suspended: AtomicBool::new(false),
             shortcuts: Default::default(),
+            relay: OnceLock::new(),
             hosts: OnceLock::new(),
             amend: OnceLock::new(),
         }))
@@ -131,6 +134,11 @@ impl ServerRouter {
         let _ = free.expect("there are at most two shortcuts").set((path, Box::new(serve)));
     }
 
+    /// From now on `relay` gets the calls that are meant for other stores.
+    pub fn set_relay(&self, relay: Relay) {
+        let _ = self.0.relay.set(Arc::new(relay));
+    }
+
     /// Rejects new requests as before [`ServerRouter::set_routes`], until the process exits.
     pub fn suspend(&self) {
         self.0.suspended.store(true, Ordering::Relaxed);
@@ -160,6 +168,18 @@ impl ServerRouter {
 
     fn route(&self, mut request: Request<Body>) -> Served {
         let serves = !self.0.suspended.load(Ordering::Relaxed);
+        if let Some(relay) = self.0.relay.get().filter(|_| serves)
+            && let Some(address) = relay.addressee(&request)
+        {
+            request.extensions_mut().insert(budget::Unread);
+            let (relay, is_request) = (Arc::clone(relay), !relay::has_kv_requests(&request));
+            return self.serve_within_limits(request, is_request, move |request| {
+                let payer = account(request.extensions());
+                relay
+                    .forward(address, payer, request)
+                    .map(|it| it.unwrap_or_else(Status::into_http))
+            });
+        }
         let mut shortcuts = self.0.shortcuts.iter().map_while(OnceLock::get);
         if let Some((_, serve)) = shortcuts.find(|(path, _)| request.uri().path() == *path)
             && serves
@@ -171,21 +191,30 @@ impl ServerRouter {
                 Err(exceeded) => over_quota(&request, exceeded),
             };
         }
-        let routes = self.0.all.get().filter(|_| serves).unwrap_or(&self.0.startup);
-        let is_request = !is_counted_by_store(&request);
-        match quota::admit(&self.0.node, &mut request, is_request) {
-            Ok(()) => route_within_budget(routes.clone(), request),
-            Err(exceeded) => over_quota(&request, exceeded),
-        }
+        let mut routes = self.0.all.get().filter(|_| serves).unwrap_or(&self.0.startup).clone();
+        self.serve_within_limits(request, true, move |request| {
+            routes.call(request).map(|Ok(response)| response)
+        })
     }
-}
 
-/// Whether a placement member relays this call without counting it against the user's quota. Only the
-/// store can tell its requests from its renewals.
-#[must_use]
-pub fn is_counted_by_store<B>(request: &Request<B>) -> bool {
-    ["/flotilla.kv.v1.Kv/Call", "/flotilla.kv.v1.Kv/Stream"].contains(&request.uri().path())
-        && request.headers().contains_key(flotilla_client::FORWARD_METADATA)
+    /// Passes `request` to `route`, unless the user's quotas or the memory budget refuse it.
+    fn serve_within_limits<F: Future<Output = Response<Body>> + Send + 'static>(
+        &self,
+        mut request: Request<Body>,
+        is_request: bool,
+        route: impl FnOnce(Request<Body>) -> F + 'static,
+    ) -> Served {
+        if let Err(exceeded) = quota::admit(&self.0.node, &mut request, is_request) {
+            return over_quota(&request, exceeded);
+        }
+        let (meter, grpc) = (meter(request.extensions()), is_grpc(request.headers()));
+        let refusal = match budget::serve(request, meter, route) {
+            Ok(response) => return Box::pin(response),
+            Err(busy) if grpc => Status::from(busy).into_http(),
+            Err(busy) => Answer::from(busy).into_response().map(Body::new),
+        };
+        Box::pin(std::future::ready(refusal))
+    }
 }
 
 #[cold]
@@ -194,17 +223,6 @@ fn over_quota(request: &Request<Body>, exceeded: quota::Exceeded) -> Served {
         true => Status::from(exceeded).into_http(),
         false => Answer::error("busy", &exceeded.to_string()).into_response().map(Body::new),
     }))
-}
-
-fn route_within_budget(mut routes: Routes, request: Request<Body>) -> Served {
-    let (meter, grpc) = (meter(request.extensions()), is_grpc(request.headers()));
-    let route = move |request| routes.call(request).map(|Ok(response)| response);
-    let refusal = match budget::serve(request, meter, route) {
-        Ok(response) => return Box::pin(response),
-        Err(busy) if grpc => Status::from(busy).into_http(),
-        Err(busy) => Answer::from(busy).into_response().map(Body::new),
-    };
-    Box::pin(std::future::ready(refusal))
 }
 
 /// The account that pays for a request: that of its verified user, else that of its connection.
@@ -259,7 +277,7 @@ fn turn_away(
             Answer::error("invalid", "the request has an Origin: web pages have no access");
         return Some(answer.with_status(StatusCode::FORBIDDEN).into_response());
     }
-    let connection = connection.filter(|connection| connection.is_over_limit())?;
+    let connection = connection.filter(|it| it.is_over_limit(|| relay::has_passed(request)))?;
     let busy = "all connections of this server are busy";
     let refusal = match request.uri().path() {
         path if CLIENT_SERVICES.iter().any(|prefix| path.starts_with(prefix)) => {

@@ -274,7 +274,6 @@ impl RunningStore {
         ));
         let pages = pages.merge(server.mq.routes(Some(self.member.cluster.clone())));
         let pages = pages.merge(server.relay.clone());
-        let relay = service::Relay::new(&kv);
         let kv = service::kv_service(kv);
         let admin = service::admin_service(
             node,
@@ -293,12 +292,12 @@ impl RunningStore {
             .add_service(server.identity_service.service())
             .add_service(server.witness.service())
             .add_service(user_service(node))
-            .add_service(relay.around(recovery))
-            .add_service(relay.around(self.check.server()))
+            .add_service(recovery)
+            .add_service(self.check.server())
             .add_service(self.watch.server())
-            .add_service(relay.around(admin))
-            .add_service(relay.around(backup.server()))
-            .add_service(relay.around(self.backup_control.server()))
+            .add_service(admin)
+            .add_service(backup.server())
+            .add_service(self.backup_control.server())
             .add_service(self.transport.service())
     }
 }

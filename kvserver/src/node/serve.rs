@@ -170,6 +170,7 @@ impl RunningStore {
         }
         // Every request that was accepted is answered: first no new calls are accepted, then the
         // accepted ones are answered, and only then the groups stop.
+        server.health.http_calls().begin();
         server.close();
         self.watch.close();
         let _ = tokio::time::timeout(FINISH_TIMEOUT, self.streams.close()).await;

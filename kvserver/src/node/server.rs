@@ -101,6 +101,7 @@ impl StoreServer {
 
     /// Takes requests from now on.
     pub(super) fn serve(&self, routes: Routes, kv: KvService) {
+        self.router.set_relay(kv.relay(self.health.http_calls()));
         kv.set_shortcuts(&self.router);
         self.router.set_routes(routes);
         self.health.enter(Phase::Serving, "serving");

@@ -11,7 +11,7 @@
 use super::admission::Admission;
 use super::answers::{answer_bytes_max, request_size};
 use super::core::Core;
-use super::forward::{Addressee, Hop};
+use super::forward::Hop;
 use super::request::{InflightRequest, Operation, RaftRequest, error, refused};
 use super::{access, cold, measure};
 use crate::config::Limits;
@@ -20,6 +20,7 @@ use flotilla_client::pb;
 use flotilla_raftstore::{GroupId, Reply, Request};
 use flotilla_server::access::{Caller, wide};
 use flotilla_server::budget::{HEAVY_BYTES, Load, Meter, Permit, Size};
+use flotilla_server::connections::ConnectionHandle;
 use flotilla_server::requests::{Micros, Timer, Trace};
 use flotilla_server::users::State;
 use futures::future::BoxFuture;
@@ -36,7 +37,8 @@ pub(super) const PREPAID_REQUESTS: usize = 8;
 pub(super) struct Call {
     pub(super) core: Arc<Core>,
     pub(super) admission: Arc<Admission>,
-    pub(super) addressee: Addressee,
+    /// `None` if no request of the call may be forwarded, because the call names this store.
+    pub(super) client: Option<ConnectionHandle>,
     pub(super) series: measure::KvSeries,
     /// The call has passed the user's quotas by promising this.
     pub(super) only_renews: bool,
@@ -48,7 +50,7 @@ pub(super) struct Call {
 
 /// How a checked request starts. The rare ways are boxed, because this is moved several times.
 pub(super) enum Work {
-    Forward(Box<pb::Request>, Arc<Hop>),
+    Forward(Box<pb::Request>, Box<Hop>),
     /// A transaction that may wait is prepared only when it starts, because its command has the time.
     Prepare(Box<pb::Request>),
     Submit((GroupId, RaftRequest)),
@@ -96,7 +98,8 @@ impl Call {
             wide::request(caller, &request);
         }
         self.check_stream()?;
-        let hop = core.next_hop(&request, &self.addressee);
+        let client = self.client.as_ref().filter(|_| request.forward);
+        let hop = client.and_then(|client| core.hop(&request, client).map(Box::new));
         let answer = answer_bytes_max(&request, hop.is_some());
         if answer == 0 && hop.is_none() {
             return core.prepare(it, request, caller, meter).map(Work::Submit);
@@ -138,10 +141,7 @@ impl Call {
                 grow(it)?;
                 // The other store counts it.
                 it.trace = Trace::default();
-                let (caller, budget) = (self.caller.clone(), Arc::clone(self.core.budget()));
-                return Ok(Some(Box::pin(
-                    async move { hop.call(*request, &caller, &budget).await },
-                )));
+                return Ok(Some(Box::pin(self.core.forward(*hop, &self.caller, *request))));
             }
         };
         grow(it)?;

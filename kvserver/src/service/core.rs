@@ -1,17 +1,17 @@
 //! The parts of a store that all services use, and the checks of a call's metadata.
 
 use super::cold::Pacer;
-use super::forward::{Addressee, CLUSTER_METADATA, Hop, Hops};
 use super::measure::CallSeries;
 use super::pause::WritePause;
 use super::request::error;
 use crate::directory::Directory;
-use flotilla_client::pb::{self, error::Kind, request::Consistency};
-use flotilla_client::{FORWARD_METADATA, wrong_cluster_status};
+use flotilla_client::pb::{self, error::Kind};
+use flotilla_client::{CLUSTER_METADATA, wrong_cluster_status};
 use flotilla_raftstore::Store;
 use flotilla_server::budget::{Budget, Meter};
 use flotilla_server::connections::ConnectionHandle;
 use flotilla_server::context::NodeContext;
+use flotilla_server::relay::{Stores, Ways};
 use flotilla_store::kv::KvStateMachine;
 use flotilla_store::kv::reader::Reader;
 use std::sync::Arc;
@@ -25,11 +25,11 @@ pub struct Core {
     pub(super) store: Store,
     pub(super) machine: Arc<KvStateMachine>,
     pub(super) directory: Arc<Directory>,
-    pub(super) hops: Hops,
+    pub(super) ways: Arc<Ways>,
     pub(super) pause: Arc<WritePause>,
     pub(super) pacer: Pacer,
     /// As requests name it.
-    cluster: String,
+    pub(super) cluster: String,
     pub(super) reader: Reader,
 }
 
@@ -44,14 +44,14 @@ impl Core {
         let cluster = directory.cluster().to_string();
         let pause = Arc::new(WritePause::new(store.clone()));
         let node = Arc::clone(node);
-        let (series, hops, pacer) = Default::default();
+        let (series, ways, pacer) = Default::default();
         Arc::new(Core {
             node,
             series,
             store,
             machine,
             directory,
-            hops,
+            ways,
             pause,
             pacer,
             cluster,
@@ -106,41 +106,14 @@ impl Core {
         );
         Err(Box::new(error(Kind::Refused, message)))
     }
+}
 
-    /// Checks the cluster of a call, and says for which of its stores it is.
-    pub(super) fn addressee(&self, metadata: &MetadataMap) -> Result<Addressee, Status> {
-        self.check_cluster(metadata)?;
-        let Some(named) = metadata.get(FORWARD_METADATA) else { return Ok(Addressee::Unnamed) };
-        let address = String::from_utf8_lossy(named.as_bytes());
-        if self.directory.address(self.directory.store()).as_deref() == Some(&address) {
-            return Ok(Addressee::This);
-        }
-        self.hop_to(&address).map(Addressee::Other).ok_or_else(|| {
-            Status::invalid_argument(format!(
-                "{FORWARD_METADATA}: '{address}' is no store of this cluster; take an address from Routes"
-            ))
-        })
+impl Stores for Directory {
+    fn has(&self, address: &str) -> bool {
+        self.has_store_at(address)
     }
 
-    /// Where `request` goes, unless it is served or refused here.
-    pub(super) fn next_hop(&self, request: &pb::Request, named: &Addressee) -> Option<Arc<Hop>> {
-        match named {
-            _ if !request.forward => None,
-            Addressee::This => None,
-            Addressee::Other(hop) => Some(hop.clone()),
-            _ if matches!(request.consistency(), Consistency::Follower | Consistency::Stale) => {
-                None
-            }
-            Addressee::Unnamed => {
-                let region = self.machine.region(request.region)?;
-                let leader = self.directory.leader(&region, &self.store);
-                let leader = leader.filter(|leader| *leader != self.directory.store())?;
-                self.hop_to(&self.directory.address(leader)?)
-            }
-        }
-    }
-
-    pub(super) fn hop_to(&self, address: &str) -> Option<Arc<Hop>> {
-        self.hops.to(&self.node, &self.directory, address)
+    fn own(&self) -> Option<String> {
+        self.address(self.store())
     }
 }

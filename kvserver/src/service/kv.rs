@@ -4,15 +4,16 @@ use super::access;
 use super::admission::Admission;
 use super::call::Call;
 use super::core::Core;
-use super::forward::Addressee;
 use super::stream::{self, ClientStreams};
 use crate::config::Limits;
 use crate::directory::Directory;
-use flotilla_client::pb;
 use flotilla_client::pb::kv_server::Kv;
+use flotilla_client::{FORWARD_METADATA, pb};
 use flotilla_raftstore::Store;
 use flotilla_server::access::Caller;
 use flotilla_server::context::NodeContext;
+use flotilla_server::drain::Drain;
+use flotilla_server::relay::Relay;
 use flotilla_store::kv::KvStateMachine;
 use futures::Stream;
 use std::pin::Pin;
@@ -46,14 +47,22 @@ impl KvService {
         KvService { admission: Admission::new(store, core.pause.clone()), core, limits, streams }
     }
 
+    /// The relay for this store's port.
+    pub(crate) fn relay(&self, stop: &Drain) -> Relay {
+        let Core { node, cluster, directory, ways, .. } = &*self.core;
+        Relay::new(node, cluster, directory.clone(), Arc::clone(ways), stop)
+    }
+
     #[inline]
     pub(super) fn begin(&self, metadata: &MetadataMap, of: &Extensions) -> Result<Call, Status> {
+        self.core.check_cluster(metadata)?;
         let meter = self.core.meter(of);
         let (core, admission) = (self.core.clone(), self.admission.clone());
-        let (caller, addressee) = (Caller::of(&core.node, of), core.addressee(metadata)?);
+        let caller = Caller::of(&core.node, of);
+        let client = of.get().filter(|_| !metadata.contains_key(FORWARD_METADATA)).cloned();
         let series = core.series.of(core.node.requests(), metadata);
         let only_renews = core.node.promises_renewals(metadata.as_ref());
-        Ok(Call { core, admission, caller, meter, addressee, series, only_renews, stream: None })
+        Ok(Call { core, admission, caller, meter, client, series, only_renews, stream: None })
     }
 
     /// The response frames for the request `frames` of a stream.
@@ -90,14 +99,7 @@ impl Kv for KvService {
         &self,
         request: Request<pb::RoutesRequest>,
     ) -> Result<Response<pb::RoutesResponse>, Status> {
-        if let Addressee::Other(hop) = self.core.addressee(request.metadata())? {
-            let caller = Caller::of(&self.core.node, request.extensions());
-            return hop
-                .kv()
-                .routes(hop.request(&caller, request.into_inner()))
-                .await
-                .map(|routes| Response::new(routes.into_inner()));
-        }
+        self.core.check_cluster(request.metadata())?;
         let Core { directory, machine, store, .. } = &*self.core;
         Ok(Response::new(directory.routes(request.get_ref(), machine, store)))
     }

@@ -5,7 +5,7 @@
 //! 3. The outcome comes back through a completion; `read.rs` reads then, in a view of that moment.
 //! 4. `refuse.rs` converts errors to those of the API, with hints from the directory.
 //!
-//! `answers.rs` has the sizes for the memory budget. `forward.rs` and `relayed.rs` pass on what a client means for another store.
+//! `answers.rs` has the sizes for the memory budget. `forward.rs` passes a request on to its leader.
 //! `admin.rs` serves operators in the same way; `not_serving.rs` refuses all calls until the store
 //! serves. `watch` streams changes and snapshots. `backup` takes one moment of all regions, for which
 //! `pause.rs` holds writes. `admission` lets the writes of heavy senders take turns.
@@ -33,7 +33,6 @@ mod pause;
 mod prepare;
 mod read;
 mod refuse;
-mod relayed;
 mod repeated;
 mod request;
 mod restore;
@@ -51,7 +50,6 @@ pub use flotilla_client::pb::admin_server::SERVICE_NAME as ADMIN_SERVICE;
 pub use flotilla_client::pb::kv_server::SERVICE_NAME as KV_SERVICE;
 pub use kv::KvService;
 pub use not_serving::NotServingKv;
-pub(crate) use relayed::Relay;
 pub use restore::raise_restored;
 pub use stream::ClientStreams;
 pub use txn::expire_sessions;

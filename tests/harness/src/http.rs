@@ -16,6 +16,13 @@ fn agent(limit: Duration) -> Agent {
     config.build().into()
 }
 
+/// The value of the metric `name`, if the server at `address` answers and has it.
+#[must_use]
+pub fn metric(address: &str, name: &str) -> Option<f64> {
+    let (_, page) = get(address, "/metrics").ok()?;
+    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
 /// The status and the body of `GET http://{address}{path}`. Waits up to 10 seconds.
 pub fn get(address: &str, path: &str) -> Result<(u16, String), Error> {
     get_within(address, path, GET_MAX)

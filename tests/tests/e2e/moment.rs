@@ -184,11 +184,6 @@ async fn kill_under_writers(client: &Client, writers: &Writers, store: &mut Proc
     writers.capture_during(client, "a restart", async { store.start() }).await;
 }
 
-fn metric(address: &str, name: &str) -> Option<f64> {
-    let (_, page) = http::get(address, "/metrics").ok()?;
-    page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
-}
-
 /// Makes the steps by hand at the leader of one region.
 async fn interfere_with_attempts(client: &Client) {
     let region = region_of(client, 0x40).await;
@@ -221,7 +216,7 @@ async fn interfere_with_attempts(client: &Client) {
     wait::until_async(WAIT_MAX, changed_leader).await.unwrap();
 
     // The client dies in the pause.
-    let expired = || metric(&address, "flotilla_backup_pauses_expired_total").unwrap();
+    let expired = || http::metric(&address, "flotilla_backup_pauses_expired_total").unwrap();
     let before = expired();
     let pause = async || {
         let (mut stub, moment) = (stub.clone(), new_moment());
@@ -269,7 +264,7 @@ async fn moments_keep_the_order_of_writes_with_separate_placement() {
     cluster.wait_ready(index).await;
     let is_lost = async || moment.page("").await.is_err_and(|error| is_moment_lost(&error));
     wait::until_async(WAIT_MAX, is_lost).await.unwrap();
-    let seconds = metric(&victim, "flotilla_backup_last_success_timestamp_seconds");
+    let seconds = http::metric(&victim, "flotilla_backup_last_success_timestamp_seconds");
     assert_eq!(seconds, Some(unix_ms as f64 / 1000.0));
     assert_eq!(client.last_backup().await.unwrap(), Some(unix_ms));
 }

@@ -52,11 +52,11 @@ pub struct Request {
     pub txns: ::prost::alloc::vec::Vec<Txn>,
     #[prost(message, optional, boxed, tag = "10")]
     pub renew: ::core::option::Option<::prost::alloc::boxed::Box<Renew>>,
-    /// The store passes the request on, once: to the store whose address, as Routes names it, is in the
-    /// call's metadata `flotilla-forward`, else to the leader that its own replica knows. If that one is
-    /// not reached the error is CLOSED, if it does not answer UNKNOWN. Calls of Routes and of the service
-    /// Watch are passed on by the metadata alone. A placement member passes every call of Kv, Watch and the
-    /// MQ services on by the metadata alone, and reports a failure as the status of the call.
+    /// The store passes the request on, once, to the leader that its own replica knows. If that one is not
+    /// reached the error is CLOSED, if it does not answer UNKNOWN. The field has no effect in a call with the
+    /// metadata `flotilla-forward`. Any server passes such a call of Kv or Watch on as a whole, to the store with
+    /// that address, as Routes names it. A failure is then the status of the call. A placement member also
+    /// passes on the calls of the MQ services.
     #[prost(bool, tag = "11")]
     pub forward: bool,
     /// A read for monitoring. The store counts it neither as load of the region nor in its request metrics.

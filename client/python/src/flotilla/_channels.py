@@ -1,4 +1,4 @@
-"""The gRPC channels of a client: one for each way to a server, opened at its first use."""
+"""The gRPC channels of a client: one for each server, and one for all detours through it."""
 
 import math
 import threading
@@ -10,8 +10,8 @@ from weakref import WeakSet
 import grpc
 
 from . import _fork
-from ._credentials import Credentials
-from ._health import AbandonedError, Connection
+from ._credentials import Credentials, TlsFiles
+from ._health import AbandonedError, Connection, Link
 from ._status import NOT_CONNECTED, is_unresolved
 from .errors import InvalidError
 
@@ -36,6 +36,10 @@ _CHANNEL_OPTIONS = [
 ]
 
 
+def _fits(link: Link, tls: TlsFiles | None, pinned: frozenset[bytes] | None) -> bool:
+    return link.tls is tls and link.pinned == pinned and not link.is_closing
+
+
 class Channels:
     """`discard` gets each connection that is to be closed once no call needs it."""
 
@@ -57,7 +61,7 @@ class Channels:
     def close(self) -> None:
         with self._lock:
             self._closed = True
-            channels = [*(each.channel for each in self._connections.values()), *self._retired]
+            channels = {*(it.link.channel for it in self._connections.values()), *self._retired}
         for channel in channels:
             with _fork.rpc():
                 channel.close()
@@ -83,14 +87,11 @@ class Channels:
             with self._lock:
                 self.check_open()
                 connection = self._connections.get((address, server))
-                if connection and (connection.tls is not tls or connection.pinned != pinned):
-                    self._retired.add(connection.channel)
-                    connection = None
-                if connection is None or connection.is_abandoned:
-                    channel = self._credentials.channel(server, _CHANNEL_OPTIONS, tls, pinned)
-                    _fork.register_channel(channel)
-                    connection = Connection(address, server, channel)
-                    connection.tls, connection.pinned = tls, pinned
+                if not (connection and _fits(connection.link, tls, pinned)):
+                    if connection:
+                        self._retired.add(connection.link.channel)
+                    link = self._link(address, server, tls, pinned)
+                    connection = Connection(address, server, link)
                     self._connections[connection.way] = connection
             try:
                 yield connection
@@ -101,12 +102,24 @@ class Channels:
                 raise
             except grpc.RpcError as failure:
                 # The channel would wait for up to two minutes before it resolves the name again.
-                is_old = time.monotonic() > connection.opened + _RESOLVE_SECONDS
+                is_old = time.monotonic() > connection.link.opened + _RESOLVE_SECONDS
                 if is_old and is_unresolved(failure):
                     self._retire(connection)
                 if pins and (failure.details() or "").startswith(NOT_CONNECTED):
                     pins.failed(server)
                 raise
+
+    def _link(
+        self, address: str, server: str, tls: TlsFiles | None, pinned: frozenset[bytes] | None
+    ) -> Link:
+        """A new link, or that of another detour through the same relay."""
+        for other in self._connections.values() if address not in ("", server) else ():
+            is_detour = other.server == server and other.address not in ("", server)
+            if is_detour and _fits(other.link, tls, pinned):
+                return other.link
+        channel = self._credentials.channel(server, _CHANNEL_OPTIONS, tls, pinned)
+        _fork.register_channel(channel)
+        return Link(channel, tls, pinned)
 
     def has_answered(self, server: str) -> bool:
         """Whether a server has answered on its direct connection."""
@@ -117,7 +130,9 @@ class Channels:
         with self._lock:
             ways = [(to, server) for to, server in self._connections if to == address != server]
             detours = [self._connections.pop(way) for way in ways]
-            self._retired.update(each.channel for each in detours)
+            shared = {each.link for each in self._connections.values()}
+            detours = [each for each in detours if each.link not in shared]
+            self._retired.update(each.link.channel for each in detours)
         for connection in detours:
             self._discard(connection)
 
@@ -128,7 +143,7 @@ class Channels:
             if old is new:
                 return
             connections, retired = list(self._connections.values()), list(self._retired)
-            self._retired.update(each.channel for each in connections)
+            self._retired.update(each.link.channel for each in connections)
             self._tls, self._connections = new, {}
         if old and new and new.revoked - old.revoked:
             for connection in connections:
@@ -138,5 +153,6 @@ class Channels:
 
     def _retire(self, connection: Connection) -> None:
         with self._lock:
-            if self._connections.get(connection.way) is connection:
-                self._retired.add(self._connections.pop(connection.way).channel)
+            self._retired.add(connection.link.channel)
+            known = self._connections.items()
+            self._connections = {way: it for way, it in known if it.link is not connection.link}

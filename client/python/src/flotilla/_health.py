@@ -1,6 +1,7 @@
 """Which servers answer, and on which way. It does no I/O: the router acts on its decisions.
 
-A way to a store is direct, or a detour through a relay. Each way has its own connection.
+A way to a store is direct, or a detour through a relay. Each way has its own connection, but the
+detours through one relay share a link, and are abandoned together.
 
 1. A call or stream that hears nothing starts a probe, which risks no write and tries all ways.
 2. If only a relay gets an answer, the store gets that detour. It ends after ten direct answers.
@@ -52,25 +53,36 @@ class AbandonedError(grpc.RpcError):
         return ()
 
 
-class Connection:
-    """A channel to `server`, for calls to `address`. On a detour they differ."""
+@dataclass(eq=False)
+class Link:
+    """A channel, with the TLS files and the pinned certificates with which it was opened."""
 
-    def __init__(self, address: str, server: str, channel: grpc.Channel) -> None:
+    channel: grpc.Channel
+    tls: object = None
+    pinned: frozenset[bytes] | None = None
+    opened: float = field(default_factory=lambda: time.monotonic())
+    is_closing: bool = False  # it takes no new calls
+    is_abandoned: bool = False
+
+
+class Connection:
+    """A link to `server`, for calls to `address`. On a detour they differ."""
+
+    def __init__(self, address: str, server: str, link: Link) -> None:
         self.address = address
         self.server = server
-        self.channel = channel
+        self.link = link
         # gRPC does not check that a channel is still open when it makes a stub.
-        self.kv, self.watch = KvStub(channel), WatchStub(channel)
-        self.opened = time.monotonic()
-        # The TLS files and the pinned certificates with which the channel was opened.
-        self.tls: object = None
-        self.pinned: frozenset[bytes] | None = None
-        self.is_abandoned = False
+        self.kv, self.watch = KvStub(link.channel), WatchStub(link.channel)
         self.heard = -math.inf  # the last answer to a request or a probe
         self.requests = 0
         self.served = 0.0  # the last answer to a request, or the first request after an idle time
         self.stalled = -math.inf  # when its last stall was noticed
         self.leader_check_due = -math.inf  # infinite during a look-up
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self.link.is_abandoned
 
     @property
     def way(self) -> tuple[str, str]:
@@ -303,11 +315,17 @@ class Health:
             for waiter in self._waiters:
                 if not waiter.connection.is_abandoned:
                     self._check(waiter, now, verdict)
-            verdict.abandoned -= {w.connection for w in self._waiters if now < w.patient_until}
+            patient = {w.connection for w in self._waiters if now < w.patient_until}
+            verdict.abandoned -= patient
             self._check_leaders(now, verdict)
+            # The patient calls to other stores behind the same relay end first.
+            needed = {connection.link for connection in patient - verdict.abandoned}
+            for connection in verdict.abandoned:
+                connection.link.is_closing = True
+            verdict.abandoned = {it for it in verdict.abandoned if it.link not in needed}
             self._unwanted -= verdict.abandoned
             for connection in verdict.abandoned:
-                connection.is_abandoned = True
+                connection.link.is_abandoned = True
             return verdict
 
     def _check(self, waiter: Waiter, now: float, verdict: Verdict) -> None:

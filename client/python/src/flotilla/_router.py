@@ -148,7 +148,7 @@ class Router:
         server = self.health.way_to(address)
         with self._channels.connect("", server, patience) as connection:
             forward = () if server == address else ((_FORWARD, address),)
-            yield connection.channel, self.metadata() + forward
+            yield connection.link.channel, self.metadata() + forward
 
     @contextmanager
     def way_to(self, address: str, patience: float = math.inf) -> Iterator[Connection]:
@@ -355,7 +355,7 @@ class Router:
         while verdict := self.health.check():
             for connection in verdict.abandoned:
                 with _fork.rpc(ends_calls=True):
-                    connection.channel.close()
+                    connection.link.channel.close()
             for connection, waiters in verdict.leader_checks.items():
                 if not in_background(self._check_leaders, connection, waiters):
                     self.health.end_leader_check(connection, ())
@@ -458,7 +458,7 @@ class Router:
                 self._timed_routes(connection, REQUEST)
             answered = True
         except grpc.RpcError as failure:
-            if connection.is_abandoned and server == address:
+            if connection.is_abandoned and server in (address, self.health.way_to(address)):
                 return self._reaches(address, server)  # a new connection may work
             # A denial is an answer too, and so is placement's referral to the stores.
             told = trailers(failure)

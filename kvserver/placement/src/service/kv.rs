@@ -8,16 +8,13 @@ use flotilla_client::pb::stores_server::Stores;
 use flotilla_client::pb::{
     self, AdminResponse, GiveUpRequest, RequestFrame, ResponseFrame, RoutesRequest, RoutesResponse,
 };
-use flotilla_client::wrong_cluster_status;
+use flotilla_client::{CLUSTER_METADATA, wrong_cluster_status};
 use flotilla_raftstore::{ClusterId, StoreId};
 use flotilla_server::access::Caller;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
-
-/// Metadata in which a client names the cluster that it expects.
-const CLUSTER_METADATA: &str = "flotilla-cluster";
 
 /// [`MemberState`] as the gRPC server needs it.
 #[derive(Clone)]
@@ -84,6 +81,17 @@ pub(crate) fn check_cluster<T>(ours: ClusterId, request: &Request<T>) -> Result<
         "this is cluster {ours}, the request is for cluster {text:?}: check the --placement \
          addresses"
     )))
+}
+
+/// A member relays without a leader, because it dials only the stores of its own map.
+impl flotilla_server::relay::Stores for MemberState {
+    fn has(&self, address: &str) -> bool {
+        self.replicated.read(|map| map.stores.values().any(|it| !it.lost && it.address == address))
+    }
+
+    fn own(&self) -> Option<String> {
+        None
+    }
 }
 
 fn refuse(request: &pb::Request) -> pb::Response {

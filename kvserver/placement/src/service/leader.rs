@@ -11,14 +11,13 @@ use axum::response::Response;
 use flotilla_client::{refer_to_stores, settled_status};
 use flotilla_placement::pb::HeartbeatResponse;
 use flotilla_placement::replicated::Unavailable;
+use flotilla_server::relay::FORWARDED;
 use flotilla_server::router::is_grpc;
 use rand::seq::IteratorRandom;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 
-/// Marks a request that was passed on: two members may take each other for the leader.
-pub(super) const FORWARDED: &str = "flotilla-forwarded";
 /// How often a request that was passed on looks whether its leader still leads.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// So many addresses fit into the 8 KiB of metadata that gRPC clients take.

@@ -13,7 +13,6 @@ pub(crate) mod members;
 pub(crate) mod reachability;
 mod register;
 mod schedule;
-pub(crate) mod stores;
 
 use crate::config::{Address, Bootstrap};
 use crate::data_dir::FormatFile;

@@ -18,6 +18,8 @@ use std::sync::{Arc, OnceLock};
 const NOBODY: &str = "-";
 /// In the metadata of a relayed call: the relay has not counted its requests.
 const UNCOUNTED_METADATA: &str = "flotilla-uncounted";
+/// In the metadata of a call that a node passes on: the address of the caller, for the audit log.
+const PEER_METADATA: &str = "flotilla-peer";
 
 /// Who has sent a request. The router puts it into the request's extensions. Only a server without
 /// TLS has callers without an `Identity`, and they have all rights. Cheap to clone.
@@ -106,8 +108,10 @@ impl Caller {
             _ => None,
         };
         let cached = Mutex::new(Cached { generation, rights, has_shrunk: false });
-        let (address, target) = (peer.address, OnceLock::new());
         let from_node = peer.certified == Some(Certified::Node);
+        let named = || headers.get(PEER_METADATA)?.to_str().ok()?.parse().ok();
+        let address = from_node.then(named).flatten().unwrap_or(peer.address);
+        let target = OnceLock::new();
         // During the move to TLS, servers call in plaintext.
         let is_internal = (from_node || !peer.tls) && headers.contains_key(INTERNAL_METADATA);
         Caller(Some(Arc::new(Identity {
@@ -155,7 +159,7 @@ impl Caller {
         self.0.as_ref().is_some_and(|identity| identity.is_counted) && !self.is_node()
     }
 
-    /// The other end of the connection. `None` on a server without TLS.
+    /// The other end of the connection, also through another server. `None` on a server without TLS.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         self.0.as_ref().map(|identity| identity.address)
@@ -282,6 +286,10 @@ impl Caller {
     pub fn pass_on(&self, headers: &mut HeaderMap) {
         headers.remove(header::AUTHORIZATION);
         headers.remove(USER_METADATA);
+        match self.address().and_then(|address| address.to_string().parse().ok()) {
+            Some(address) => headers.insert(PEER_METADATA, address),
+            None => headers.remove(PEER_METADATA),
+        };
         // On a node's connection, this claim would keep the call out of the audit log.
         if self.is_audited() {
             headers.remove(INTERNAL_METADATA);
@@ -468,6 +476,13 @@ mod tests {
     }
 
     #[test]
+    fn only_a_node_can_name_the_address_of_its_caller() {
+        let address = |by| caller(true, by, &[(PEER_METADATA, "192.0.2.7:9")]).address().unwrap();
+        assert_eq!(address(Some(Certified::Node)).to_string(), "192.0.2.7:9");
+        assert_ne!(address(None).to_string(), "192.0.2.7:9");
+    }
+
+    #[test]
     fn a_user_cannot_leave_the_audit_log_through_a_relay() {
         for (certified, is_kept) in [(Certified::User("a".into()), false), (Certified::Node, true)]
         {
@@ -519,7 +534,10 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(USER_METADATA, HeaderValue::from_static("root"));
             headers.insert(header::AUTHORIZATION, HeaderValue::from_static("Bearer x"));
+            headers.insert(PEER_METADATA, HeaderValue::from_static("192.0.2.7:9"));
             caller.pass_on(&mut headers);
+            let address = headers.remove(PEER_METADATA).unwrap();
+            assert_eq!(address, caller.address().unwrap().to_string());
             headers.values().map(|value| value.to_str().unwrap().to_owned()).collect::<Vec<_>>()
         };
         assert_eq!(passed_on(caller(true, None, &[])), [NOBODY]);

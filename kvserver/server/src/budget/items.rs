@@ -45,7 +45,7 @@ pub struct Method {
     /// The message types of its descriptor set, and the index of its request type.
     request: Option<(&'static [Shape], usize)>,
     /// The client may send more than one message.
-    pub(super) is_streaming: bool,
+    pub(crate) is_streaming: bool,
     pub(super) is_between_servers: bool,
     /// Its requests are Oxia's `WriteRequest`.
     pub(super) is_oxia_write: bool,

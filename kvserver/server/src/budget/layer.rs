@@ -3,7 +3,7 @@
 //! A service that builds large answers should charge them itself before that, and wait for memory.
 //! This layer can only drop an answer for which the budget has no space.
 
-use super::account::{Charge, GUARANTEED_BYTES};
+use super::account::{Attached, Charge, GUARANTEED_BYTES};
 use super::intake::Intake;
 use super::items::Method;
 use super::link::{Blocked, Meter, Paused, SMALL_ANSWER_BYTES};
@@ -35,6 +35,10 @@ impl Prepaid {
     }
 }
 
+/// In the extensions of a request: its route decodes no message, and has paid for the answers.
+#[derive(Clone, Copy)]
+pub(crate) struct Unread;
+
 /// Passes `request` to `route`, unless the budget has no space for another call. A request that is
 /// not gRPC gets the [`Meter`] as an extension: a route that reads its body must charge it.
 pub(crate) fn serve<F: Future<Output = Response<Body>>, R: FnOnce(Request<Body>) -> F>(
@@ -49,6 +53,7 @@ pub(crate) fn serve<F: Future<Output = Response<Body>>, R: FnOnce(Request<Body>)
     let meter =
         if method.is_some_and(|it| it.is_between_servers) { meter.of_server() } else { meter };
     let call = meter.account().charge(CALL_BYTES)?;
+    let is_unread = request.extensions().get::<Unread>().is_some();
     let messages = Arc::new(Mutex::new(meter.account().empty()));
     let response = route(match method {
         None => {
@@ -62,6 +67,7 @@ pub(crate) fn serve<F: Future<Output = Response<Body>>, R: FnOnce(Request<Body>)
                 intake,
                 charge,
                 is_streaming: method.is_streaming,
+                is_unread,
                 buffer_bytes: 0,
             })
         }),
@@ -70,7 +76,7 @@ pub(crate) fn serve<F: Future<Output = Response<Body>>, R: FnOnce(Request<Body>)
         let mut response = response.await;
         // A unary request is served by now. The body of a stream has a handle of its own.
         drop(messages);
-        let is_prepaid = response.extensions_mut().remove::<Prepaid>().is_some();
+        let is_prepaid = response.extensions_mut().remove::<Prepaid>().is_some() || is_unread;
         response.map(|body| {
             Body::new(Answers {
                 body,
@@ -91,6 +97,7 @@ struct Requests {
     intake: Option<Intake>,
     charge: Arc<Mutex<Charge>>,
     is_streaming: bool,
+    is_unread: bool,
     /// The decoder of a stream keeps a buffer as large as its largest message.
     buffer_bytes: usize,
 }
@@ -103,13 +110,16 @@ impl http_body::Body for Requests {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Requests { intake, charge, is_streaming, buffer_bytes } = self.get_mut();
+        let Requests { intake, charge, is_streaming, is_unread, buffer_bytes } = self.get_mut();
         if *is_streaming && *buffer_bytes > 0 {
             // The service has taken the previous message.
             charge.lock().set(*buffer_bytes);
         }
         let Some(open) = intake else { return Poll::Ready(None) };
         Poll::Ready(match ready!(open.poll_message(context)) {
+            Ok(Some(message)) if *is_unread => {
+                Some(Ok(Frame::data(Bytes::from_owner(Attached(message.bytes, message.charge)))))
+            }
             Ok(Some(message)) => {
                 if message.charge.is_some() {
                     *buffer_bytes = message.bytes.len().max(*buffer_bytes);
@@ -233,6 +243,23 @@ mod tests {
         assert_eq!(next(&mut body).await, Ok(10));
         assert_eq!(next(&mut body).await, Err(Code::Unavailable));
         assert!(body.is_end_stream());
+    }
+
+    #[tokio::test]
+    async fn an_unread_message_is_charged_only_until_it_is_sent_on() {
+        let budget = Budget::new(256 * MIB);
+        let meter = Meter::new(&Link::new(&budget, [192, 0, 2, 1].into()), None);
+        let writes = flotilla_client::pb::Request { writes: vec![0; MIB].into(), ..<_>::default() };
+        let frame = flotilla_client::pb::RequestFrame { requests: vec![writes] };
+        let body = Body::new(http_body_util::Full::new(flotilla_client::UnaryBody::encode(&frame)));
+        let request = Request::post(flotilla_client::STREAM_PATH).extension(Unread).body(body);
+        let echo = |request: Request<Body>| std::future::ready(Response::new(request.into_body()));
+        let mut body = serve(request.unwrap(), meter, echo).unwrap().await.into_body();
+        let sent = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await;
+        let held = budget.used();
+        drop(sent);
+        // Once as a request, and once as an answer.
+        assert!(held - budget.used() >= 2 * MIB);
     }
 
     #[tokio::test]

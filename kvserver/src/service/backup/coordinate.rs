@@ -2,7 +2,7 @@
 //! network thread.
 
 use crate::service::core::Core;
-use crate::service::forward::Hop;
+use flotilla_client::Channel;
 use flotilla_client::pb::backup_client::BackupClient;
 use flotilla_client::pb::{self, MomentRequest};
 use flotilla_raftstore::StoreId;
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::Barrier;
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Request, Status};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// A list of regions has two keys for each region.
@@ -25,15 +25,19 @@ pub(super) async fn capture(
     caller: &Caller,
     pb::CoordinateRequest { moment, stores }: pb::CoordinateRequest,
 ) -> Result<Vec<pb::BackupRegion>, (u64, String)> {
-    let mut hops = BTreeMap::new();
+    let mut channels = BTreeMap::new();
     for store in stores {
-        let hop = core.directory.address(StoreId(store)).and_then(|address| core.hop_to(&address));
-        hops.insert(store, hop.ok_or((store, "the coordinator does not know it".to_owned()))?);
+        let address = core.directory.address(StoreId(store));
+        let address = address.filter(|address| core.directory.has_store_at(address));
+        let address = address.ok_or((store, "the coordinator does not know it".to_owned()))?;
+        let channel = Channel::lazy(&address, core.node.credentials());
+        channels.insert(store, channel.map_err(|why| (store, why))?);
     }
-    let (all_answered, mut calls) = (&Barrier::new(hops.len()), Vec::new());
-    for (store, hop) in hops {
+    let request = &|| core.request_for(caller, MomentRequest { moment });
+    let (all_answered, mut calls) = (&Barrier::new(channels.len()), Vec::new());
+    for (store, channel) in channels {
         calls.push(async move {
-            match timeout(TIMEOUT, capture_at(&hop, caller, moment, all_answered)).await {
+            match timeout(TIMEOUT, capture_at(channel, request, all_answered)).await {
                 Ok(answer) => answer.map_err(|status| (store, status.message().to_owned())),
                 Err(_) => Err((store, format!("the steps have not ended in {TIMEOUT:?}"))),
             }
@@ -43,14 +47,11 @@ pub(super) async fn capture(
 }
 
 async fn capture_at(
-    hop: &Hop,
-    caller: &Caller,
-    moment: u64,
+    channel: Channel,
+    request: impl Fn() -> Request<MomentRequest>,
     all_answered: &Barrier,
 ) -> Result<Vec<pb::BackupRegion>, Status> {
-    let mut store =
-        BackupClient::new(hop.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
-    let request = || hop.request(caller, MomentRequest { moment });
+    let mut store = BackupClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
     store.arm(request()).await?;
     all_answered.wait().await;
     store.pause(request()).await?;

@@ -2,8 +2,8 @@
 
 use super::verdict::{self, DIFFERENT, INCOMPLETE};
 use super::{Shared, replica};
-use crate::service::forward::CLUSTER_METADATA;
 use crate::service::request::error;
+use flotilla_client::CLUSTER_METADATA;
 use flotilla_client::pb::check_step::Step;
 use flotilla_client::pb::checks_client::ChecksClient;
 use flotilla_client::pb::error::Kind;

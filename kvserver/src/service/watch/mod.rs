@@ -5,7 +5,6 @@ mod changes;
 mod snapshot;
 
 use super::core::Core;
-use super::forward::Addressee;
 use super::request::error;
 use crate::config::MESSAGE_BYTES_MAX;
 use crate::directory::Directory;
@@ -139,16 +138,7 @@ impl Watch for WatchService {
     ) -> Result<Response<Self::ChangesStream>, Status> {
         let caller = Caller::of(&self.core.node, request.extensions());
         let revoked = caller.clone().lost_a_right();
-        if let Addressee::Other(hop) = self.core.addressee(request.metadata())? {
-            let requests = tokio_stream::StreamExt::map_while(request.into_inner(), Result::ok);
-            // After a change of the TLS files the client subscribes again, on a new connection.
-            let outdated = self.core.node.credentials().changed();
-            // The other store checks each subscription.
-            let changes = hop.watch().changes(hop.request(&caller, requests)).await?;
-            return Ok(
-                self.until_closed(until_denied(changes.into_inner().take_until(outdated), revoked))
-            );
-        }
+        self.core.check_cluster(request.metadata())?;
         let account = self.core.meter(request.extensions()).account().clone();
         let changes = changes::serve(self.core.clone(), caller, account, request.into_inner());
         Ok(self.until_closed(until_denied(changes, revoked)))
@@ -168,10 +158,7 @@ impl Watch for WatchService {
             &request.get_ref().end,
         );
         let revoked = caller.clone().denied(needs);
-        if let Addressee::Other(hop) = self.core.addressee(request.metadata())? {
-            let pages = hop.watch().snapshot(hop.request(&caller, request.into_inner())).await?;
-            return Ok(self.until_closed(until_denied(pages.into_inner(), revoked)));
-        }
+        self.core.check_cluster(request.metadata())?;
         let account = self.core.meter(request.extensions()).account().clone();
         let pages =
             snapshot::serve(self.core.clone(), self.slots.clone(), account, request.into_inner());

@@ -147,13 +147,9 @@ impl Cluster {
 /// # Panics
 /// When that takes longer than a minute.
 pub async fn wait_heartbeats(address: &str, count: u64) {
-    let received = || {
-        let (_, page) = http::get(address, "/metrics").ok()?;
-        let name = "flotilla_placement_heartbeats_total ";
-        page.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
-    };
+    let received = || http::metric(address, "flotilla_placement_heartbeats_total");
     let before = wait::until_async(SERVING_MAX, async || received()).await.expect("the metric");
-    let reached = async || received() >= Some(before + count);
+    let reached = async || received() >= Some(before + count as f64);
     wait::until_async(SERVING_MAX, reached).await.expect("heartbeats");
 }
 

@@ -5,8 +5,9 @@ use bytes::Bytes;
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::kv_client::KvClient;
 use flotilla_client::watch::Keys;
-use flotilla_client::{Client, Rpc, pb};
+use flotilla_client::{Client, Rpc, pb, was_not_accepted};
 use flotilla_harness::cluster::Options;
+use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_store_is_enough_to_reach_all() {
@@ -28,15 +29,21 @@ async fn one_store_is_enough_to_reach_all() {
             request.metadata_mut().insert("flotilla-forward", to.parse().unwrap());
         }
         let response = KvClient::connect(format!("http://{at}")).await.unwrap().call(request).await;
-        response.map(|r| r.into_inner().error.map(|error| error.kind())).map_err(|s| s.code())
+        response
+            .map(|r| r.into_inner().error.map(|error| error.kind()))
+            .map_err(|status| (status.code(), was_not_accepted(&status)))
     };
     until("a follower finds the leader", async || {
         get(&follower.address, true, None).await == Ok(None)
     })
     .await;
-    assert_eq!(get(relay, false, Some(&follower.address)).await, Ok(Some(Kind::EpochNotMatch)));
+    assert_eq!(get(relay, false, None).await, Ok(Some(Kind::EpochNotMatch)));
+    for forward in [false, true] {
+        let answer = get(relay, forward, Some(&follower.address)).await;
+        assert_eq!(answer, Ok(Some(Kind::NotLeader)), "it goes to the named store, and no further");
+    }
     let no_store = stage.cluster.placement_address();
-    assert_eq!(get(relay, true, Some(&no_store)).await, Err(tonic::Code::InvalidArgument));
+    assert_eq!(get(relay, true, Some(&no_store)).await, Err((Code::InvalidArgument, true)));
 
     let builder = Client::builder().forward(true).timeout(PATIENCE);
     let client = builder.connect(&[relay]).await.unwrap();
@@ -52,8 +59,8 @@ async fn one_store_is_enough_to_reach_all() {
     assert_eq!(client.add("a", 1).await, Ok(3));
     stage.cluster.kill_store(leader);
     assert_eq!(unary.add("a", 1).await, Ok(4));
-    until("not applied", async || get(relay, true, Some(&gone)).await == Ok(Some(Kind::Closed)))
-        .await;
+    let not_applied = Err((Code::Unavailable, true));
+    until("not applied", async || get(relay, true, Some(&gone)).await == not_applied).await;
 
     let labels = [("zone".to_owned(), "east".to_owned())].into();
     let set = pb::order_request::SetLabels { store: follower.store, labels };

@@ -17,6 +17,8 @@ mod one_address;
 mod outages;
 #[cfg(feature = "system")]
 mod ranges;
+#[cfg(feature = "system")]
+mod relays;
 
 use flotilla_client::pb::error::Kind;
 use flotilla_client::pb::kv_client::KvClient;
