@@ -37,6 +37,8 @@ struct Recorder {
     value: AtomicU64,
     /// The set of keys in use.
     key_set: AtomicU64,
+    /// The number of sets in which a request has failed, or that came before such a set.
+    reported_sets: AtomicU64,
     written: AtomicU64,
     /// With the region that answered, if one did.
     operations: Mutex<Vec<(Option<u64>, Operation)>>,
@@ -158,7 +160,7 @@ impl Recorder {
         if answer.is_ok() {
             self.written.fetch_add(1, Ordering::Relaxed);
         }
-        let (region, outcome) = match answer {
+        let (region, outcome) = match answer.inspect_err(|error| self.report(error)) {
             Ok(Written { region, revision, .. }) => (Some(region), Outcome::Written { revision }),
             Err(Error::Unknown { .. }) => (None, Outcome::Unknown),
             Err(Error::NotApplied { .. } | Error::Unavailable { .. }) => {
@@ -172,15 +174,24 @@ impl Recorder {
 
     async fn read(&self, process: u32, key: u64, client: &Client) -> Outcome {
         let invoked = self.moment();
-        let (region, outcome) = match client.get(key_bytes(key)).await {
-            Ok(got) => (Some(got.region), read_outcome(&got)),
-            Err(error @ (Error::Invalid { .. } | Error::Unknown { .. })) => {
-                panic!("a read ends in: {error}")
-            }
-            Err(_) => (None, Outcome::NotApplied),
-        };
+        let (region, outcome) =
+            match client.get(key_bytes(key)).await.inspect_err(|e| self.report(e)) {
+                Ok(got) => (Some(got.region), read_outcome(&got)),
+                Err(error @ (Error::Invalid { .. } | Error::Unknown { .. })) => {
+                    panic!("a read ends in: {error}")
+                }
+                Err(_) => (None, Outcome::NotApplied),
+            };
         self.record(region, process, key, Action::Read, invoked, outcome);
         outcome
+    }
+
+    /// Prints the first failure after each fault.
+    fn report(&self, error: &Error) {
+        let set = self.key_set.load(Ordering::Relaxed);
+        if self.reported_sets.fetch_max(set + 1, Ordering::Relaxed) <= set {
+            eprintln!("the first failed request after {set} faults: {error}");
+        }
     }
 
     fn moment(&self) -> u64 {
