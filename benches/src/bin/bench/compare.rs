@@ -38,8 +38,8 @@ pub struct Cli {
     /// they cost, give this build's own directory as --old.
     #[arg(long)]
     secure: bool,
-    /// Pairs of windows for each row.
-    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    /// Pairs of windows for each row. Give an even number: the second window of a pair is often the slower one.
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pairs: u16,
     /// These rows instead of the published ones, one-put and one-get; separated by commas.
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', value_parser = suite::row_names())]
