@@ -18,8 +18,6 @@ use std::sync::{Arc, OnceLock};
 const NOBODY: &str = "-";
 /// In the metadata of a relayed call: the relay has not counted its requests.
 const UNCOUNTED_METADATA: &str = "flotilla-uncounted";
-/// In the metadata of a call that a node passes on: the address of the caller, for the audit log.
-const PEER_METADATA: &str = "flotilla-peer";
 
 /// Who has sent a request. The router puts it into the request's extensions. Only a server without
 /// TLS has callers without an `Identity`, and they have all rights. Cheap to clone.
@@ -109,7 +107,7 @@ impl Caller {
         };
         let cached = Mutex::new(Cached { generation, rights, has_shrunk: false });
         let from_node = peer.certified == Some(Certified::Node);
-        let named = || headers.get(PEER_METADATA)?.to_str().ok()?.parse().ok();
+        let named = || headers.get_all(USER_METADATA).iter().nth(1)?.to_str().ok()?.parse().ok();
         let address = from_node.then(named).flatten().unwrap_or(peer.address);
         let target = OnceLock::new();
         // During the move to TLS, servers call in plaintext.
@@ -286,10 +284,6 @@ impl Caller {
     pub fn pass_on(&self, headers: &mut HeaderMap) {
         headers.remove(header::AUTHORIZATION);
         headers.remove(USER_METADATA);
-        match self.address().and_then(|address| address.to_string().parse().ok()) {
-            Some(address) => headers.insert(PEER_METADATA, address),
-            None => headers.remove(PEER_METADATA),
-        };
         // On a node's connection, this claim would keep the call out of the audit log.
         if self.is_audited() {
             headers.remove(INTERNAL_METADATA);
@@ -297,6 +291,10 @@ impl Caller {
         if let Some(name) = self.name_for_next_server() {
             let name = HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static(NOBODY));
             headers.insert(USER_METADATA, name);
+            // The address, for the audit log. A server of 0.5 would pass on a client's claim in any other header.
+            if let Some(Ok(address)) = self.address().map(|it| it.to_string().parse()) {
+                headers.append(USER_METADATA, address);
+            }
         }
     }
 
@@ -477,7 +475,8 @@ mod tests {
 
     #[test]
     fn only_a_node_can_name_the_address_of_its_caller() {
-        let address = |by| caller(true, by, &[(PEER_METADATA, "192.0.2.7:9")]).address().unwrap();
+        let claims = [(USER_METADATA, "a"), (USER_METADATA, "192.0.2.7:9")];
+        let address = |by| caller(true, by, &claims).address().unwrap();
         assert_eq!(address(Some(Certified::Node)).to_string(), "192.0.2.7:9");
         assert_ne!(address(None).to_string(), "192.0.2.7:9");
     }
@@ -534,14 +533,16 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(USER_METADATA, HeaderValue::from_static("root"));
             headers.insert(header::AUTHORIZATION, HeaderValue::from_static("Bearer x"));
-            headers.insert(PEER_METADATA, HeaderValue::from_static("192.0.2.7:9"));
+            headers.append(USER_METADATA, HeaderValue::from_static("192.0.2.7:9"));
             caller.pass_on(&mut headers);
-            let address = headers.remove(PEER_METADATA).unwrap();
-            assert_eq!(address, caller.address().unwrap().to_string());
             headers.values().map(|value| value.to_str().unwrap().to_owned()).collect::<Vec<_>>()
         };
-        assert_eq!(passed_on(caller(true, None, &[])), [NOBODY]);
-        assert_eq!(passed_on(caller(true, Some(Certified::User("a".into())), &[])), ["a"]);
+        let address = caller(true, None, &[]).address().unwrap().to_string();
+        assert_eq!(passed_on(caller(true, None, &[])), [NOBODY, &*address]);
+        assert_eq!(
+            passed_on(caller(true, Some(Certified::User("a".into())), &[])),
+            ["a", &*address]
+        );
         assert!(passed_on(caller(true, Some(Certified::Node), &[])).is_empty());
     }
 }
